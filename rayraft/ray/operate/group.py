@@ -98,6 +98,7 @@ class GroupActors:
     def status(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
         return self.reports(timeout_s)
 
+    @keeps_its_limit
     def leader(self, timeout_s: float = 30.0) -> NodeId:
         """Wait until a node leads and serves. Returns its id; raises NoQuorum after ``timeout_s`` seconds."""
         report, _ = self.leader_report(timeout_s)
