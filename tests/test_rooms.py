@@ -30,7 +30,7 @@ MAY_IMPORT = {
     "machine": {"raft"},
     "replica": {"raft", "storage", "machine"},
     "client": {"raft", "machine"},
-    "coordination": {"machine", "client"},
+    "coordination": {"storage", "machine", "client"},
     "spread": {"machine", "client"},
     "ray": {"raft", "links", "storage", "machine", "replica", "client", "coordination", "spread"},
     "console": set[str](),

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import inspect
 import sys
+import threading
 import time
-import traceback
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final
 
 import cloudpickle
@@ -17,21 +20,31 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import Calling, Steps, both
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import now
-from rayraft.coordination.journal import Branch, Either, Stop, TakenRun, fitting, pack, pack_error
+from rayraft.coordination.journal import FREE_SLOT, Branch, Either, TakenRun, in_thread
 from rayraft.coordination.mailbox import Mailbox, check_handle, not_a_coordinator, request
+from rayraft.coordination.outcomes import (
+    RemoteTraceback,
+    files_of,
+    fitting,
+    pack,
+    pack_error,
+    remove_files,
+    traceback_of,
+    unpack,
+)
+from rayraft.coordination.pauses import seconds_until
 from rayraft.coordination.steps import call_here, workshop
 from rayraft.coordination.structure import Structure, check_delay, earlier, seconds
-from rayraft.coordination.tasks import SHOWN
 from rayraft.errors import BadCall, FlowStopped, LockLost
 from rayraft.machine.arguments import pickled
-from rayraft.machine.calls import Raised
-from rayraft.machine.code.border import loads_result
 from rayraft.machine.code.modules import MAIN, is_own
-from rayraft.machine.coordination.flows import CANCELLED, DEATHS, DONE, LEFT
+from rayraft.machine.coordination.flows import CANCELLED, DEATHS, DONE
 from rayraft.machine.coordination.runs import RUNS
 
 CODELESS: Final = b"-"  # stands for a function that only its own process can run
 _AGAIN: Final = object()  # the run is not over, and this process has it no longer
+_staffed: weakref.WeakSet[Handle] = weakref.WeakSet()  # for whose groups this process has asked Ray for workers
+_pickling = threading.RLock()  # cloudpickle has one list of the modules that travel by value
 
 
 class Flow(Structure):
@@ -77,6 +90,7 @@ class Flow(Structure):
         if function is not None and (not callable(function) or inspect.isgeneratorfunction(function)):
             raise BadCall(f"a run is of a function that returns its result, not of {function!r}")
         self._function = None if function is None else (function, args, kwargs)
+        self._is_fresh = function is not None  # then it stands for a program that was started again
 
     # --- to have it done ----------------------------------------------------------------------------------------------
 
@@ -85,26 +99,39 @@ class Flow(Structure):
         """Return what the function has returned, or raise what it has raised.
 
         This process does the work if nobody else does, and takes over when a worker dies; after `start` it waits for
-        the workers that Ray keeps. A run that had failed before is tried again, from the step that has failed. With a
-        ``timeout``, in seconds, this only waits for others, and raises TimeoutError.
+        the workers that Ray keeps. After ``timeout`` seconds this raises TimeoutError, and the work goes on.
+
+        A run that had failed before this `Flow` was made with a function is tried again, from the step that has failed.
         """
-        limit, again = seconds(timeout), True
+        limit = seconds(timeout)
         end = None if limit is None else now() + limit
         code = self._packed(must=False)
+        FREE_SLOT.get()()
         while True:
-            left = None if end is None else max(0.0, end - now())
             try:
-                run = yield from _join(self._coordinator, self.name, left, code, limit is None, again)
+                run = yield from _join(self._coordinator, self.name, _left(end), code, True, self._is_fresh)
             except LockLost:  # the answer was missed
                 continue
-            again = False
-            if run is None:
-                state = (yield from self.status.steps())["state"]
-                advice = ": call start(), or result() without a timeout" if state == LEFT else ""
-                raise TimeoutError(f"the run {self.name!r} is not done within {timeout:g} s, it is {state}{advice}")
-            found = (yield from self._outcome()) if run is False else (yield from work(run, self._function))
+            self._is_fresh = False
+            if run is False:
+                found = yield from self._outcome()
+            elif run is not None and end is None:
+                found = yield from work(run, self._function)
+            else:
+                found = yield from self._work_beside(run, end, timeout)
             if found is not _AGAIN:
                 return found
+
+    def _work_beside(self, run: TakenRun | None, end: float | None, timeout: float | None) -> Steps[Any]:
+        """Work on the run in another thread, if this process has got it, and wait for that until ``end``."""
+        if run is not None:
+            done = in_thread(partial(take_steps, work(run, self._function)))
+            with suppress(TimeoutError):
+                yield done.within(_left(end))
+            if done.done():
+                return done.result()
+        state = (yield from self.status.steps())["state"]
+        raise TimeoutError(f"the run {self.name!r} is not done within {timeout:g} s, it is {state}")
 
     def _outcome(self) -> Steps[Any]:
         found = yield Calling(self._coordinator.run, self.name)
@@ -114,25 +141,30 @@ class Flow(Structure):
         if outcome is None:
             return _AGAIN
         if outcome[0] == DONE:
-            return loads_result(outcome[1])
+            return unpack(outcome[1])
         if outcome[0] == CANCELLED:
             raise CancelledError(f"the run {self.name!r} was cancelled: retry() lets it go on")
         if outcome[1]:
-            raise Raised(outcome[1]).error()
+            raise unpack(outcome[1]) from RemoteTraceback(f"\n{error}")
         raise FlowStopped(f"the run {self.name!r} has lost {DEATHS} workers at the same step: {error}")
 
     @both
-    def start(self, delay: float = 0) -> Steps[Flow]:
+    def start(self, delay: float | timedelta | datetime = 0) -> Steps[Flow]:
         """Have it done by workers that Ray keeps, whatever becomes of this process. Return this run.
 
-        With a ``delay`` it begins so many seconds later.
+        With a ``delay`` it begins so many seconds later, or at that moment.
         """
-        check_delay(delay)
-        has_workers = yield Calling(self._coordinator.begin_run, self.name, self._packed(must=True), time.time(), delay)
+        check_delay(delay := seconds_until(delay))
+        code, keep_workers = self._packed(must=True), Either(lambda: workshop.keep_workers(self._coordinator.name))
+        if self._coordinator not in _staffed:  # before the run: this process may end between the two
+            yield keep_workers
+            _staffed.add(self._coordinator)
+        has_workers = yield Calling(self._coordinator.begin_run, self.name, code, time.time(), delay)
+        self._is_fresh = False
         if has_workers is None:
             yield from self._outcome()
         elif not has_workers:
-            yield Either(lambda: workshop.keep_workers(self._coordinator))
+            yield keep_workers
         return self
 
     # --- to look at it, and to change it ------------------------------------------------------------------------------
@@ -165,14 +197,26 @@ class Flow(Structure):
         What was done stays done, except for the step that has failed, and what did not fit. With ``step``, the number
         of a step, that one and all after it are done again.
         """
-        if step is not None and not (yield Calling(self._coordinator.forget_run, self.name, step - 1)):
+        if step is not None and (type(step) is not int or step < 1):
+            raise BadCall(f"step is a number from 1 on, as `rayraft flows steps` shows it, not {step!r}")
+        if step is not None and not (yield from self._forget(step - 1)):
             raise BadCall(f"the run {self.name!r} cannot go back to step {step}: it is done, or somebody works on it")
         return bool((yield Calling(self._coordinator.retry, RUNS, [self.name])))
 
     @both
     def forget(self) -> Steps[bool]:
         """Forget it, so that it can begin anew. Return False if somebody works on it."""
-        return bool((yield Calling(self._coordinator.forget_run, self.name)))
+        return (yield from self._forget(None))
+
+    def _forget(self, but: int | None) -> Steps[bool]:
+        """Forget the run, or its steps but for so many, with the files of their results."""
+        files, count = list[bytes](), but or 0
+        while (found := (yield Calling(self._coordinator.run, self.name, count))) and found[-1]:
+            files += files_of(step[3] for _, step in found[-1])
+            count += len(found[-1])
+        forgotten = bool((yield Calling(self._coordinator.forget_run, self.name, but)))
+        remove_files(files if forgotten else ())
+        return forgotten
 
     def _packed(self, *, must: bool) -> bytes:
         """Return the function with its arguments and all that it uses of the user's package."""
@@ -180,7 +224,7 @@ class Flow(Structure):
             return b""
         name = getattr(self._function[0], "__qualname__", repr(self._function[0]))
         try:
-            with _by_value(self._function[0]):
+            with _pickling, _by_value(self._function[0]):
                 return fitting(
                     self._coordinator, f"{name}, with its arguments and what it uses,", pickled(self._function)
                 )
@@ -210,19 +254,28 @@ def _by_value(function: Any) -> Iterator[None]:
 # --- to work on a run -------------------------------------------------------------------------------------------------
 
 
-def _join(group: Handle, name: str, limit: float | None, *more: Any) -> Steps[Any]:
+def _left(end: float | None) -> float | None:
+    return None if end is None else max(0.0, end - now())
+
+
+def _join(group: Handle, name: str, limit: float | None, *more: Any, command: str = "join_run") -> Steps[Any]:
     """Return a run that this process has now, False if it is over, or None if neither is so within ``limit``."""
     asked = now()
 
     def make(ticket: str, answer: Any) -> TakenRun | bool:
         return answer and TakenRun(Mailbox.of(group), ticket, asked, *answer)
 
-    return (yield from request(group, "join_run", RUNS, limit, name, time.time(), *more, make=make))
+    return (yield from request(group, command, RUNS, limit, name, time.time(), *more, make=make))
 
 
-def serve(group: Handle, limit: float) -> TakenRun | None:
-    """Return the next run for a worker that Ray keeps, or None if there is none within ``limit`` seconds."""
-    run: TakenRun | None = take_steps(_join(group, "", limit))
+def serve(group: Handle, limit: float | None, ticket: str = "") -> TakenRun | None:
+    """Return the next run for a worker that Ray keeps, or None if there is none within ``limit`` seconds.
+
+    With the ``ticket`` of another worker, take over the run that this one has.
+    """
+    run: TakenRun | None = (
+        take_steps(_join(group, ticket, limit, command="adopt_run" if ticket else "join_run")) or None
+    )
     if run is not None:
         run.is_kept = True
     return run
@@ -234,6 +287,7 @@ def work(run: TakenRun, function: Any = None) -> Steps[Any]:
         return (yield from _work(run, function))
     finally:
         run._end("leave")  # unless it has ended
+        run.cancel_open()
 
 
 def _work(run: TakenRun, function: Any) -> Steps[Any]:
@@ -242,12 +296,13 @@ def _work(run: TakenRun, function: Any) -> Steps[Any]:
         code = yield from run.load()
         if function is None and code == CODELESS:
             raise BadCall(f"the function of {run.name!r} could not be kept: only a program that has it can go on")
-        function, args, kwargs = function or loads_result(code)
+        function, args, kwargs = function or unpack(code)
 
         def whole() -> Any:
+            run.thread = threading.current_thread()
             value = call_here(function, args, kwargs, Branch(run))
-            while run.open:
-                next(iter(run.open)).result()
+            for step in [*run.unasked]:
+                step.result()
             return value
 
         with workshop.at(run):
@@ -255,12 +310,10 @@ def _work(run: TakenRun, function: Any) -> Steps[Any]:
         data = fitting(run.coordinator, f"what {run.name!r} has returned", pack(run.name, value))
     except Exception as caught:
         error = caught
-    except Stop:
-        pass
-    except BaseException as caught:
-        if not (run.is_kept and isinstance(caught, SystemExit)):
+    except BaseException as caught:  # `Stop`, also in a group of exceptions
+        if not run.is_kept and (run.stop is None or isinstance(caught, KeyboardInterrupt)):
             raise
-        error = FlowStopped(f"the function of {run.name!r} has called sys.exit({caught.code!r})")
+        error = FlowStopped(f"the function of {run.name!r} has ended with {caught!r}")  # as the next worker's would
     for step in [*run.open]:  # what they come to is kept
         yield Either(step.exception)
     if run.stop is not None:
@@ -271,10 +324,11 @@ def _work(run: TakenRun, function: Any) -> Steps[Any]:
         return _AGAIN
     if error is None:
         ended = yield from run.send(run.coordinator.end_run, True, data)
+        remove_files(run.files if ended else ())
     else:
-        text = "".join(traceback.format_exception(type(error), error, error.__traceback__))[-SHOWN:]
-        yield from run.send(run.coordinator.end_run, False, pack_error(error), text, run.to_repeat(error))
+        about = pack_error(error), traceback_of(error), run.to_repeat(error)
+        ended = yield from run.send(run.coordinator.end_run, False, *about)
     run.let_go()
-    if error is not None:
+    if ended and error is not None:
         raise error
     return value if ended else _AGAIN

@@ -8,22 +8,19 @@ from asyncio import _get_running_loop as running_loop
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from reprlib import Repr
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Calling, Steps
+from rayraft.client.waiting import Arrival, Calling, Steps
 from rayraft.coordination.held import NEVER, Holding, now
 from rayraft.coordination.mailbox import Mailbox
-from rayraft.errors import BadCall, ClientClosed, CommandTimeout, FlowStopped, Overloaded, SessionExpired
-from rayraft.machine.arguments import pickled
-from rayraft.machine.calls import Raised
-from rayraft.machine.code.border import loads_result
+from rayraft.coordination.outcomes import files_of, pack_error, unpack
+from rayraft.errors import ClientClosed, CommandTimeout, FlowStopped, Overloaded, SessionExpired, Unreadable
 from rayraft.machine.coordination.flows import Step
 from rayraft.machine.digest import digest_of
 
-OWN: Final = 4096  # bytes of a command beside what a step has returned
 _words = Repr()
 _words.maxother = _words.maxstring = 40
 
@@ -36,13 +33,27 @@ class Stop(BaseException):
         self.then = then
 
 
+def in_thread(work: Callable[[], Any]) -> Arrival:
+    """Do something in a new thread with this context. In a pool, runs that wait for each other could fill all."""
+    done = Arrival()
+    threading.Thread(target=copy_context().run, args=(settle, done, work), name="rayraft-run", daemon=True).start()
+    return done
+
+
+def settle(arrival: Arrival, get: Callable[[], Any]) -> None:
+    try:
+        arrival.set_result(get())
+    except BaseException as error:
+        arrival.set_exception(error)
+
+
 class Either:
     """Something to wait for that a thread does in one way and a coroutine in another one."""
 
     def __init__(self, here: Callable[[], Any], later: Callable[[], Awaitable[Any]] | None = None) -> None:
         """Without ``later`` a coroutine leaves it to a thread."""
         self.result = here
-        self._later = later or (lambda: asyncio.to_thread(here))
+        self._later = later or (lambda: in_thread(here))
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._later().__await__()
@@ -68,6 +79,8 @@ class Branch:
 
 
 PLACE: ContextVar[Branch | ThisStep | None] = ContextVar("rayraft_place", default=None)
+# Is called before a run waits in its thread for others: its worker then takes another run, which may be one of these.
+FREE_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_slot", default=lambda: None)
 
 
 def who() -> object:
@@ -88,21 +101,32 @@ class Claim(NamedTuple):
     def outcome(self) -> Any:
         """Return or raise what the step has come to before."""
         assert self.done is not None
+        found = self.unpack(self.done[3])
         if self.done[2]:
-            return loads_result(self.done[3])
-        raise self.branch.run.raised(Raised(self.done[3]).error(), self)
+            return found
+        raise self.branch.run.raised(found, self)
+
+    def unpack(self, data: bytes) -> Any:
+        """Return what is stored of the step. Raise `Stop` if that cannot be read here."""
+        run = self.branch.run
+        try:
+            return unpack(data)
+        except Unreadable as error:  # no ``except`` of the function may take that for the step's own error
+            advice = "Mend that and start the run again, or have the step done again with run.retry()"
+            why = f"what {self.call} has come to in the run {run.name!r} cannot be read: {error}. {advice}"
+            raise run.stopped(run.halt(why, [self.key])) from error
 
 
 class TakenRun(Holding):
     """A run that this process works on.
 
     1. A result is stored before the function sees it.
-    2. When the run was lost, each further step raises `Stop`.
+    2. When the run was lost, each further step raises `Stop`, and steps beside the function are cancelled.
     """
 
     __slots__ = (
-        *("_claimed", "_errors", "_met", "begun", "doing", "done", "fence", "is_kept", "is_split", "name", "open"),
-        *("stop", "told"),
+        *("_claimed", "_errors", "_met", "begun", "doing", "done", "fence", "files", "is_kept", "name", "open"),
+        *("stop", "thread", "threads", "told", "unasked"),
     )
 
     def __init__(self, mailbox: Mailbox, ticket: str, asked: float, name: str, token: int, begun: int) -> None:
@@ -113,11 +137,14 @@ class TakenRun(Holding):
         self._claimed: dict[str, None] = {}  # the places of the steps that the function has called, in their order
         self._errors: dict[int, tuple[BaseException, str]] = {}  # of steps, by id, with their places
         self._met: dict[int, tuple[str, int]] = {}  # where the function got them, and how many steps it had called
-        self.open: dict[Future[Any], None] = {}  # steps under way beside the function
+        self.open: dict[Future[Any], Callable[[], Any]] = {}  # steps beside the function, and what cancels them
+        self.unasked: dict[Any, None] = {}  # each `StepResult` that nobody has waited for
+        self.files: list[bytes] = []  # of results
         self.doing: dict[str, tuple[str, float]] = {}  # by place, all that are under way: in words, and since when
         self.told: list[str] = []  # places of those that take long, as the group knows them
         self.is_kept = False  # whether a worker that Ray keeps has it, so that nobody waits here
-        self.is_split = False  # whether there were several branches
+        self.thread = threading.current_thread()  # of the function
+        self.threads: set[threading.Thread] = set()  # in which branches have begun
         self.stop: Stop | None = None
 
     @property
@@ -134,11 +161,21 @@ class TakenRun(Holding):
         """Until when `lost` need not look by itself."""
         return NEVER
 
+    def lose(self) -> None:
+        super().lose()
+        self.cancel_open()
+
+    def cancel_open(self) -> None:
+        """Cancel the steps beside the function: nobody would keep what they come to."""
+        for cancel in [*self.open.values()]:
+            cancel()
+
     def load(self) -> Steps[bytes]:
         """Fetch what was done, and return the function that is kept."""
         while True:
             code, _, _, count, steps = yield from self.ask(self.coordinator.run, self.name, len(self.done))
             self.done.update(steps)
+            self.files += files_of(step[3] for _, step in steps)
             if len(self.done) >= count:
                 return code  # type: ignore[no-any-return]
 
@@ -154,7 +191,7 @@ class TakenRun(Holding):
             kid = branch.kids[mark] = branch.kids.get(mark, 0) + 1
             branch = Branch(self, f"{branch.path}/{mark.hex()}.{kid}")
             PLACE.set(branch)
-            self.is_split = True
+            self.threads.add(threading.current_thread())
         branch.count += 1
         key = f"{branch.path}:{branch.count}"
         shown = [*map(_words.repr, args), *(f"{each}={_words.repr(value)}" for each, value in kwargs.items())]
@@ -186,14 +223,18 @@ class TakenRun(Holding):
         return self.stop
 
     def _misfit(self, number: int, before: str, call: str) -> Steps[None]:
-        error = FlowStopped(
+        why = (
             f"step {number} of the run {self.name!r} was {before}, and now its function calls {call} there. Was it "
             "edited, or does it depend on what is no step, as the time? Put the code back, or say how to go on. With "
             f"run = Flow(coordinator, {self.name!r}), run.retry() does this step and all after it again, run.forget() "
             "begins anew, and run.result() ends it with the old code"
         )
-        not_called = [key for key in self.done if key not in self._claimed]
-        yield from self.send(self.coordinator.end_run, False, pack_error(error), str(error), not_called, False)
+        return self.halt(why, [key for key in self.done if key not in self._claimed])
+
+    def halt(self, why: str, again: list[str]) -> Steps[None]:
+        """End the run with FlowStopped. The steps ``again`` are done again only if somebody calls `Flow.retry`."""
+        error = FlowStopped(why)
+        yield from self.send(self.coordinator.end_run, False, pack_error(error), why, again, False)
         raise error
 
     def ask(self, method: Any, *args: Any) -> Steps[Any]:
@@ -216,6 +257,7 @@ class TakenRun(Holding):
     def store(self, claim: Claim, well: bool, data: bytes) -> Steps[None]:
         """Keep what a step has come to, however long that takes. Raise `Stop` if the run was lost."""
         yield from self.send(self.coordinator.record_step, claim.key, claim.call, claim.mark, well, data)
+        self.files += files_of([data])
         self.check()
 
     def rest(self, seconds: float) -> Either:
@@ -251,17 +293,21 @@ class TakenRun(Holding):
     def to_repeat(self, error: BaseException) -> list[str]:
         """Return the steps to do again when a run is tried again that has ended with ``error``.
 
-        These are the steps that have raised it, and what the function did after that.
+        These are the steps that have raised it, what the function did after that, and all other steps that have failed
+        unless the function has gone on with their errors.
         """
-        found: list[str] = []
         causes = [error]
         for each in causes:  # which grows meanwhile
-            more = [each.__cause__, each.__context__, *getattr(each, "exceptions", ())]
-            causes += [cause for cause in more if cause is not None and cause not in causes]
-            if id(each) in self._errors and id(each) in self._met:
-                path, count = self._met[id(each)]
-                later = [key for key in [*self._claimed][count:] if _is_above(key, path)]
-                found += [self._errors[id(each)][1], *later]
+            grouped = getattr(each, "exceptions", ())
+            more = [each.__cause__, each.__context__, *(grouped if isinstance(grouped, tuple) else ())]
+            causes += [cause for cause in more if isinstance(cause, BaseException) and cause not in causes]
+        found: list[str] = []
+        claimed = [*self._claimed]
+        for number, (raised, key) in self._errors.items():
+            path, count = self._met.get(number, ("", len(claimed)))
+            later = (claimed[at] for at in range(count, len(claimed)) if _is_related(claimed[at], path))
+            if raised in causes or not any(later):
+                found += [key, *later]
         return found
 
 
@@ -270,7 +316,7 @@ def _raising(error: BaseException) -> Steps[None]:
     raise error
 
 
-def _is_above(key: str, path: str) -> bool:
+def _is_related(key: str, path: str) -> bool:
     """Return whether a step is one of this branch, or of one that has begun it."""
     own = key.rpartition(":")[0]
     return path == own or path.startswith(f"{own}/")
@@ -280,34 +326,12 @@ def _mark(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
     """Return a hash of a call, equal for equal calls in every process."""
     try:
         return digest_of((name, args, kwargs))[:8]
-    except Exception:  # arguments that only this process can use
-        return digest_of(name)[:8]
+    except Exception:
+        return digest_of([name, *map(_mark_of_one, (*args, *kwargs.items()))])[:8]
 
 
-def pack(call: str, value: Any) -> bytes:
-    """Return what a call has returned as bytes. Raise BadCall."""
+def _mark_of_one(argument: Any) -> bytes:
     try:
-        return pickled(value)
-    except Exception as error:
-        raise BadCall(
-            f"{call} has returned a {type(value).__name__}, which cannot be kept ({error}): return plain data"
-        ) from error
-
-
-def pack_error(error: BaseException) -> bytes:
-    """Return an error as bytes. It keeps its traceback."""
-    trace = error.__traceback__
-    data = Raised.of(error).pickled
-    error.__traceback__ = trace
-    return data
-
-
-def fitting(coordinator: Handle, what: str, data: bytes) -> bytes:
-    """Return the data. Raise BadCall if a group does not take so much at once."""
-    limit = coordinator._access.config.max_call_bytes
-    if len(data) + OWN > limit:
-        raise BadCall(
-            f"{what} takes {len(data)} bytes, and at most {limit} are kept (ClientConfig.max_call_bytes): write it to "
-            "a file or a bucket that survives, and pass on its path"
-        )
-    return data
+        return digest_of(argument)
+    except Exception:  # only this process can use it, as a connection
+        return b""

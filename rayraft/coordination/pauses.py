@@ -5,20 +5,23 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
+from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
+from datetime import datetime, timedelta
 from typing import Any
 
 from rayraft.client.waiting import Both, Steps
-from rayraft.coordination.journal import Branch, Either, Stop, TakenRun, pack_error
+from rayraft.coordination.journal import FREE_SLOT, Branch, Either, Stop, TakenRun
 from rayraft.coordination.mailbox import request
+from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.steps import place_of
 from rayraft.errors import BadCall, CommandTimeout, LockLost
 from rayraft.machine.arguments import pickled
-from rayraft.machine.code.border import loads_result
 from rayraft.machine.coordination.runs import RUNS
 
 PATIENCE = 1.0  # seconds for which a worker of Ray's waits before it puts a run down, and more if much was done:
 STEPS_A_SECOND = 100  # all steps are called again when it goes on
+LOOK_SECONDS = 60.0  # between two looks at the clock, which may be set meanwhile
 
 
 class _Function(Both[..., Any]):
@@ -33,8 +36,22 @@ class _Function(Both[..., Any]):
 
 
 def _patience(run: TakenRun) -> float:
-    """Return for how long to wait in place: for ever where somebody waits, or the function does other things, too."""
-    return PATIENCE + len(run.done) / STEPS_A_SECOND if run.is_kept and not run.is_split else float("inf")
+    """Return for how long to wait in place before the run may be put down."""
+    return PATIENCE + len(run.done) / STEPS_A_SECOND if run.is_kept else LOOK_SECONDS
+
+
+def _only_waits(run: TakenRun) -> bool:
+    """Return whether the run can be put down: no program waits in it, and nothing else goes on in it."""
+    in_threads = any(thread.is_alive() for thread in run.threads - {run.thread})
+    in_tasks = running_loop() is not None and len(asyncio.all_tasks()) > 1
+    return run.is_kept and not (run.open or in_threads or in_tasks)
+
+
+def seconds_until(when: float | timedelta | datetime) -> float:
+    """Return in how many seconds a time is over, or a moment has come."""
+    if isinstance(when, datetime):
+        return max(0.0, when.timestamp() - time.time())
+    return when.total_seconds() if isinstance(when, timedelta) else when
 
 
 def _put_down(run: TakenRun, until: float | None, *, listens: bool) -> Stop:
@@ -46,36 +63,46 @@ def _put_down(run: TakenRun, until: float | None, *, listens: bool) -> Stop:
     return run.stopped(then())
 
 
-def _until(branch: Branch, name: str, span: float) -> Steps[float]:
-    """Return the time of day at which a time is over, as it was found the first time."""
+def _checked(name: str, span: Any) -> float:
     if not isinstance(span, (int, float)) or not 0 <= span < 9e8:
         raise BadCall(f"rayraft.{name} takes a time from 0 s on, not {span!r}")
-    claim = branch.run.claim(name, (span,), {})
+    return span
+
+
+def _until(branch: Branch, name: str, span: float, *shown: float) -> Steps[float]:
+    """Return the time of day at which a time is over, as it was found the first time."""
+    claim = branch.run.claim(name, shown, {})
     if claim.done is None:
         yield from branch.run.store(claim, True, pickled(until := time.time() + span))
         claim.branch.is_new = True
         return until
-    return loads_result(claim.done[3])  # type: ignore[no-any-return]
+    return claim.outcome()  # type: ignore[no-any-return]
 
 
 @_Function
-def sleep(seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0) -> Steps[None]:
+def sleep(
+    seconds: float | timedelta | datetime = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
+) -> Steps[None]:
     """Let a run sleep. A worker that Ray keeps does not wait with it: the run costs nothing until it goes on.
 
-    In a coroutine function write ``await rayraft.sleep.remote(days=3)``. Where it does several things at once, its
-    worker waits.
+    With a `datetime` it sleeps until then. In a coroutine function write ``await rayraft.sleep.remote(days=3)``. As
+    long as the run does other things beside it, its worker waits.
     """
-    span = seconds + 60 * (minutes + 60 * (hours + 24 * days))
+    span, minutes, hours, days = (_checked("sleep", each) for each in (seconds_until(seconds), minutes, hours, days))
+    span = _checked("sleep", span + 60 * (minutes + 60 * (hours + 24 * days)))
     branch = place_of("sleep")
     if not isinstance(branch, Branch):
         yield Either(lambda: time.sleep(span), lambda: asyncio.sleep(span))
         return
-    until = yield from _until(branch, "sleep", span)
+    run = branch.run
+    until = yield from _until(branch, "sleep", span, *(() if isinstance(seconds, datetime) else (span,)))
     while (left := until - time.time()) > 0:
-        if left > _patience(branch.run):
-            raise _put_down(branch.run, until, listens=False)
-        yield branch.run.rest(min(left, 60.0))  # the clock may be set meanwhile
-        branch.run.check()
+        if left > _patience(run):
+            if _only_waits(run):
+                raise _put_down(run, until, listens=False)
+            FREE_SLOT.get()()
+        yield run.rest(min(left, _patience(run)))
+        run.check()
 
 
 @_Function
@@ -88,27 +115,31 @@ def receive(timeout: float | None = None) -> Steps[Any]:
     if not isinstance(branch, Branch):
         raise BadCall("rayraft.receive() is for the function of a rayraft.Flow, outside of its steps")
     run = branch.run
-    until = None if timeout is None else (yield from _until(branch, "receive", timeout))
+    until = None if timeout is None else (yield from _until(branch, "receive", _checked("receive", timeout), timeout))
     claim = run.claim("receive", (), {})
+    patience = _patience(run)
     while claim.done is None:
-        left = float("inf") if until is None else max(0.0, until - time.time())
-        limit = min(left, _patience(run))
+        limit = patience if until is None else min(patience, max(0.0, until - time.time()))
+        about = run.ticket, claim.key, claim.call, claim.mark
         try:
-            found = yield from request(
-                *(run.coordinator, "read_in_run", RUNS, None if limit == float("inf") else limit),
-                *(run.ticket, claim.key, claim.call, claim.mark),
-                is_final=True,
-            )
+            found = yield from request(run.coordinator, "read_in_run", RUNS, limit, *about, is_final=True)
         except (LockLost, CommandTimeout):  # the answer was missed, and is there when it is asked for again
             continue
         if found is not None and found[1]:
             claim.branch.is_new = True
-            return loads_result(found[1][0])
+            return claim.unpack(found[1][0])
+        if found is not None:  # the run is somebody else's, or was cancelled
+            run.lose()
         run.check()
         if until is None or time.time() < until:
-            raise _put_down(run, until, listens=True)
+            if _only_waits(run):
+                raise _put_down(run, until, listens=True)
+            FREE_SLOT.get()()
+            patience = min(2 * patience + PATIENCE, LOOK_SECONDS)
+            continue
         error = run.raised(TimeoutError(f"no message came within {timeout:g} s"), claim)
         yield from run.store(claim, False, pack_error(error))
         with run.noting(claim):
             raise error
-    return claim.outcome()
+    with run.noting(claim):
+        return claim.outcome()

@@ -9,11 +9,10 @@ import os
 import threading
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from contextvars import copy_context
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
-from rayraft.client.handle import Handle
 from rayraft.client.waiting import Arrival, Steps, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import now
@@ -24,17 +23,17 @@ from rayraft.coordination.journal import (
     Either,
     TakenRun,
     ThisStep,
-    fitting,
-    pack,
-    pack_error,
+    in_thread,
+    settle,
     who,
 )
+from rayraft.coordination.outcomes import fitting, pack, pack_error, unpack
 from rayraft.errors import BadCall, FlowStopped
-from rayraft.machine.code.border import loads_result
 from rayraft.machine.coordination.setbacks import AT_ONCE, FIRST_REST, LONGEST_REST
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
+Directory = str | os.PathLike[str] | None
 DEATHS: Final = 3  # of the process of a step, after which that counts as its error
 LONG_SECONDS, MOST_TOLD = 1.0, 10  # of a step that others are told of, and of how many
 NOT_OURS: Final = {"max_retries", "retry_exceptions", "num_returns"}
@@ -52,10 +51,7 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, place: Branc
             return found
         if running_loop() is None:
             return asyncio.run(_goes_on(found))
-        done = Arrival()  # in a cell of a notebook, for example
-        work = functools.partial(copy_context().run, _settle, done, lambda: asyncio.run(_goes_on(found)))
-        threading.Thread(target=work, name="rayraft-run", daemon=True).start()
-        return done.within(None).result()
+        return in_thread(lambda: asyncio.run(_goes_on(found))).within(None).result()  # as in a cell of a notebook
     finally:
         PLACE.reset(before)
 
@@ -76,22 +72,11 @@ async def _call_later(function: Callable[..., Any], args: Any, kwargs: Any, plac
         PLACE.reset(before)
 
 
-def _settle(arrival: Arrival, get: Callable[[], Any]) -> None:
-    try:
-        arrival.set_result(get())
-    except BaseException as error:
-        arrival.set_exception(error)
-
-
 async def launch_here(step: StepFunction[Any, Any], args: Any, kwargs: Any, this: ThisStep) -> bytes:
-    return await asyncio.to_thread(call_and_pack, step.function, args, kwargs, this)
+    return await asyncio.to_thread(step.call_and_pack, args, kwargs, this)
 
 
-def call_and_pack(function: Callable[..., Any], args: Any, kwargs: Any, this: ThisStep) -> bytes:
-    return pack(this.call, call_here(function, args, kwargs, this))
-
-
-def _no_workers(coordinator: Handle) -> None:
+def _no_workers(group: str) -> None:
     raise BadCall("only Ray can keep workers for a run: call result() instead")
 
 
@@ -106,7 +91,7 @@ class Workshop:
         # Runs a step elsewhere. Raises what that raises, or FlowStopped if its process has died.
         self.launch: Callable[[StepFunction[Any, Any], Any, Any, ThisStep], Awaitable[bytes]] = launch_here
         self.references: tuple[type, ...] = ()  # stand for a value that is elsewhere, and are others in each process
-        self.keep_workers: Callable[[Handle], None] = _no_workers
+        self.keep_workers: Callable[[str], None] = _no_workers
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._process = 0
@@ -141,12 +126,12 @@ class Workshop:
                     with suppress(Exception):  # the group is away
                         await run.coordinator.note_steps.remote(run.ticket, [run.doing[key][0] for key in long])
 
-    def begin(self, work: Coroutine[Any, Any, None]) -> None:
+    def begin(self, work: Coroutine[Any, Any, Any]) -> Future[Any]:
         with self._lock:
             if self._loop is None or self._process != os.getpid():
                 self._loop, self._process = asyncio.new_event_loop(), os.getpid()
                 threading.Thread(target=self._loop.run_forever, name="rayraft-steps", daemon=True).start()
-        asyncio.run_coroutine_threadsafe(work, self._loop)
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
 
 
 workshop = Workshop()
@@ -174,7 +159,13 @@ class StepResult:
     def done(self) -> bool:
         return self.arrival.done()
 
+    def _asked(self) -> None:
+        """Note that the function cares for the outcome. An error that nobody asks for ends the run."""
+        if isinstance(self.claim, Claim):
+            self.claim.branch.run.unasked.pop(self, None)
+
     def _noting(self) -> AbstractContextManager[None]:
+        self._asked()
         return self.claim.branch.run.noting(self.claim) if isinstance(self.claim, Claim) else nullcontext()
 
     def __reduce__(self) -> Any:
@@ -187,10 +178,16 @@ class StepResult:
 class StepFunction(Generic[Arguments, Value]):
     """A function that `step` has marked. In a run it is done once. Elsewhere it is an ordinary function."""
 
-    def __init__(self, function: Callable[Arguments, Value], retries: int, resources: dict[str, Any]) -> None:
-        self.function, self.retries, self.resources = function, retries, resources
-        self.task: Any = None  # what `Workshop.launch` has made of it
+    spill_dir: str | None = None
+
+    def __init__(
+        self, function: Callable[Arguments, Value], retries: int, spill_dir: Directory, resources: dict[str, Any]
+    ) -> None:
         functools.update_wrapper(self, function)
+        self.function, self.retries, self.resources = function, retries, resources
+        if spill_dir is not None:  # workers have other working directories
+            self.spill_dir = os.path.abspath(os.path.expanduser(spill_dir))
+        self.task: Any = None  # what `Workshop.launch` has made of it
         self.name = function.__qualname__.rpartition("<locals>.")[2]
 
     def __getstate__(self) -> dict[str, Any]:
@@ -200,12 +197,19 @@ class StepFunction(Generic[Arguments, Value]):
         """Return the step as a method of ``owner``."""
         if owner is None:
             return self
-        return StepFunction(self.function.__get__(owner), self.retries, self.resources)
+        return StepFunction(self.function.__get__(owner), self.retries, self.spill_dir, self.resources)
 
-    def options(self, *, retries: int | None = None, **resources: Any) -> StepFunction[Arguments, Value]:
+    def options(
+        self, *, retries: int | None = None, spill_dir: Directory = None, **resources: Any
+    ) -> StepFunction[Arguments, Value]:
         """Return the same step with other options: see `step`."""
         retries = self.retries if retries is None else retries
-        return StepFunction(self.function, retries, {**self.resources, **_checked(retries, resources)})
+        _check_options(retries, spill_dir, resources)
+        return StepFunction(self.function, retries, spill_dir or self.spill_dir, {**self.resources, **resources})
+
+    def call_and_pack(self, args: Any, kwargs: Any, this: ThisStep) -> bytes:
+        """Do the step for another thread or process."""
+        return pack(this.call, call_here(self.function, args, kwargs, this), self.spill_dir)
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         """Do the step here, in this thread, or return its result if it was done."""
@@ -224,24 +228,37 @@ class StepFunction(Generic[Arguments, Value]):
         """
         claim = self._claim(args, kwargs)
         found = StepResult(claim)
-        if isinstance(claim, Claim) and claim.done is not None:
-            _settle(found.arrival, claim.outcome)
-            return found
-        beside = claim.branch.run.open if isinstance(claim, Claim) else {}
-        beside[found.arrival] = None
+        if isinstance(claim, Claim):
+            claim.branch.run.unasked[found] = None
+            if claim.done is not None:
+                settle(found.arrival, claim.outcome)
+                return found
+        run = claim.branch.run if isinstance(claim, Claim) else None
+        step = self if run is not None or self.spill_dir is None else self._without_files()
 
-        async def work() -> None:
+        async def work() -> tuple[Any, BaseException | None]:
             PLACE.set(None)
+            steps = step._steps(claim, args, kwargs, lambda *about: workshop.launch(step, *about), packed=True)
             try:
-                steps = self._steps(claim, args, kwargs, lambda *about: workshop.launch(self, *about), packed=True)
-                found.arrival.set_result(await wait_async(steps))
-            except BaseException as error:
-                found.arrival.set_exception(error)
-            finally:
-                beside.pop(found.arrival)
+                return await wait_async(steps), None
+            except BaseException as error:  # SystemExit and the like would end the event loop
+                return None, error
 
-        workshop.begin(work())
+        def end(task: Future[Any]) -> None:
+            if run is not None:
+                del run.open[found.arrival]
+            value, error = (None, run.stopped()) if run is not None and task.cancelled() else task.result()
+            found.arrival.set_result(value) if error is None else found.arrival.set_exception(error)
+
+        task = workshop.begin(work())
+        if run is not None:
+            run.open[found.arrival] = task.cancel
+        task.add_done_callback(end)
         return found
+
+    def _without_files(self) -> StepFunction[Arguments, Value]:
+        """Return the step for where its result is not kept, so that nobody would remove a file."""
+        return StepFunction(self.function, self.retries, None, self.resources)
 
     def _claim(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Claim | ThisStep:
         place = place_of(self.name)
@@ -256,7 +273,7 @@ class StepFunction(Generic[Arguments, Value]):
         """Do the step, as often as that is allowed, and keep what it comes to: ``packed`` if ``begin`` gives bytes."""
         if isinstance(claim, ThisStep):
             found = yield begin(*(yield from _arguments(args, kwargs)), claim)
-            return loads_result(found) if packed else found
+            return unpack(found) if packed else found
         run, failures, deaths = claim.branch.run, 0, 0
         with run.noting(claim):
             if claim.done is not None:
@@ -268,7 +285,7 @@ class StepFunction(Generic[Arguments, Value]):
                 try:
                     with run.at(claim):
                         found = yield begin(args, kwargs, this)
-                    data = found if packed else pack(claim.call, found)
+                    data = found if packed else pack(claim.call, found, self.spill_dir)
                     fitting(run.coordinator, f"what {claim.call} has returned", data)
                     break
                 except Exception as error:
@@ -281,7 +298,7 @@ class StepFunction(Generic[Arguments, Value]):
                 if (more := failures + deaths - AT_ONCE) > 0:
                     yield run.rest(min(LONGEST_REST, FIRST_REST * 2 ** min(more - 1, 30)))
             yield from run.store(claim, True, data)
-            return loads_result(data) if packed else found
+            return claim.unpack(data) if packed else found
 
 
 def place_of(name: str) -> Branch | ThisStep:
@@ -299,8 +316,24 @@ def place_of(name: str) -> Branch | ThisStep:
 def _shown(argument: Any) -> Any:
     """Return what stands for an argument where calls are compared."""
     if type(argument) is StepResult:
-        return f"the result of {argument.claim.call}"
+        argument._asked()
+        return _Earlier(argument.claim)
+    if type(argument) in (list, tuple) and argument and isinstance(argument[0], workshop.references):
+        return [_shown(each) for each in argument]
     return type(argument).__name__ if isinstance(argument, workshop.references) else argument
+
+
+class _Earlier:
+    """An argument that is the result of another step. It counts by that step's place: words may hold addresses."""
+
+    def __init__(self, claim: Claim | ThisStep) -> None:
+        self._call, self._key = claim.call, claim.key if isinstance(claim, Claim) else ""
+
+    def __reduce__(self) -> str:
+        return self._key
+
+    def __repr__(self) -> str:
+        return self._call
 
 
 def _arguments(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[tuple[tuple[Any, ...], dict[str, Any]]]:
@@ -318,9 +351,11 @@ def _arguments(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[tuple[tup
 def step(function: Callable[Arguments, Value]) -> StepFunction[Arguments, Value]: ...
 @overload
 def step(
-    *, retries: int = 0, **resources: Any
+    *, retries: int = 0, spill_dir: Directory = None, **resources: Any
 ) -> Callable[[Callable[Arguments, Value]], StepFunction[Arguments, Value]]: ...
-def step(function: Callable[..., Any] | None = None, *, retries: int = 0, **resources: Any) -> Any:
+def step(
+    function: Callable[..., Any] | None = None, *, retries: int = 0, spill_dir: Directory = None, **resources: Any
+) -> Any:
     """Mark a function as a step of runs (`Flow`): there it is done once, and its result is kept.
 
     Called as usual it runs in place. ``fetch.remote(url)`` begins it as a Ray task and returns at once; ``result()``
@@ -332,26 +367,31 @@ def step(function: Callable[..., Any] | None = None, *, retries: int = 0, **reso
     Args:
         function: The function, where ``@rayraft.step`` stands without brackets.
         retries: How often it is tried again after an exception, after longer and longer rests.
+        spill_dir: A directory that all machines share. Results from 100 KiB on are kept in files there, not by the
+            group, and may have any size. The files are removed when the run has ended well, or is forgotten.
         resources: What its Ray task needs, as for ``ray.remote``: ``num_cpus=4``, ``num_gpus=1``, ``resources={...}``.
     """
-    _checked(retries, resources)
+    _check_options(retries, spill_dir, resources)
 
     def mark(function: Callable[..., Any]) -> StepFunction[Any, Any]:
         if isinstance(function, StepFunction) or not hasattr(function, "__qualname__"):
             raise BadCall(f"@rayraft.step marks a function, not {function!r}")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise BadCall(f"{function.__qualname__} yields its results, and a step is kept as a whole: return a list")
-        return StepFunction(function, retries, resources)
+        return StepFunction(function, retries, spill_dir, resources)
 
     return mark if function is None else mark(function)
 
 
-def _checked(retries: int, resources: dict[str, Any]) -> dict[str, Any]:
+def _check_options(retries: int, spill_dir: Directory, resources: dict[str, Any]) -> None:
+    if spill_dir is not None and (not isinstance(spill_dir, (str, os.PathLike)) or "://" in str(spill_dir)):
+        raise BadCall(
+            f"spill_dir is the path of a directory, not {spill_dir!r}: mount a bucket, or write there yourself"
+        )
     if not isinstance(retries, int) or retries < 0 or not NOT_OURS.isdisjoint(resources):
         raise BadCall(
             f"a step takes retries=, a number from 0 on, and what its task needs, not {retries!r}, {resources}"
         )
-    return resources
 
 
 def wait(steps: Iterable[StepResult]) -> list[Any]:
@@ -360,6 +400,7 @@ def wait(steps: Iterable[StepResult]) -> list[Any]:
     for each in steps:
         if not isinstance(each, StepResult):
             raise BadCall(f"rayraft.wait takes what step.remote(...) returns, not {each!r:.100}")
+        each._asked()
     return [each.result() for each in steps]
 
 

@@ -140,8 +140,11 @@ def actor_names() -> list[str]:
 class Groups(dict[str, list[NodeId]]):
     """The groups of a Ray cluster, each with the ids of its nodes."""
 
-    def __init__(self, nodes: Iterable[Key], hosted: Mapping[Key, tuple[ActorHandle, Vitals | None]]) -> None:
+    def __init__(
+        self, nodes: Iterable[Key], hosted: Mapping[Key, tuple[ActorHandle, Vitals | None]], actors: Iterable[str] = ()
+    ) -> None:
         """``nodes`` have actors of their own. ``hosted`` has the hosts of the others, and how these nodes are."""
+        self.actors = frozenset(actors)  # the names of all
         self._hosted = {key: found for key, found in hosted.items() if key not in nodes}
         for group, node in sorted([*nodes, *self._hosted]):
             self.setdefault(group, []).append(node)
@@ -167,7 +170,7 @@ def list_groups() -> Groups:
     """Return the groups of this Ray cluster, with the ids of their nodes."""
     names = actor_names()
     parts = [name.rpartition(":") for name in names]
-    return Groups({(group, int(node)) for group, _, node in parts if node.isdecimal()}, _find_hosted(names))
+    return Groups({(group, int(node)) for group, _, node in parts if node.isdecimal()}, _find_hosted(names), names)
 
 
 def _find_hosted(names: Iterable[str]) -> dict[Key, tuple[ActorHandle, Vitals | None]]:

@@ -20,8 +20,18 @@ import ray
 from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, NoQuorum, NoSuchGroup, NotEnoughMachines
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.cluster import Cluster
+from rayraft.ray.flows import keep_workers
 from rayraft.ray.leaving import leaving
-from rayraft.ray.names import NAMESPACE, Groups, find_nodes, find_supervisor, list_groups, supervisor_name, whole_of
+from rayraft.ray.names import (
+    NAMESPACE,
+    Groups,
+    find_nodes,
+    find_supervisor,
+    list_groups,
+    supervisor_name,
+    whole_of,
+    worker_names,
+)
 from rayraft.ray.operate.actors import create_actor, creating, gather, renew_process
 from rayraft.ray.operate.group import newest_log, serving_leader
 from rayraft.ray.operate.members import Home, Members, places_of, spec_like
@@ -116,6 +126,7 @@ class GroupSupervisor:
         self._group, self._rules, self._listing = group, rules, listing
         self._knowledge = Knowledge()
         self._looks = 0
+        self._has_workers = False
         self._decision = Decision()
         self._calm_until = 0.0
         self._machines: frozenset[str] = frozenset()  # those that were up at the last look
@@ -141,7 +152,9 @@ class GroupSupervisor:
                 self._stopped.wait(CALM_SECONDS)
                 continue
             try:
-                look = Look(Cluster(self._group, find_nodes(self._group, self._listing.groups())), self._knowledge)
+                groups = self._listing.groups()
+                look = Look(Cluster(self._group, find_nodes(self._group, groups)), self._knowledge)
+                self._replace_workers(groups)
                 self._decision = decide(look.view, self._rules, time.monotonic())
                 if (step := self._decision.step) is not None and not self._stopped.is_set():
                     self._steps.append(f"{time.strftime('%H:%M:%S')} {step}")
@@ -158,6 +171,13 @@ class GroupSupervisor:
                 self._error = f"{type(error).__name__}: {error}"
             self._looks += 1
             self._stopped.wait(self._listing.pause)
+
+    def _replace_workers(self, groups: Groups) -> None:
+        """Bring back the workers for runs of functions, if there were any: after ``ray.kill`` Ray does not."""
+        there = [name in groups.actors for name in worker_names(self._group)]
+        self._has_workers |= any(there)
+        if self._has_workers and not all(there) and not self._stopped.is_set():
+            keep_workers(self._group)
 
     def _is_calm(self) -> bool:
         """Return whether nobody need ask the nodes: all was well lately, and still is as far as their hosts know."""

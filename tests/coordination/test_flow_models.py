@@ -122,6 +122,14 @@ class Model(RuleBasedStateMachine):
         assert run(self.machine, "record_step", ticket, key, "call()", b"mark", True, b"result")
         done.append(key)
 
+    @precondition(lambda self: self.has)
+    @rule(data=st.data(), process=st.sampled_from(PROCESSES))
+    def adopt(self, data: st.DataObject, process: str) -> None:
+        former, ticket = data.draw(st.sampled_from([*self.has])), self.new_ticket(process)
+        self.waits[ticket] = self.has.pop(former)
+        self.got(ticket, run(self.machine, "adopt_run", RUNS, ticket, former, self.clock))
+        assert run(self.machine, "adopt_run", RUNS, self.new_ticket(process), former, self.clock) is False
+
     @rule(process=st.sampled_from(PROCESSES))
     def record_without_a_run(self, process: str) -> None:
         ticket = self.new_ticket(process)

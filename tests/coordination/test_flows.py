@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import threading
 import time
+import urllib.error
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+from datetime import datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +18,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination import flow, pauses, steps
 from rayraft.coordination.flow import Flow
-from rayraft.coordination.journal import PLACE, Branch
+from rayraft.coordination.journal import FREE_SLOT, PLACE, Branch
 from rayraft.coordination.pauses import receive, sleep
 from rayraft.coordination.steps import launch_here, step, this_step, wait, workshop
 from rayraft.errors import BadCall, BadConfiguration, FlowStopped
@@ -242,6 +246,40 @@ def test_a_step_can_take_what_another_one_will_return(processes: Processes) -> N
     assert log == ["a", "a", "b"]
 
 
+def test_a_step_is_known_again_although_its_arguments_lie_elsewhere(processes: Processes) -> None:
+    class Plain:
+        """Is shown with its address."""
+
+    _, coord = processes.new()
+    first, size = step(lambda _: "a"), step(lambda _, text: len(text))
+
+    def main(plain: Plain) -> Any:
+        return do(size(threading.Lock(), do.remote(first.remote(plain))))
+
+    one, other = Plain(), Plain()
+    crash(Flow(coord, "chain", main, one), before=1)
+    assert Flow(coord, "chain", main, other).result() == 1
+    assert log == ["a", 1]
+
+
+def test_steps_beside_a_cancelled_run_are_cancelled(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def launch(*_: Any) -> None:
+        try:
+            log.do("begun")
+            await asyncio.Event().wait()
+        finally:
+            log.do("cancelled")
+
+    monkeypatch.setattr(workshop, "launch", launch)
+    _, coord = processes.new()
+    works = Thread(Flow(coord, "main", lambda: wait([do.remote(1), do.remote(2)])).result)
+    until(lambda: len(log) == 2)
+    Flow(coord, "main").cancel()
+    with pytest.raises(CancelledError):
+        works.result()
+    until(lambda: log.count("cancelled") == 2)
+
+
 async def branch(name: str, pause: float) -> str:
     found = ""
     for number in range(3):
@@ -368,7 +406,7 @@ def test_a_run_that_failed_goes_on_at_the_step_that_failed(processes: Processes)
 
 def test_an_error_spares_what_was_done_beside_it(processes: Processes) -> None:
     _, coord = processes.new()
-    wrong = {3}
+    wrong = {3, 5, 6}
 
     @step
     def charge(customer: int) -> int:
@@ -381,10 +419,82 @@ def test_an_error_spares_what_was_done_beside_it(processes: Processes) -> None:
 
     with pytest.raises(ValueError, match="3"):
         Flow(coord, "charge", main).result()
-    assert sorted(log.take()) == [0, 1, 2, 4, 5, 6, 7]
+    assert sorted(log.take()) == [0, 1, 2, 4, 7]
     wrong.clear()
     assert Flow(coord, "charge", main).result() == [*range(8)]
-    assert log == [3]
+    assert sorted(log) == [3, 5, 6]
+
+
+class Refused(Exception):
+    def __init__(self, code: int, *, connection: Any = None) -> None:
+        super().__init__(f"refused with {code}")
+        self.code, self.connection = code, connection
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: Refused(404),
+        lambda: Refused(404, connection=threading.Lock()),
+        lambda: urllib.error.HTTPError("here", 404, "Not Found", {}, None),
+        lambda: json.JSONDecodeError("no value", " " * (17 << 20), 3),
+        lambda: FileNotFoundError(2, "No such file", "data.csv"),
+    ],
+)
+def test_an_error_is_the_same_when_the_function_runs_again(processes: Processes, make: Any) -> None:
+    _, coord = processes.new()
+    seen = []
+
+    @step
+    def fail() -> None:
+        raise make()
+
+    def main() -> None:
+        try:
+            fail()
+        except Exception as error:
+            seen.append((type(error), str(error), vars(error).get("code")))
+        do("end")
+
+    crash(Flow(coord, "main", main), before="end")
+    Flow(coord, "main", main).result()
+    assert seen == [(type(make()), str(make()), vars(make()).get("code"))] * 2
+
+
+@step
+def refuse() -> None:
+    raise Refused(log.do(500))
+
+
+def test_an_error_that_nobody_asks_for_ends_the_run(processes: Processes) -> None:
+    _, coord = processes.new()
+    with pytest.raises(Refused):
+        Flow(coord, "main", lambda: until(refuse.remote().done)).result()
+
+
+def test_to_ask_for_an_error_does_not_repeat_its_step(processes: Processes, kept: None) -> None:
+    _, coord = processes.new()
+    run = Flow(coord, "main", lambda: refuse()).start()
+    with pytest.raises(Refused):
+        serve(coord)
+    for asks in (run, run, Flow(coord, "main")):
+        with pytest.raises(Refused) as raised:
+            asks.result()
+        assert "in refuse" in str(raised.value.__cause__)
+    assert log == [500]
+    assert coord.look("flow/runs")["kept"], "a group that is started again has workers for a retry"
+
+
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, asyncio.CancelledError])
+def test_no_exception_sends_a_run_from_worker_to_worker(processes: Processes, kept: None, kind: type) -> None:
+    def main() -> None:
+        raise kind
+
+    _, coord = processes.new()
+    run = Flow(coord, "main", main).start()
+    with pytest.raises(FlowStopped, match=kind.__name__):
+        serve(coord)
+    assert run.status()["state"] == "failed"
 
 
 def test_who_waits_gets_the_error_too(group: Solo, processes: Processes) -> None:
@@ -411,6 +521,52 @@ def test_what_cannot_be_kept_is_refused(processes: Processes, make: Any) -> None
     _, coord = processes.new()
     with pytest.raises(BadCall, match="has returned"):
         Flow(coord, "main", lambda: step(lambda: make())() and None).result()
+
+
+# --- large results ----------------------------------------------------------------------------------------------------
+
+
+@step
+def large(size: int) -> bytes:
+    return bytes(log.do(size))
+
+
+def sizes(directory: Path) -> Any:
+    spilled = large.options(spill_dir=directory)
+    try:
+        found = [spilled(17 << 20), spilled.remote(1 << 20).result(), spilled(5)]
+    except Exception:
+        return "a lost file is no error of the step"
+    do("end")
+    return [len(each) for each in found]
+
+
+def test_large_results_lie_in_files_as_long_as_they_are_needed(processes: Processes, tmp_path: Path) -> None:
+    _, coord = processes.new()
+    run = Flow(coord, "sizes", sizes, tmp_path)
+    crash(run, before="end")
+    assert len([*tmp_path.iterdir()]) == 2
+    assert run.result() == [17 << 20, 1 << 20, 5]
+    assert log == [17 << 20, 1 << 20, 5, "end"]
+    assert not [*tmp_path.iterdir()]
+    run.forget()
+    crash(run, before="end")
+    run.forget()
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize("harm", [Path.unlink, lambda path: path.write_bytes(b"other")])
+def test_a_lost_file_stops_the_run(processes: Processes, tmp_path: Path, harm: Any) -> None:
+    _, coord = processes.new()
+    crash(Flow(coord, "sizes", sizes, tmp_path), before="end")
+    harm(path := min(tmp_path.iterdir(), key=lambda path: path.stat().st_size))
+    log.clear()
+    for _ in range(2):
+        with pytest.raises(FlowStopped, match=rf"large\(1048576\) .*{path.name}.*run\.retry"):
+            Flow(coord, "sizes", sizes, tmp_path).result()
+    assert Flow(coord, "sizes").retry()
+    assert Flow(coord, "sizes").result() == [17 << 20, 1 << 20, 5]
+    assert log == [1 << 20, "end"]
 
 
 # --- edited code ------------------------------------------------------------------------------------------------------
@@ -519,6 +675,65 @@ def test_a_run_waits_for_a_message(
     worker.result()
     assert run.result() == "ask: yes {'by': 'ann'}"
     assert log == ["ask"]
+
+
+def test_a_run_is_put_down_when_nothing_else_goes_on_in_it(
+    processes: Processes, kept: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pauses, "PATIENCE", 0.001)
+    _, coord = processes.new()
+
+    @step
+    def ask() -> None:
+        until(lambda: "slot" in log)
+
+    async def main() -> Any:
+        await asyncio.gather(branch("a", 0), branch("b", 0))
+        do.remote(ask.remote())
+        return await receive.remote(), step(lambda: this_step().attempt)()
+
+    run = Flow(coord, "main", main).start()
+    Thread(lambda: (FREE_SLOT.set(lambda: log.do("slot")), serve(coord))).result()
+    assert (run.status()["state"], run.status()["steps"]) == ("resting", 8)
+    run.send("yes")
+    serve(coord)
+    assert run.result() == ("yes", 1)
+
+
+def test_the_step_after_a_sleep_is_a_first_attempt(group: Solo, processes: Processes, kept: None) -> None:
+    _, coord = processes.new()
+
+    def main() -> int:
+        sleep(datetime.now() + timedelta(days=1))  # another moment each time: the first one counts
+        return step(lambda: this_step().attempt)()
+
+    run = Flow(coord, "main", main).start(datetime.now())
+    serve(coord)
+    with pytest.MonkeyPatch.context() as patch:
+        clock = time.time
+        patch.setattr("time.time", lambda: clock() + 2 * 86400)
+        serve(coord)
+    assert run.result() == 1
+
+
+def test_a_run_that_waits_for_a_message_can_be_cancelled(group: Solo, processes: Processes) -> None:
+    _, coord = processes.new()
+    works = Thread(Flow(coord, "main", lambda: receive()).result)
+    until(lambda: group.do(lambda: getattr(group.object._places.get("flow/runs"), "listeners", None)))
+    Flow(coord, "main").cancel()
+    with pytest.raises(CancelledError):
+        works.result()
+
+
+def test_the_work_goes_on_after_a_timeout(processes: Processes) -> None:
+    _, coord = processes.new()
+    assert Flow(coord, "count", count, 3).result(timeout=30) == 3
+    run = Flow(coord, "main", lambda: receive())
+    with pytest.raises(TimeoutError, match="it is working"):
+        run.result(timeout=0.01)
+    run.send("late")
+    until(lambda: run.status()["state"] == "done")
+    assert run.result(timeout=0) == "late"
 
 
 def test_a_message_may_not_come(processes: Processes) -> None:

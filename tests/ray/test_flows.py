@@ -15,6 +15,7 @@ import pytest
 import ray
 
 import rayraft
+from rayraft.ray.flows import AT_ONCE, SUSPECT
 from rayraft.ray.names import NAMESPACE, worker_names
 from tests.ray.support import wait_until
 
@@ -61,6 +62,38 @@ def test_workers_take_over_and_come_back_with_the_group(start_group: Start) -> N
     assert first[1] != last[1], "another process has gone on"
     assert [number for number, *_ in beside] == [2, 3, 4]
     assert len({last[1], *(process for _, process, _ in beside)}) > 1, "Ray tasks have run beside it"
+
+
+@rayraft.step
+def wait_for(path: Path) -> int:
+    wait_until(path.exists, timeout_s=PATIENCE, what="the file")
+    return rayraft.this_step().attempt
+
+
+@rayraft.step
+def die_until(attempt: int) -> None:
+    if rayraft.this_step().attempt < attempt:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+@pytest.mark.long
+def test_no_run_keeps_others_from_their_end(start_group: Start, tmp_path: Path) -> None:
+    coord = start_group(rayraft.Coordinator, "coord", supervise=True)
+    others = [rayraft.Flow(coord, f"other {number}", wait_for, tmp_path / "go").start() for number in range(2)]
+    rayraft.Flow(coord, "deadly", die_until, SUSPECT + 3).start().result(PATIENCE)
+    (tmp_path / "go").touch()
+    assert max(run.result(PATIENCE) for run in others) <= SUSPECT
+
+    def parent() -> Any:
+        return rayraft.Flow(coord, "child").result()
+
+    child = rayraft.Flow(coord, "child", lambda: rayraft.receive()).start()
+    parents = [rayraft.Flow(coord, f"parent {number}", parent).start() for number in range(2 * AT_ONCE + 1)]
+    wait_until(lambda: parents[-1].status()["state"] == "working", timeout_s=PATIENCE, what="more runs than slots")
+    for name in worker_names("coord"):
+        ray.kill(ray.get_actor(name, namespace=NAMESPACE))  # for good: the supervisor makes new ones
+    child.send("hello")
+    assert {run.result(PATIENCE) for run in parents} == {"hello"}
 
 
 PROGRAM = """

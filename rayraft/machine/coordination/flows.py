@@ -84,7 +84,7 @@ class Flows(Setbacks):
     def plan(self, name: str, code: bytes, keep: bool, delay: float, desk: Desk) -> bool:
         """Make a run known, or let one that nobody works on go on with other code. Return whether it is known.
 
-        Without ``code``, one that has failed after an edit goes on with what it had before.
+        Without ``code``, one that was stopped by an edit goes on with what it had before.
         """
         run = self.runs.get(name)
         if run is None:
@@ -97,8 +97,9 @@ class Flows(Setbacks):
             return bool(code)
         if code and self.state(name) not in (WORKING, DONE) and code != run.code:
             run.code, run.former = code, (run.former or run.code) if run.steps else b""
-        elif not code and self.state(name) == FAILED and run.former:
+        elif not code and self.state(name) == FAILED and run.former and not run.again[1]:
             run.code, run.former = run.former, b""
+            self._try_again(name, desk, told=False)
         run.kept = run.kept or keep
         if keep and self._has_failed(name):
             self._try_again(name, desk, told=False)
@@ -125,6 +126,14 @@ class Flows(Setbacks):
             return self._give(ticket, name, desk)
         self.asking[ticket] = name, works
         return None
+
+    def adopt(self, ticket: str, former: str, desk: Desk) -> list[Any] | bool:
+        """Give a ticket the run that ``former`` has and has not begun with. Return False if that has none."""
+        if former not in self.taken:
+            return False
+        name = self._take_back(former, desk)
+        self.runs[name].begun -= 1
+        return self._give(ticket, name, desk)
 
     def _offer(self, name: str, desk: Desk) -> None:
         """Have somebody work on a run that nobody works on."""
@@ -181,6 +190,7 @@ class Flows(Setbacks):
             return False
         name = self._take_back(ticket, desk)
         self.failures.pop(name, None)
+        self.runs[name].begun = 0  # no step is under way
         if listens and self.runs[name].mail:
             self._offer(name, desk)
         else:
@@ -197,9 +207,11 @@ class Flows(Setbacks):
         self.limits.pop(ticket, None)
         run = self.runs[name]
         run.ticket, run.doing, run.since = "", [], now()
-        for each in (ticket, *[each for each, (own, *_) in self.listeners.items() if own == ticket]):
-            self.listeners.pop(each, None)
-            desk.end(each)
+        for listener in [each for each, (own, *_) in self.listeners.items() if own == ticket]:
+            del self.listeners[listener]
+            desk.tell(listener, False)
+            desk.end(listener)
+        desk.end(ticket)
         return name
 
     def end(
@@ -256,6 +268,7 @@ class Flows(Setbacks):
             for name in [*self.resting]:
                 if self.runs[name].until is not None:
                     self._put_down(name, self.runs[name].until, self.runs[name].listens)
+            self.dues = sorted({each[2]: each for each in self.dues if self.resting.get(each[2]) == each[0]}.values())
 
     # --- what people do -----------------------------------------------------------------------------------------------
 
@@ -360,7 +373,7 @@ class Flows(Setbacks):
 
     def summary(self) -> dict[str, Any]:
         states = [self.state(name) for name in self.runs]
-        kept = sum(run.kept and run.outcome is None for run in self.runs.values())
+        kept = sum(run.kept and self.state(name) != DONE for name, run in self.runs.items())  # others can be retried
         workers = [process_of(ticket) for ticket in self.taken]
         return {**{state: states.count(state) for state in dict.fromkeys(states)}, "kept": kept, "workers": workers}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, TypeVar
 
-from rayraft.machine.coordination.flows import WORKING, Flows
+from rayraft.machine.coordination.flows import Flows
 from rayraft.machine.coordination.work import Work
 from rayraft.machine.marks import command, query
 
@@ -32,7 +32,7 @@ class Runs(Work):
         """Have workers that Ray keeps do a run. Return whether there are any; None if it is not known what to do."""
         flows = self._flows(clock)
         known = flows.plan(run, code, True, delay, self)
-        return self._settled(bool(flows.workers) or flows.state(run) == WORKING if known else None)
+        return self._settled(bool(flows.workers or flows.taken) if known else None)
 
     @command
     def join_run(
@@ -44,6 +44,15 @@ class Runs(Work):
         if run:
             flows.plan(run, code, False, 0.0, self)
         answer = flows.ask(ticket, run, works, again, self)
+        if answer is False:
+            self.end(ticket)
+        return self._settled(answer)
+
+    @command
+    def adopt_run(self, name: str, ticket: str, former: str, clock: float) -> list[Any] | bool:
+        """Take over the run of another ticket. Return False if that has none."""
+        self._note(ticket, name)
+        answer = self._flows(clock).adopt(ticket, former, self)
         if answer is False:
             self.end(ticket)
         return self._settled(answer)
