@@ -16,6 +16,9 @@ GOOD = [
     Worked(2.1, "b", "done", "job a.1"),
     Worked(3.2, "a", "locked", "one", token=7, began=3.1),
     Worked(3.4, "b", "locked", "one", token=9, began=3.3),
+    Worked(3.5, "a", "started", "a.3"),
+    Worked(3.6, "", "saw", "step 3 of a.3", token=5),
+    Worked(3.7, "", "saw", "step 3 of a.3", token=5),
 ]
 LEFT = ["a.2"]
 
@@ -37,6 +40,8 @@ def test_good_work_has_no_problem() -> None:
         (Worked(4.0, "c", "done", "job a.1"), LEFT, "acknowledged 2 times"),
         (Worked(4.0, "c", "died"), ["a.2", "a.1"], "job a.1 was done, and was still in the queue"),
         (Worked(4.0, "c", "died"), [], "job a.2 is lost"),
+        (Worked(4.0, "", "saw", "step 3 of a.3", token=6), LEFT, "step 3 of a.3 had 2 results"),
+        (Worked(4.0, "c", "started", "c.1"), LEFT, "run c.1 has not ended"),
         (Worked(3.35, "c", "locked", "one", token=8, began=3.15), LEFT, "had the lock at the same time"),
         (Worked(9.0, "c", "locked", "one", token=8, began=8.0), LEFT, "had the lock at the same time"),
     ],

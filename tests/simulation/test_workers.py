@@ -12,6 +12,7 @@ from rayraft.lab.simulation import SimulationFailed, simulate
 from rayraft.lab.simulation.plan import Fault
 from rayraft.lab.simulation.workers import Worker
 from rayraft.machine.coordination.coordinator import Coordinator
+from rayraft.machine.coordination.flows import Flows
 from rayraft.machine.coordination.jobs import Jobs
 from rayraft.machine.coordination.lines import Line
 from rayraft.machine.feed import Feed
@@ -33,6 +34,8 @@ def test_the_invariants_hold() -> None:
     assert faults["locks taken over"] > SEEDS
     assert faults["jobs done"] > SEEDS
     assert faults["events missed"] > SEEDS / 4
+    assert faults["steps done"] > SEEDS
+    assert faults["runs taken over"] > SEEDS / 4
     assert faults["given up"]
     assert faults[Fault.WALL_CLOCK.value]
 
@@ -125,8 +128,24 @@ def who_is_cut_off_does_not_notice_it(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Worker, "_be_trusted", lambda self, asked, news: None)
 
 
+def the_run_of_a_dead_worker_stays_pending(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Flows, "_set_back", lambda self, name, ticket, error: False)
+
+
+def a_run_sleeps_for_ever(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Flows, "wake", lambda self, desk: [*self._rested()])
+
+
+def the_next_worker_begins_a_run_anew(patch: pytest.MonkeyPatch) -> None:
+    offer = Flows._offer
+    patch.setattr(Flows, "_offer", lambda self, name, desk: self.runs[name].steps.clear() or offer(self, name, desk))
+
+
 # What each breaks, and a seed that shows it.
 PLANTED = {
+    the_run_of_a_dead_worker_stays_pending: ("liveness", 0),
+    a_run_sleeps_for_ever: ("liveness", 0),
+    the_next_worker_begins_a_run_anew: ("a step once", 0),
     a_closed_connection_is_taken_for_a_death: ("one holder", 3),
     who_is_cut_off_does_not_notice_it: ("one holder, or one acknowledgement", 6),
     two_have_the_lock: ("one holder", 0),

@@ -1,7 +1,8 @@
-"""The workers of a chaos run: they lock, queue and work off a ledger, while faults strike and some of them die.
+"""The workers of a chaos run: they lock, queue, work off a ledger and start runs, while faults strike and some die.
 
 Their coordinator is a group of its own on the same machines. In the end every job and every part must be done, none of
-them acknowledged twice, and the tokens of a lock must have grown with its holders.
+them acknowledged twice, and the tokens of a lock must have grown with its holders. Every run must be over
+without anybody asking for it, and its function must have got the same result of a step each time.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
@@ -29,10 +31,32 @@ NODES: Final = 3
 LOCK, JOBS, LEDGER = "one", "jobs", "ledger"
 PARTS: Final = 20  # that are planned at a time
 DEATH: Final = 0.01  # the probability that a worker dies in the middle of its work
+STEPS, RUN_EVERY = 4, 5.0  # of a run, and the seconds between two that a worker starts
 TTL: Final = 20.0  # so that a machine that was switched off does not hold up all others
 PAUSE_SECONDS: Final = 0.05
 TIMEOUT_SECONDS: Final = 10.0
 REST_SECONDS: Final = 180.0  # for the work that is left in the end: until then the dead have let go
+
+
+@rayraft.step
+def draw(_: int) -> int:
+    """Return something else each time, or die."""
+    if random.random() < DEATH:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return secrets.randbits(62)
+
+
+@cache
+def _journal_in(directory: Path) -> Journal:
+    return Journal(directory / f"work-runs-{secrets.token_hex(4)}.jsonl")
+
+
+def run_steps(name: str, directory: Path) -> None:
+    for number in range(STEPS):
+        if number == STEPS // 2:
+            rayraft.sleep(2)
+        drawn = draw(number)
+        _journal_in(directory).write(Worked(time.monotonic(), "", "saw", f"step {number} of {name}", drawn))
 
 
 class Worker:
@@ -42,7 +66,7 @@ class Worker:
         self._name = f"work-m{machine}-{secrets.token_hex(3)}"
         self._journal, self._stop = Journal(directory / f"{self._name}.jsonl"), directory / stop
         self._dice = random.Random(self._name)
-        self._count = 0
+        self._count, self._next_run = 0, 0.0
         threading.Thread(target=self._work, daemon=True).start()
 
     def ready(self) -> bool:
@@ -50,7 +74,7 @@ class Worker:
 
     def _work(self) -> None:
         coord = connect(GROUP, TIMEOUT_SECONDS)
-        deeds: list[Callable[[rayraft.Handle], None]] = [self._lock, self._put, self._take, self._do_part]
+        deeds: list[Callable[[rayraft.Handle], None]] = [self._lock, self._put, self._take, self._do_part, self._start]
         while not self._stop.exists():
             try:
                 self._dice.choice(deeds)(coord)
@@ -96,6 +120,13 @@ class Worker:
             self._may_die()
             self._finish(part, f"part {part.key}")
 
+    def _start(self, coord: rayraft.Handle) -> None:
+        if time.monotonic() >= self._next_run:
+            self._count, self._next_run = self._count + 1, time.monotonic() + RUN_EVERY
+            name = f"{self._name}.{self._count}"
+            rayraft.Flow(coord, name, run_steps, name, self._stop.parent).start()
+            self._note("started", name)
+
     def _finish(self, task: Any, what: str) -> None:
         self._note("finishes", what)
         try:
@@ -120,7 +151,13 @@ class Work:
     @property
     def counts(self) -> dict[str, int]:
         """How often each thing was done."""
-        names = {"locked": "locks taken", "put": "jobs put", "done": "jobs and parts done", "died": "workers killed"}
+        names = {
+            "locked": "locks taken",
+            "put": "jobs put",
+            "done": "jobs and parts done",
+            "started": "runs started",
+            "died": "workers killed",
+        }
         found = Counter(record.deed for record in self._records)
         return {name: found[deed] for deed, name in names.items()}
 
@@ -131,6 +168,11 @@ class Work:
         found += [f"job {job} was done, and was still in the queue" for job in left if done[f"job {job}"]]
         lost = {f"job {job}" for job in self._all("put")} - finishing - {f"job {job}" for job in left}
         found += [f"{job} is lost" for job in sorted(lost)]
+        results = Counter(what for what, _ in {(each.what, each.token) for each in self._records if each.deed == "saw"})
+        found += [f"{what} had {count} results" for what, count in results.items() if count > 1]
+        found += [
+            f"run {run} has not ended" for run in self._all("started") if not results[f"step {STEPS - 1} of {run}"]
+        ]
         locked = sorted((record for record in self._records if record.deed == "locked"), key=lambda each: each.token)
         for earlier, later in pairwise(locked):
             if earlier.token == later.token or earlier.at > later.began:
@@ -169,6 +211,10 @@ def finish_work() -> list[str]:
     for part in rayraft.Progress(coord, LEDGER):
         with part:
             pass
+    while runs := {run: told["state"] for run, told in coord.runs(limit=0).items() if told["state"] != "done"}:
+        if time.monotonic() > deadline:
+            raise RayraftError(f"runs are left: {runs}")
+        time.sleep(1.0)
     counts = rayraft.Progress(coord, LEDGER).counts()
     if jobs.qsize() or jobs.taken() or counts["todo"] or counts["doing"]:
         raise RayraftError(f"work is left: {jobs.qsize()} jobs, {jobs.taken()} taken, parts {counts}")

@@ -1,4 +1,4 @@
-"""Simulated processes that lock, queue and watch. They die, fall asleep or are cut off, as the nodes do."""
+"""Simulated processes that lock, queue, watch and work on runs. They die, fall asleep or are cut off."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from rayraft.lab.simulation.node import Ask, ClientCall, World
 from rayraft.lab.simulation.plan import SILENCE, stream
 from rayraft.lab.simulation.record import Record
 from rayraft.machine.calls import Raised, decode_results, encode_call
+from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.feed import FROM_NOW, News, Poll, decode_news, decode_value, encode
 from rayraft.machine.requests import RequestKey, Status, encode_request
 from rayraft.raft.types import NodeId
@@ -21,8 +22,10 @@ LOCKS = ("lock/north", "lock/south")
 GPUS = "semaphore/gpus"
 SIZES = (2, 1)  # that it has in turn
 QUEUE = "queue/jobs"
+MAY_WAIT = ("acquire", "take", "join_run")
 TTL = 1.5
 TELL_EVERY = 1.0
+STEPS, OPEN_RUNS = 3, 3  # of a run, and how many runs may be under way
 
 
 @dataclass(slots=True)
@@ -33,6 +36,7 @@ class Grip:
     token: int = 0
     job: Any = None
     until: float = float("inf")
+    run: str = ""
 
 
 class Floor:
@@ -45,6 +49,8 @@ class Floor:
     4. Whole watch: a watch gets every event in the order of the log, or is told that it has missed some.
     5. The dead let go: in the end nothing waits for a process that has ended, or for one that has given up.
     6. No more than there is: of a semaphore that is resized, no more is held than it ever had.
+    7. A step once: a run has one worker, and what a step was acknowledged with stays its result.
+    8. Somebody goes on: in the end every run is over that was started for workers.
     """
 
     def __init__(self, world: World) -> None:
@@ -55,15 +61,17 @@ class Floor:
         self.offered: dict[Any, None] = {}  # and all that may be
         self.done: set[Any] = set()
         self.finishing: set[Any] = set()  # jobs that are done, or will be when the command arrives
+        self.runs = 0  # how many were named
+        self.steps: dict[str, dict[str, bytes]] = {}  # of each run, the results that were acknowledged
         self._newest: dict[str, int] = {}
         self._tell()
 
     def got(self, worker: Worker, grip: Grip) -> None:
         believers = [other for other in self.workers for held in other.held.values()
-                     if held.place == grip.place and other.believes(held)]  # fmt: skip
-        if grip.place in LOCKS and len(believers) > 1:
+                     if (held.place, held.run) == (grip.place, grip.run) and other.believes(held)]  # fmt: skip
+        if (grip.place in LOCKS or grip.run) and len(believers) > 1:
             names = " and ".join(other.name for other in believers)
-            raise self.world.invariants.fail("one holder", f"{names} have {grip.place}")
+            raise self.world.invariants.fail("one holder", f"{names} have {grip.run or grip.place}")
         if grip.place == GPUS and (users := len(believers)) > max(SIZES):
             raise self.world.invariants.fail("no more than there is", f"{worker.name} is one of {users} at {GPUS}")
         if grip.place in LOCKS:
@@ -79,6 +87,25 @@ class Floor:
             raise self.world.invariants.fail("one acknowledgement", f"{worker.name} has done job {job} after another")
         self.done.add(job)
         self.world.story.faults["jobs done"] += 1
+
+    def steps_of(self, run: str) -> int:
+        """Return how many steps a run has done, as its worker reads it, and check them."""
+        _, outcome, _, count, steps = self._shadow.coordinator.run(run) or (b"", None, "", 0, [])
+        stored = {key: step[3] for key, step in steps}
+        if outcome is None and not self.steps.get(run, {}).items() <= stored.items():
+            raise self.world.invariants.fail("a step once", f"{run} has {stored}, and had {self.steps[run]}")
+        return int(count)
+
+    def stepped(self, run: str, key: str, result: bytes) -> None:
+        if self.steps.setdefault(run, {}).setdefault(key, result) != result:
+            raise self.world.invariants.fail("a step once", f"step {key} of {run} was acknowledged to two workers")
+        self.world.story.faults["steps done"] += 1
+
+    @property
+    def open_runs(self) -> dict[str, str]:
+        """The states of the runs that are not over."""
+        found = self._shadow.coordinator.runs()
+        return {run: told["state"] for run, told in found.items() if told["state"] not in ("done", "failed")}
 
     def saw(self, watcher: str, poll: Poll, news: News) -> None:
         """Check the answer to a poll for all events."""
@@ -119,8 +146,8 @@ class Floor:
 
     @property
     def settled(self) -> bool:
-        """Whether nobody has or awaits anything any more."""
-        return not self._shadow.coordinator._tickets
+        """Whether nobody has or awaits anything any more, and all runs are over."""
+        return not self._shadow.coordinator._tickets and not self.open_runs
 
     def check_end(self) -> None:
         """Check that no job was lost: each is done, or waits."""
@@ -141,10 +168,11 @@ class Wish:
     ticket: str
     grip: Grip = field(default_factory=lambda: Grip(""))
     ended: Any = None  # a job that the same command ends
+    args: tuple[Any, ...] = ()
 
 
 class Worker(Client):
-    """A process that takes and gives back locks and jobs. After its end another one begins in its place."""
+    """A process that takes and gives back locks, jobs and runs. After its end another one begins in its place."""
 
     def __init__(self, world: World, record: Record, number: int, floor: Floor) -> None:
         self._floor, self._number, self._life = floor, number, 0
@@ -170,7 +198,7 @@ class Worker(Client):
 
     @property
     def idle(self) -> bool:
-        return super().idle and not self.held and not self._waits
+        return super().idle and not self.held and not self._waits and not self._floor.open_runs
 
     # --- what it does -------------------------------------------------------------------------------------------------
 
@@ -192,6 +220,9 @@ class Worker(Client):
         dice = self._dice
         if self.held and (self.stopped or dice.random() < 0.5):
             ticket = dice.choice([*self.held])
+            if self.held[ticket].run:
+                self._go_on(ticket)
+                return
             grip = self.held.pop(ticket)
             finishes = grip.job is not None and dice.random() < 0.7
             if finishes:
@@ -205,6 +236,8 @@ class Worker(Client):
         elif self.stopped:
             for ticket in [ticket for ticket in self._waits if self._floor.still_waits(ticket)][:1]:
                 self._ask("leave", ticket, self._waits.pop(ticket), ticket)
+            if not self._waits and self._position[1] != FROM_NOW and "waiting" in self._floor.open_runs.values():
+                self._serve()
         elif self._waits and dice.random() < 0.1:
             ticket = dice.choice([*self._waits])
             self._ask("put_back", ticket, self._waits.pop(ticket), ticket)  # also if its request is under way
@@ -216,7 +249,14 @@ class Worker(Client):
         self._tickets += 1
         ticket = f"{self.name}#{self._tickets}"
         what = dice.random()
-        if what < 0.5:
+        if dice.random() < 0.2:
+            if what < 0.4 and len(self._floor.open_runs) < OPEN_RUNS:
+                self._floor.runs += 1
+                run, delay = f"run {self._floor.runs}", dice.choice([0.0, 0.0, 0.5])
+                self._ask("begin_run", ticket, Grip(""), run, b"code", self.world.scheduler.now, delay)
+            else:
+                self._serve()
+        elif what < 0.5:
             lock, ttl = dice.choice(LOCKS), TTL if dice.random() < 0.4 else None
             fastest = max(self.world.plan.clock_rates[1], 1.1)
             grip = Grip(lock, until=float("inf") if ttl is None else self.world.scheduler.now + TTL / fastest)
@@ -233,6 +273,24 @@ class Worker(Client):
         else:
             self._take(dice.random() < 0.5)
 
+    def _serve(self) -> None:
+        """Ask for any run that waits, as the workers do that Ray keeps."""
+        self._tickets += 1
+        ticket = f"{self.name}#{self._tickets}"
+        self._ask("join_run", ticket, Grip(RUNS), RUNS, ticket, "", self.world.scheduler.now)
+
+    def _go_on(self, ticket: str) -> None:
+        """Do the next step of a run, put it down for a while, or end it."""
+        grip, now = self.held[ticket], self.world.scheduler.now
+        if any(wish.ticket == ticket for wish in self._wishes.values()):
+            return
+        if (done := self._floor.steps_of(grip.run)) >= STEPS:
+            self._ask("end_run", ticket, self.held.pop(ticket), ticket, True, b"result")
+        elif not self.stopped and self._dice.random() < 0.2:
+            self._ask("pause_run", ticket, self.held.pop(ticket), ticket, now + 0.5, False, now)
+        else:
+            self._ask("record_step", ticket, grip, ticket, f":{done + 1}", "step()", b"mark", True, ticket.encode())
+
     def _take(self, wait: bool, ended: tuple[str, Any] = ("", None)) -> None:
         """Ask for a job. The same request may end another one."""
         self._tickets += 1
@@ -243,8 +301,8 @@ class Worker(Client):
     def _ask(self, method: str, ticket: str, grip: Grip, *args: Any, ended: Any = None) -> None:
         self._last_number += 1
         key = self._session, self._last_number
-        self._wishes[key] = Wish(method, ticket, grip, ended)
-        if method in ("acquire", "take"):
+        self._wishes[key] = Wish(method, ticket, grip, ended, args)
+        if method in MAY_WAIT:
             self._waits[ticket] = grip
         data = encode_request(self._session, self._last_number, self._confirmed, [encode_call(method, args, {})])
         self._start(key, Open(data, None))
@@ -292,9 +350,13 @@ class Worker(Client):
             self._floor.put.add(wish.grip.job)
         elif wish.method == "finish" and result:
             self._floor.finished(self, wish.grip.job)
-        if wish.ended is not None:
+        elif wish.method == "record_step" and result:
+            self._floor.stepped(wish.grip.run, wish.args[1], wish.args[-1])
+        elif wish.method == "record_step":
+            self.held.pop(wish.ticket, None)
+        if wish.ended is not None and self.believes(wish.grip):  # else it may have been given up, and knows that
             self._floor.finished(self, wish.ended)
-        if wish.method in ("acquire", "take") and result is not None:
+        if wish.method in MAY_WAIT and result is not None:
             self._got(wish.ticket, result)
 
     def _got(self, ticket: str, answer: Any, *, later: bool = False) -> None:
@@ -304,6 +366,9 @@ class Worker(Client):
             return
         if grip.place == QUEUE:
             grip.job = answer[0]
+        elif grip.place == RUNS:
+            grip.run, grip.token, begun = answer
+            self.world.story.faults["runs taken over"] += begun > 1
         else:
             grip.token = answer
         if not self.believes(grip):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 import threading
@@ -13,16 +14,22 @@ from typing import Any, Final
 import ray
 
 from rayraft.client.handle import Handle
+from rayraft.client.identity import this_process
 from rayraft.coordination.flow import Flow
+from rayraft.coordination.pauses import sleep
 from rayraft.coordination.steps import step
-from rayraft.lab.bench.figures import cost, seconds
+from rayraft.lab.bench.figures import amount, cost, seconds
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Row
+from rayraft.lab.bench.session import reports_of
 from rayraft.lab.bench.stats import clock
+from rayraft.ray.names import NAMESPACE, worker_names
 
 TURNS: Final = 10  # of steps and of puts
 STEPS: Final = 10_000  # of the run that is started again
 WORKER_STEPS: Final = 20  # before a worker is killed
+RESTARTS: Final = 3  # of all workers that Ray keeps
+SLEEPERS, QUIET_SECONDS = 1000, 2.0
 
 
 @step
@@ -32,24 +39,28 @@ def note(_: int) -> float:
 
 
 @step
-def work(_: int) -> float:
+def work(_: int) -> tuple[str, float]:
+    """Return who has done it, and at which time of day."""
     time.sleep(0.005)
-    return clock()
+    return this_process(), time.time()
 
 
 def call_notes(count: int) -> list[float]:
     return [note(number) for number in range(count)]
 
 
-def do_work() -> list[float]:
-    return [work(number) for number in range(10 * WORKER_STEPS)]
+def do_work() -> float:
+    """Do steps until another process goes on. Return the seconds between the last step of one and the first of that."""
+    steps = pairwise(work(number) for number in itertools.count())
+    return next(later - earlier for (one, earlier), (other, later) in steps if one != other)
+
+
+def die(_: object = None) -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 class Contender:
     """A process that works on a run."""
-
-    def pid(self) -> int:
-        return os.getpid()
 
     def work(self, coord: Handle, name: str) -> None:
         Flow(coord, name, do_work).result()
@@ -67,7 +78,16 @@ def measure(coord: Handle, kv: Handle, value: bytes, kills: int, stage: Stage) -
         gaps = [_kill(coord, number, phase.advance) for number in range(1, kills + 1)]
     begin = clock()
     again = _go_on(coord, STEPS + 1)[-1] - begin
-    return of_steps(steps, puts, gaps, again)
+    with stage.phase("Killing all workers that Ray keeps"):
+        restart = median(_restart(coord, number) for number in range(min(kills, RESTARTS)))
+    with stage.phase(f"Letting {SLEEPERS:,} runs sleep"):
+        threads, entries = _let_sleep(coord)
+    return [
+        *of_steps(steps, puts, gaps, again),
+        Row("all workers are killed until a new one has done a step", {"p50": seconds("step_after_restart", restart)}),
+        Row(f"{SLEEPERS:,} runs that sleep: threads", {"p50": amount(threads)}),
+        Row(f"the same: entries of the log in {QUIET_SECONDS:g} s", {"p50": amount(entries)}),
+    ]
 
 
 def of_steps(steps: list[float], puts: list[float], gaps: list[float], again: float) -> list[Row]:
@@ -114,17 +134,48 @@ def _timed(call: Any) -> float:
 def _kill(coord: Handle, number: int, advance: Any) -> float:
     """Return the seconds from the kill of a run's worker until this process, which waits, has done the next step."""
     name = f"deadly {number}"
-    worker = ray.remote(num_cpus=0)(Contender).remote()
-    pid = ray.get(worker.pid.remote())
+    worker = ray.remote(num_cpus=0, max_concurrency=2)(Contender).remote()
     worker.work.remote(coord, name)
-    while Flow(coord, name).status().get("steps", 0) < WORKER_STEPS:
-        time.sleep(0.01)
-    found: list[float] = []
-    thread = threading.Thread(target=lambda: found.extend(Flow(coord, name, do_work).result()), daemon=True)
-    thread.start()
-    time.sleep(0.1)  # so that it waits
-    killed = clock()
-    os.kill(pid, signal.SIGKILL)
-    thread.join()
+    _wait_for_steps(run := Flow(coord, name, do_work))
+    threading.Timer(0.1, worker.__ray_call__.remote, [die]).start()  # when this process waits
+    gap: float = run.result()
     advance(number)
-    return next(at for at in found if at > killed + 0.001) - killed
+    return gap
+
+
+def _wait_for_steps(run: Flow) -> None:
+    while run.status().get("steps", 0) < WORKER_STEPS:
+        time.sleep(0.01)
+
+
+def _in_workers(coord: Handle, function: Any) -> list[Any]:
+    return [ray.get_actor(name, NAMESPACE).__ray_call__.remote(function) for name in worker_names(coord.name)]
+
+
+def _restart(coord: Handle, number: int) -> float:
+    """Return the seconds without a step when no worker is ready."""
+    _wait_for_steps(run := Flow(coord, f"kept {number}", do_work).start())
+    while any(map(_has_failed, _in_workers(coord, id))):  # one is still being started
+        time.sleep(0.1)
+    _in_workers(coord, die)
+    return run.result()  # type: ignore[no-any-return]
+
+
+def _has_failed(call: Any) -> bool:
+    return call.future().exception() is not None
+
+
+def _let_sleep(coord: Handle) -> tuple[int, int]:
+    """Return how many threads the workers keep for runs that sleep, and how many entries the group logs meanwhile."""
+    for number in range(SLEEPERS):
+        Flow(coord, f"asleep {number}", sleep, days=3).start()
+    while any(told["state"] != "resting" for told in coord.runs("asleep", SLEEPERS).values()):
+        time.sleep(0.1)
+
+    def last_index() -> int:
+        return max(report.replica.last_index for report in reports_of(coord) if report.replica is not None)
+
+    before = last_index()
+    time.sleep(QUIET_SECONDS)
+    threads = _in_workers(coord, lambda _: sum(each.name.startswith("run ") for each in threading.enumerate()))
+    return sum(ray.get(threads)), last_index() - before
