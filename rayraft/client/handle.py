@@ -295,14 +295,16 @@ def _fence_of(lock: Any) -> str:
     return fence
 
 
-def _encoder(group: Group, method: str, fence: str = "") -> Callable[[str, tuple[Any, ...], dict[str, Any]], bytes]:
-    """Return what encodes the calls of a method: `encode_call`, with the fence if there is one."""
-    sealed = group.sealed.get(method)
-    encode = partial(encode_call, sealed=sealed) if sealed else encode_call
+def _encoder(fence: str) -> Callable[..., bytes]:
+    """Return what encodes calls: `encode_call`, with the fence if there is one."""
     if not fence:
-        return encode
+        return encode_call
     name, _, token = fence.rpartition(":")
-    return lambda method, args, kwargs: encode_fenced(name, int(token), encode(method, args, kwargs))
+    return lambda *call: encode_fenced(name, int(token), encode_call(*call))
+
+
+def _encode_only_here(*call: Any) -> bytes:
+    return for_every(encode_call(*call), ONLY_HERE)
 
 
 def _with_owner(kwargs: dict[str, Any]) -> dict[str, Any]:
@@ -328,20 +330,20 @@ def _kind_of(group: Group, name: str) -> bool:
 class Method:
     """One command or query of a handle: call it to wait for its result, or call its `remote` to go on at once."""
 
-    __slots__ = ("_access", "_encode", "_name", "_reads", "_send", "_timeout_s")
+    __slots__ = ("_access", "_name", "_reads", "_way")
 
     def __init__(self, handle: Handle, name: str, *, is_command: bool) -> None:
         self._access, reads = handle._access, handle._reads
         self._reads = None if is_command else reads
         self._name = name
-        self._timeout_s = handle._timeout_s
-        self._encode = encode = _encoder(handle._group, name, handle._fence if is_command else "")
         if is_command:
-            self._send = self._access.way(lambda client: client.command, self._timeout_s)
+            send = self._access.way(lambda client: client.command, handle._timeout_s)
+            encode = _encoder(handle._fence)
         else:
-            self._send = self._access.way(lambda client: partial(client.query, reads=reads), self._timeout_s)
-            if handle._only_here:
-                self._encode = lambda method, args, kwargs: for_every(encode(method, args, kwargs), ONLY_HERE)
+            send = self._access.way(lambda client: partial(client.query, reads=reads), handle._timeout_s)
+            encode = _encode_only_here if handle._only_here else encode_call
+        # In one attribute, because Python finds those of a class with ``__getattr__`` several times as slowly.
+        self._way = send, encode, name, handle._group.sealed.get(name, {}), handle._timeout_s
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
         """Send the call and return its `Result` without waiting for the answer.
@@ -353,15 +355,15 @@ class Method:
         A process or a Ray task ends only when its commands have been answered or their deadlines have passed. The
         methods of an asyncio actor do not wait for that, because they run side by side: await the results there.
         """
-        if kwargs:
-            kwargs = _with_owner(kwargs)
-        return self._send(self._encode(self._name, args, kwargs), self._timeout_s)
+        send, encode, name, sealed, timeout_s = self._way
+        return send(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s)
 
     def marked(
         self, mark: Callable[[bytes], bytes], args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False
     ) -> Result:
         """Do as `remote`, with an encoded call that ``mark`` has changed. See `Client.command` for ``waits``."""
-        return self._send(mark(self._encode(self._name, args, _with_owner(kwargs))), self._timeout_s, waits=waits)
+        send, encode, name, sealed, timeout_s = self._way
+        return send(mark(encode(name, args, _with_owner(kwargs), sealed)), timeout_s, waits=waits)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for its answer and return what the method returned.
@@ -370,9 +372,8 @@ class Method:
         """
         if running_loop() is not None:
             refuse_await(sys._getframe(1), self._name)
-        if kwargs:
-            kwargs = _with_owner(kwargs)
-        return self._send(self._encode(self._name, args, kwargs), self._timeout_s, waits=True).result()
+        send, encode, name, sealed, timeout_s = self._way
+        return send(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s, waits=True).result()
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
@@ -409,9 +410,10 @@ class TracedCommand(Method):
             tracing.end()
 
     def _begin(self, tracing: CommandTrace, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
-        call = self._encode(self._name, args, _with_owner(kwargs))
+        send, encode, name, sealed, timeout_s = self._way
+        call = encode(name, args, _with_owner(kwargs), sealed)
         tracing.encoded()
-        return self._send(call, self._timeout_s, waits=tracing.waits, tracing=tracing)
+        return send(call, timeout_s, waits=tracing.waits, tracing=tracing)
 
 
 class Batch:
@@ -471,12 +473,13 @@ class Batch:
         if not _kind_of(self._group, name):
             raise BadCall(f"{name} is a query, and a batch takes only commands: call it on the handle, after the block")
 
-        packet, timeout_s, encode = self._packet, self._timeout_s, _encoder(self._group, name, self._fence)
+        packet, timeout_s, encode = self._packet, self._timeout_s, _encoder(self._fence)
+        sealed = self._group.sealed.get(name, {})
 
         def add(*args: Any, **kwargs: Any) -> Result:
             if packet.sealed:
                 raise BadCall("this batch was sent already: begin another one, `with handle.batch() as batch:`")
-            return packet.add(encode(name, args, _with_owner(kwargs)), timeout_s)
+            return packet.add(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s)
 
         self.__dict__[name] = add
         return add

@@ -20,6 +20,7 @@ from rayraft.machine.arguments import PLAIN
 from rayraft.machine.calls import decode_results, unwrap
 
 WITHDRAWN = b""  # takes the place of a call that was withdrawn before it was sent; no encoded call is empty
+SLACK = 0.005  # seconds by which a timeout may come late, so that coroutines can share its timer
 
 
 class Reply:
@@ -46,6 +47,32 @@ class Reply:
                     self._decoded = decode_results(self._encoded)
                     self._encoded = b""
         return self._decoded
+
+
+class SharedTimer:
+    """Ends the waiting of coroutines that began together. A timer for each would take a fifth of the time of a call."""
+
+    __slots__ = ("_arrivals", "_handle", "_loop", "_when")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, arrival: asyncio.Future[bool], deadline: float) -> None:
+        self._loop, self._when, self._arrivals = loop, deadline + SLACK, {arrival}
+        self._handle = loop.call_at(self._when, self._ring)
+
+    def join(self, loop: asyncio.AbstractEventLoop, arrival: asyncio.Future[bool], deadline: float) -> bool:
+        """Return whether this timer ends that waiting, too."""
+        fits = loop is self._loop and len(self._arrivals) > 0 and deadline <= self._when <= deadline + SLACK
+        if fits:
+            self._arrivals.add(arrival)
+        return fits
+
+    def _ring(self) -> None:
+        _arrive([*self._arrivals], False)
+        self._arrivals.clear()
+
+    def discard(self, arrival: asyncio.Future[bool]) -> None:
+        self._arrivals.discard(arrival)
+        if not self._arrivals:
+            self._handle.cancel()
 
 
 class Packet:
@@ -81,6 +108,7 @@ class Packet:
         "sent_calls",
         "size",
         "then",
+        "timer",
         "traced",
         "trouble",
         "whole",
@@ -102,6 +130,7 @@ class Packet:
         self.whole = False  # its calls take effect in one step, or not at all
         self.must_arrive = False  # the client stays open for it, whatever the deadline
         self.then: Callable[[], None] | None = None  # is called at the end
+        self.timer: SharedTimer | None = None  # of the coroutines that began to wait last
         self.call: Pending | None = None  # the call under way, if the first caller to wait receives its answer
         self._lock = threading.Lock()
         self._waiters: list[threading.Lock] = []  # one for each waiting thread, released to wake it
@@ -363,8 +392,9 @@ class Result(metaclass=ShowsHowToWait):
         """
         if timeout is not None:  # the name that it has in concurrent.futures
             raise BadCall(f"result() takes timeout_s, in seconds: result(timeout_s={timeout!r})")
-        packet, own = self._packet, self._timeout_s
+        packet = self._packet
         if not packet.done:
+            own = self._timeout_s
             if packet.collecting:
                 packet.check_sent()
             timeout_s = own if timeout_s is None else timeout_s
@@ -380,12 +410,13 @@ class Result(metaclass=ShowsHowToWait):
         loop = asyncio.get_running_loop()
         arrival = packet.arrival(loop)
         if arrival is not None:
-            timer = loop.call_later(timeout_s, _arrive, (arrival,), False) if timeout_s is not None else None
+            timer, deadline = packet.timer, loop.time() + (threading.TIMEOUT_MAX if timeout_s is None else timeout_s)
+            if timer is None or not timer.join(loop, arrival, deadline):
+                timer = packet.timer = SharedTimer(loop, arrival, deadline)
             try:
                 arrived = yield from arrival
             finally:
-                if timer is not None:
-                    timer.cancel()
+                timer.discard(arrival)
                 if not packet.done:
                     packet.stop_awaiting(loop, arrival)
             if not arrived:

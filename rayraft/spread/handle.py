@@ -223,7 +223,8 @@ class ShardedMethod:
                 method = methods.get(owner) or self._method(ways, owner)
                 if kwargs or type(method) is not Method:
                     return method.remote(*args, **kwargs)
-                return method._send(method._encode(method._name, args, kwargs), method._timeout_s)  # the same, quicker
+                send, encode, name, sealed, timeout_s = method._way  # the same, quicker
+                return send(encode(name, args, kwargs, sealed), timeout_s)
             except Elsewhere:
                 self._router.wait_beyond(ways, self._handle._timeout_s)
 
@@ -266,9 +267,8 @@ class ShardedMethod:
         try:
             return method.marked(Divisible, args, kwargs)
         except Elsewhere:  # other parts were sent, and must not be sent again
-            return self._router.send(
-                Divisible(method._encode(self._name, args, kwargs)), method._reads, method._timeout_s
-            )
+            _, encode, name, sealed, timeout_s = method._way
+            return self._router.send(Divisible(encode(name, args, kwargs, sealed)), method._reads, timeout_s)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for its answer and return it."""

@@ -104,6 +104,7 @@ def peers(plan: Plan, stage: Stage) -> Results:
         ours = [Ours(OURS, Style.MANY, target), Ours(COMMANDS, Style.PACKED, target)]
         systems: list[Peer] = [*ours, *start_peers(stack, stage, plan.disks, target.handle, left_out)]
         with stage.phase("In turns", len(wanted)) as phase:
+            done = 0
             for place, (contest, shapes) in enumerate(wanted.items()):
                 each = ALONE_SECONDS if shapes[OURS].clients == 1 else MANY_SECONDS
                 turns, outcomes = max(plan.turns, round(plan.seconds / each)), dict[str, list[Outcome]]()
@@ -112,7 +113,7 @@ def peers(plan: Plan, stage: Stage) -> Results:
                         if (shape := shapes.get(system.name)) is not None:
                             outcome = system.put(shape, size, records, plan.seconds / turns)
                             outcomes.setdefault(system.name, []).append(outcome)
-                    done = sum(one.operations for found in outcomes.values() for one in found)
+                            done += outcome.operations
                     phase.advance(place + turn / turns, done)
                 entrants += [Entrant.of(contest, name, shapes[name], found) for name, found in outcomes.items()]
         intact, machines = target.verify().intact, len({report.host for report in reports_of(target.handle)})
