@@ -4,12 +4,13 @@ From top to bottom:
 
 | modules | what they do |
 | --- | --- |
-| `starting`, `restore`, `cluster`, `supervisor` | what users call, and the actor that replaces nodes |
-| `changes/` | what operators do to a group that runs |
-| `node`, `founding`, `actor/` | the process of a node |
-| `messages/` | carries requests, answers and messages: over links, or as remote calls |
+| `starting`, `connecting`, `restore`, `cluster` | what users call |
+| `supervisor`, `flows` | the actors that replace nodes, and that work on runs of functions |
+| `spread/` | the same for an object in many groups |
+| `operate/` | to found, resume, change and repair a group |
+| `client/` | how a program reaches the nodes |
+| `node`, `founding`, `process/` | the process of a node |
 | `spec`, `offers`, `placement`, `settings`, `names`, `wire` | what processes send each other, and what users choose |
 
-Stored pickles and processes of other versions name the modules in this folder itself, or need a module that is named:
-do not move them.
+Stored pickles and processes of other versions name modules in this folder: `tests/releases/test_names.py` lists them.
 """

@@ -21,6 +21,9 @@ from rayraft.client.waiting import ANSWER_SECONDS
 from rayraft.errors import BadConfiguration, GroupExists, NoSuchGroup, WrongVersion
 from rayraft.machine.arguments import SealedArguments
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
+from rayraft.ray.client import values
+from rayraft.ray.client.endpoints import RayEndpoints
+from rayraft.ray.client.sharing import close_shared, shared_access
 from rayraft.ray.context import check_reachable, refuse_a_fork
 from rayraft.ray.ground import SESSION
 from rayraft.ray.names import NAMESPACE, check_group_name, find_nodes, find_supervisor, worker_names
@@ -33,9 +36,6 @@ from rayraft.ray.operate.repairing import is_stuck, retry_command, skip_command,
 from rayraft.ray.operate.rolling import Progress, ignore, restart_nodes, scale
 from rayraft.ray.operate.upgrades import upgrade
 from rayraft.ray.placement import Place
-from rayraft.ray.process import values
-from rayraft.ray.process.messages.endpoints import RayEndpoints
-from rayraft.ray.process.messages.sharing import close_shared, shared_access
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.supervision import Supervision
 from rayraft.storage.backup import BackupHeader

@@ -46,13 +46,13 @@ def _installed() -> tuple[str, int, str]:
     import hashlib
     from pathlib import Path
 
-    import rayraft.ray.process.wire
+    import rayraft.ray.wire
 
     folder = Path(rayraft.__file__).parent
     code = hashlib.blake2b(digest_size=4)
     for file in sorted(folder.rglob("*.py")):
         code.update(file.read_bytes())
-    return str(folder), rayraft.ray.process.wire.PROTOCOL_VERSION, code.hexdigest()
+    return str(folder), rayraft.ray.wire.PROTOCOL_VERSION, code.hexdigest()
 
 
 _installed.__module__ = "__main__"  # so that the function itself is sent: the machine may have none of this name

@@ -63,9 +63,9 @@ from rayraft.ray.process.loop import RESTART_DELAY, RaftLoop
 from rayraft.ray.process.metrics import Metrics, WaitingMetrics, resident_bytes
 from rayraft.ray.process.observer import Observer
 from rayraft.ray.process.priority import take_niceness, use_few_heaps
-from rayraft.ray.process.wire import check_version, join
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import leave_link, read_places, write_places
+from rayraft.ray.wire import check_version, join
 from rayraft.replica import Replica, ReplicaStatus
 from rayraft.replica.divergence import Divergence
 from rayraft.replica.forked import Copy, CopyFailed, fork

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from rayraft.links.handshake import Speaker, connect, new_key
 from rayraft.links.hub import listen
 from rayraft.raft.types import NO_NODE, NodeId
-from rayraft.ray.process.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
+from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
 from rayraft.versions import between_versions
 
 log = logging.getLogger("rayraft")

@@ -14,7 +14,7 @@ from rayraft.machine.arguments import SealedArguments
 from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.placement import ANYWHERE, NOWHERE, Place, Placement
 from rayraft.ray.process.priority import NICENESS
-from rayraft.ray.process.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
+from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
 from rayraft.replica import ReplicaConfig, ReplicaStatus
 from rayraft.storage.identity import Identity
 from rayraft.versions import between_versions

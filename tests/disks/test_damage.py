@@ -12,8 +12,8 @@ import pytest
 from rayraft.errors import DamagedLog, LostDisk
 from rayraft.raft.types import HardState, RequestVote
 from rayraft.ray.process import diskwatch
-from rayraft.ray.process.wire import encode_messages
 from rayraft.ray.spec import NodeState
+from rayraft.ray.wire import encode_messages
 from rayraft.storage.identity import IDENTITY_FILE
 from rayraft.storage.records import HARD_STATE
 from tests.disks.support import Order, node_on, numbers_of, solo

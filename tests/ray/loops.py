@@ -21,10 +21,9 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, encode_opening, encode_request
 from rayraft.raft.types import NodeId
-from rayraft.ray.process import around
+from rayraft.ray.process import around, transport
 from rayraft.ray.process import loop as loop_module
 from rayraft.ray.process.loop import RaftLoop
-from rayraft.ray.process.messages import transport
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
 from rayraft.storage.identity import create_identity, seal

@@ -17,7 +17,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.ray.process.messages import sharing
+from rayraft.ray.client import sharing
 from rayraft.ray.spec import NodeReport
 from tests.ray.support import assert_equal_states, wait_until
 

@@ -16,7 +16,7 @@ from ray.exceptions import RayActorError
 
 import rayraft
 from rayraft.ray import context as process
-from rayraft.ray.process.messages import ending
+from rayraft.ray.client import ending
 
 SENT = 2000
 SCRIPT = """

@@ -16,9 +16,10 @@ import pytest
 import ray
 
 from rayraft.errors import ClientClosed, CommandFailed, NoSuchGroup
-from rayraft.ray.process.messages import endpoints, pending
-from rayraft.ray.process.messages.endpoints import RayEndpoints
-from rayraft.ray.process.messages.pending import PendingCall
+from rayraft.ray import pending
+from rayraft.ray.client import endpoints
+from rayraft.ray.client.endpoints import RayEndpoints
+from rayraft.ray.pending import PendingCall
 
 
 class Node:

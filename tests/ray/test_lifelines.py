@@ -10,8 +10,8 @@ import pytest
 
 import rayraft
 from rayraft.machine.feed import Poll, decode_poll
-from rayraft.ray.process.messages import lifelines
-from rayraft.ray.process.messages.lifelines import Lifeline
+from rayraft.ray.client import lifelines
+from rayraft.ray.client.lifelines import Lifeline
 
 
 def test_a_process_without_links_shows_itself_by_remote_calls(monkeypatch: pytest.MonkeyPatch) -> None:

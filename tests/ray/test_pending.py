@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from ray.exceptions import GetTimeoutError
 
-from rayraft.ray.process.messages import pending
-from rayraft.ray.process.messages.pending import WAIT_SECONDS, PendingCall
+from rayraft.ray import pending
+from rayraft.ray.pending import WAIT_SECONDS, PendingCall
 
 
 class Reference:

@@ -12,7 +12,7 @@ import pytest
 from rayraft.client.config import ClientConfig
 from rayraft.errors import ClientClosed, NoQuorum, NoSuchGroup
 from rayraft.ray import context as process
-from rayraft.ray.process.messages import sharing
+from rayraft.ray.client import sharing
 from tests.client.support import Scripted
 
 PATIENCE = 30.0

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from rayraft.raft.types import Heartbeat
-from rayraft.ray.process.messages import transport
-from rayraft.ray.process.messages.transport import (
+from rayraft.ray.process import transport
+from rayraft.ray.process.transport import (
     CALL_DEADLINE,
     FOREVER,
     MAX_CALLS,

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 import rayraft
+from rayraft.ray import wire
 from rayraft.ray.node import Node
-from rayraft.ray.process import wire
-from rayraft.ray.process.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, check_version
 from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, check_version
 from tests.disks.support import Order, solo_spec
 
 
@@ -88,7 +88,7 @@ def test_a_rolling_restart_to_a_version_that_can_not_run_beside_the_others_touch
 
 PROGRAM = """
     import os, sys, ray, rayraft
-    from rayraft.ray.process.wire import PROTOCOL_VERSION
+    from rayraft.ray.wire import PROTOCOL_VERSION
 
     link, newer, data = sys.argv[1:]
     ray.init(num_cpus=4, include_dashboard=False, log_to_driver=False)
@@ -125,7 +125,7 @@ def test_a_group_moves_to_the_next_version_while_it_serves(tmp_path: Path) -> No
     newer = tmp_path / "newer"
     shutil.copytree(here, newer / "rayraft", ignore=shutil.ignore_patterns("__pycache__"))
     change(
-        newer / "rayraft/ray/process/wire.py",
+        newer / "rayraft/ray/wire.py",
         f"PROTOCOL_VERSION = {PROTOCOL_VERSION}",
         f"PROTOCOL_VERSION = {PROTOCOL_VERSION + 1}",
     )

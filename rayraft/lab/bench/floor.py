@@ -27,7 +27,7 @@ from rayraft.lab.bench.stats import clock
 from rayraft.machine.calls import encode_call
 from rayraft.raft.quorum import majority
 from rayraft.ray.process.priority import NICENESS, take_niceness
-from rayraft.ray.process.wire import join, split
+from rayraft.ray.wire import join, split
 from rayraft.storage.rocks_open import options
 
 WARM_UP = 20  # calls of each kind before any is measured

@@ -15,8 +15,8 @@ from rayraft.ray.names import find_nodes
 from rayraft.ray.operate.actors import ask as ask_nodes
 from rayraft.ray.operate.actors import gather
 from rayraft.ray.operate.limits import keeps_its_limit, limited, seconds, within
-from rayraft.ray.process.wire import check_version
 from rayraft.ray.spec import NodeReport
+from rayraft.ray.wire import check_version
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.divergence import Divergence
 

@@ -20,10 +20,10 @@ from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE
 from rayraft.raft.types import NodeId
+from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.notices import warn_once
 from rayraft.ray.operate.actors import gather, left
 from rayraft.ray.operate.group import GroupActors
-from rayraft.ray.process.messages.endpoints import RayEndpoints
 
 log = logging.getLogger("rayraft")
 ASK_SECONDS = 10.0

@@ -30,11 +30,11 @@ from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NO_NODE, AnyMessage, Configuration, NodeId
 from rayraft.ray.offers import Offer, make_offer, speaker
 from rayraft.ray.process.around import Around
-from rayraft.ray.process.messages.transport import FOREVER, RayTransport, Slot
 from rayraft.ray.process.processes import Processes
+from rayraft.ray.process.transport import FOREVER, RayTransport, Slot
 from rayraft.ray.process.watchers import Watchers
-from rayraft.ray.process.wire import decode_messages
 from rayraft.ray.spec import NodeSpec
+from rayraft.ray.wire import decode_messages
 from rayraft.replica import Replica
 from rayraft.replica.digester import ForkDigester
 from rayraft.replica.durations import Timing

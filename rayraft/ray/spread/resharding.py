@@ -13,6 +13,7 @@ from rayraft.errors import NoQuorum, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.moving import TABLE
 from rayraft.machine.table import Table
+from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import SHARD_DIRECTORY, find_nodes, list_groups, shard_name
 from rayraft.ray.operate.actors import gather, left, side_by_side
@@ -20,7 +21,6 @@ from rayraft.ray.operate.group import newest_of
 from rayraft.ray.operate.resuming import begin, end_begun, finish
 from rayraft.ray.operate.upgrades import upgrade_to
 from rayraft.ray.operate.wanted import Wanted
-from rayraft.ray.process.messages.endpoints import RayEndpoints
 from rayraft.ray.spec import NodeSpec
 from rayraft.spread.resharding import Order, Pause, Start, reshard, stored
 

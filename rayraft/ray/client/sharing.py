@@ -23,9 +23,9 @@ from rayraft.client.interrupts import wait_for
 from rayraft.client.waiting import Arrival
 from rayraft.errors import ClientClosed, NoQuorum
 from rayraft.raft.types import NodeId
+from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.context import require_ray
 from rayraft.ray.names import find_nodes
-from rayraft.ray.process.messages.endpoints import RayEndpoints
 
 
 @dataclass(slots=True)

@@ -16,9 +16,9 @@ import ray
 
 from rayraft.client.ending import wait_for_open_commands
 from rayraft.coordination.mailbox import give_back_all
+from rayraft.ray.client.cancelling import notice_in_a_worker
 from rayraft.ray.context import ray_goes_down
-from rayraft.ray.process.cancelling import notice_in_a_worker
-from rayraft.ray.process.messages.pending import is_ray_client
+from rayraft.ray.pending import is_ray_client
 
 log = logging.getLogger("rayraft")
 _is_outside = False  # whether this program may run outside of the Ray cluster, where nobody can see that it has ended

@@ -18,9 +18,9 @@ from rayraft.links.frames import Kind
 from rayraft.links.link import Link
 from rayraft.machine.feed import FROM_NOW, Poll, encode
 from rayraft.raft.types import NodeId
+from rayraft.ray.client.callers import Caller
 from rayraft.ray.context import ray_is_up
-from rayraft.ray.process.messages.callers import Caller
-from rayraft.ray.process.messages.pending import PendingCall
+from rayraft.ray.pending import PendingCall
 
 log = logging.getLogger("rayraft")
 LOOK_SECONDS = 1.0  # between two looks whether a lifeline is missing

@@ -17,8 +17,8 @@ from rayraft.links.link import Link, LinkLost
 from rayraft.machine.steps import LeaderSteps, cut_off
 from rayraft.ray.context import ray_is_up, shut_down
 from rayraft.ray.offers import Offer
-from rayraft.ray.process.messages.pending import PendingCall
-from rayraft.ray.process.wire import split
+from rayraft.ray.pending import PendingCall
+from rayraft.ray.wire import split
 
 log = logging.getLogger("rayraft")
 METHODS = {Kind.SUBMIT: "submit", Kind.QUERY: "query"}  # the actor's methods

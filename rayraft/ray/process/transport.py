@@ -15,8 +15,8 @@ from rayraft.links.hub import Connection
 from rayraft.raft.types import AnyMessage, NodeId
 from rayraft.ray.names import ask_for_address
 from rayraft.ray.offers import Offer
-from rayraft.ray.process.messages.pending import PendingCall
-from rayraft.ray.process.wire import decode_messages, encode_messages, split
+from rayraft.ray.pending import PendingCall
+from rayraft.ray.wire import decode_messages, encode_messages, split
 
 MAX_CALLS = 32  # open calls to one peer: Ray's own queue to a peer that hangs has no limit
 MAX_PROBE_SECONDS = 60.0  # between two calls to a peer that has not answered for long

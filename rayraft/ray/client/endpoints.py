@@ -15,12 +15,12 @@ from rayraft.links.frames import Kind
 from rayraft.links.link import Link
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import NodeId
+from rayraft.ray.client import lifelines
+from rayraft.ray.client.callers import Caller
+from rayraft.ray.client.ending import wait_at_every_end
 from rayraft.ray.context import ray_is_up
 from rayraft.ray.names import ask_for_address, find_nodes, find_supervisor
-from rayraft.ray.process.messages import lifelines
-from rayraft.ray.process.messages.callers import Caller
-from rayraft.ray.process.messages.ending import wait_at_every_end
-from rayraft.ray.process.messages.pending import PendingCall
+from rayraft.ray.pending import PendingCall
 
 log = logging.getLogger("rayraft")
 REFRESH_SECONDS = 0.5  # between two lookups, however many calls fail
