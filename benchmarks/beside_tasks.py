@@ -13,7 +13,7 @@ import ray
 import typer
 
 from rayraft import Settings
-from rayraft.cli.load import DataDir, RunAddress
+from rayraft.cli.lab.demo import DataDir, RunAddress
 from rayraft.console import table
 from rayraft.lab.bench.sections import Plan
 from rayraft.lab.bench.session import Disks, bench_session

@@ -14,7 +14,7 @@ import ray
 import typer
 
 from rayraft import Handle, connect
-from rayraft.cli.load import DataDir, RunAddress
+from rayraft.cli.lab.demo import DataDir, RunAddress
 from rayraft.console import format_duration, format_rate, table
 from rayraft.lab.bench.session import Disks, bench_session, store
 

@@ -7,9 +7,7 @@ from collections.abc import Iterator
 from textwrap import fill
 from typing import Any
 
-import typer.main
-
-from rayraft.cli import app
+from rayraft.cli.common import all_commands
 
 HEAD = """# Commands
 
@@ -20,7 +18,7 @@ They find the Ray cluster by `--address`, by the environment variable `RAY_ADDRE
 
 
 def page() -> str:
-    group = typer.main.get_command(app)
+    group = all_commands()
     panels: dict[str, list[str]] = {}
     for name, command in group.commands.items():
         panels.setdefault(command.rich_help_panel or "Others", []).append(

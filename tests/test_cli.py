@@ -13,12 +13,12 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
-import typer.main
 from rich.console import Console
 from typer.testing import CliRunner
 
 import rayraft
 from rayraft import cli
+from rayraft.cli.common import all_commands
 from rayraft.errors import DamagedLog, NoQuorum, NoSuchGroup
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Plan
@@ -41,7 +41,7 @@ def commands(group: Any, path: str = "") -> Iterator[str]:
             yield from commands(command, f"{name} ")
 
 
-COMMANDS = list(commands(typer.main.get_command(cli.app)))
+COMMANDS = list(commands(all_commands()))
 
 # --- help, version, options -------------------------------------------------------------------------------------------
 
@@ -385,7 +385,7 @@ def test_what_a_report_needs_is_looked_for_first(tmp_path: Path, no_ray: None, m
     result = invoke("bench", "--only", "callers", "--records", "10")
     assert result.exit_code == 2
     assert "section callers: 64 writers need as many records, not 10" in " ".join(result.output.split())
-    monkeypatch.setattr("rayraft.cli.bench.find_spec", lambda name: None)
+    monkeypatch.setattr("rayraft.cli.lab.bench.find_spec", lambda name: None)
     result = invoke("bench", "--html", str(tmp_path / "out"))
     assert result.exit_code == 2
     assert "'rayraft[plot]'" in " ".join(result.output.split())
@@ -397,8 +397,8 @@ def test_a_report_of_a_run_that_ended_early(tmp_path: Path, no_ray: None, monkey
         report.ended_early = "in section memory: NoQuorum: nobody leads"
         raise NoQuorum("nobody leads")
 
-    monkeypatch.setattr("rayraft.cli.bench.run", run)
-    monkeypatch.setattr("rayraft.cli.bench.bench_session", lambda address: contextlib.nullcontext(Console()))
+    monkeypatch.setattr("rayraft.cli.lab.bench.run", run)
+    monkeypatch.setattr("rayraft.cli.lab.bench.bench_session", lambda address: contextlib.nullcontext(Console()))
     file = tmp_path / "new" / "bench.json"
     result = invoke("bench", "--only", "kills,memory", "--json", str(file))
     assert result.exit_code != 0

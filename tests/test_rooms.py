@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import subprocess
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
@@ -87,6 +89,15 @@ def test_an_old_place_only_imports(name: str) -> None:
 def test_each_room_has_its_rule() -> None:
     rooms = {path.stem for path in PACKAGE.iterdir() if path.suffix == ".py" or (path / "__init__.py").exists()}
     assert rooms - {"__init__", "cli"} == MAY_IMPORT.keys()
+
+
+def test_the_lab_is_loaded_only_by_its_own_commands() -> None:
+    program = (
+        "import sys; from rayraft.cli import app; app(['status', '--help'], standalone_mode=False); "
+        "print(*[name for name in sys.modules if name.startswith('rayraft.lab.')])"
+    )
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).splitlines()[-1]
+    assert loaded.split() == ["rayraft.lab.bench", "rayraft.lab.bench.benchmark"], "the door of `rayraft.benchmark`"
 
 
 def test_an_import_that_runs_up_is_found() -> None:

@@ -17,6 +17,7 @@ from typing import Annotated, Any, Final, TypeVar, cast
 import typer
 from rich.console import Console
 from rich.markup import escape
+from typer.core import TyperGroup
 
 import rayraft
 from rayraft.errors import BadConfiguration, RayraftError
@@ -33,7 +34,25 @@ MEASURE: Final = "Measure and test rayraft itself"
 
 EXIT_CODES: Final = "0 when done, 1 when it failed, 2 for a wrong argument or option."
 
+
+class Commands(TyperGroup):
+    """Loads the lab only for its own commands."""
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        if cmd_name not in self.commands:
+            self.list_commands(ctx)
+        return self.commands.get(cmd_name)
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        importlib.import_module("rayraft.cli.lab")
+        more = typer.main.get_group(lab).commands
+        self.commands = {"demo": more["demo"], **self.commands, **more}
+        return [*self.commands]
+
+
+lab = typer.Typer(rich_markup_mode="rich")
 app = typer.Typer(
+    cls=Commands,
     name="rayraft",
     no_args_is_help=True,
     rich_markup_mode="rich",
@@ -44,6 +63,13 @@ err = Console(stderr=True)
 out = Console(highlight=False)
 
 
+def all_commands() -> TyperGroup:
+    """Return the command `rayraft` with all that are below it."""
+    group = typer.main.get_group(app)
+    group.list_commands(typer.Context(group))
+    return group
+
+
 def command(
     panel: str | None, name: str | None = None, exit_codes: str = EXIT_CODES, group: typer.Typer = app
 ) -> Callable[[Function], Function]:
@@ -51,7 +77,8 @@ def command(
 
     def register(function: Function) -> Function:
         help_text = help_of(function.__doc__, exit_codes)
-        group.command(name, help=help_text, rich_help_panel=panel)(one_line_errors(function))
+        owner = lab if panel in (TRY, MEASURE) else group
+        owner.command(name, help=help_text, rich_help_panel=panel)(one_line_errors(function))
         return function
 
     return register

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from rayraft.client.backpressure import Room
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.gathering import FOREVER
@@ -16,7 +17,6 @@ from rayraft.client.lane import Lane, Sent
 from rayraft.client.leader import LeaderTracker
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply
-from rayraft.client.room import Room
 from rayraft.client.trace import CommandTrace
 from rayraft.client.trouble import LEADERLESS, Reason, Trouble
 from rayraft.errors import ClientClosed, SessionExpired, TooStale

@@ -10,7 +10,7 @@ NEWS_SECONDS = 1.0  # for the news that a process which stood still finds in its
 
 
 class Trust:
-    """A process has what it holds only until ``until``: after that the group may give it up (`rayraft.replica.living`).
+    """A process has what it holds only until ``until``: then the group may give it up (`rayraft.replica.liveness`).
 
     1. The group gives this process up only after ``until``.
     2. Once that is over, it moves on only after the group was asked what this process still has.

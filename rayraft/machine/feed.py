@@ -43,7 +43,7 @@ class News(msgspec.Struct, frozen=True, array_like=True):
     result of the object's query ``scan``; empty if it has none.
 
     ``trust`` is for a process that polls for what is addressed to it: for so many seconds from its question the group
-    certainly does not give it up (`rayraft.replica.living`). None comes from nodes of an older version.
+    certainly does not give it up (`rayraft.replica.liveness`). None comes from nodes of an older version.
 
     ``old`` has the values of what is gone, by the numbers of the events.
     """

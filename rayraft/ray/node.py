@@ -56,13 +56,13 @@ from rayraft.ray.founding import (
 )
 from rayraft.ray.offers import Offer
 from rayraft.ray.placement import Place
-from rayraft.ray.process.around import Around, InRay
 from rayraft.ray.process.backup_source import BACKUP_DIRECTORY, BackupSource
 from rayraft.ray.process.diskwatch import DiskWatch, snapshot_damaged
 from rayraft.ray.process.loop import RESTART_DELAY, RaftLoop
 from rayraft.ray.process.metrics import Metrics, WaitingMetrics, resident_bytes
 from rayraft.ray.process.observer import Observer
 from rayraft.ray.process.priority import take_niceness, use_few_heaps
+from rayraft.ray.process.runtime import Around, InRay
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import leave_link, read_places, write_places
 from rayraft.ray.wire import check_version, join

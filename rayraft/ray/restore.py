@@ -15,7 +15,7 @@ from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import number_of
 from rayraft.ray.operate.actors import gather, left
-from rayraft.ray.operate.wanted import check_arguments
+from rayraft.ray.operate.start_options import check_arguments
 from rayraft.ray.placement import PlacementLike
 from rayraft.ray.process.backup_source import CHUNK_BYTES
 from rayraft.ray.settings import Settings

@@ -15,7 +15,7 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.class_state import class_state_told
-from rayraft.machine.code.foresight import faults_told
+from rayraft.machine.code.lint import faults_told
 from rayraft.machine.moving import SHARD, TABLE
 from rayraft.ray.cluster import Origin, end_supervisor, ensure_ray, is_own_ray
 from rayraft.ray.flows import keep_on
@@ -25,7 +25,7 @@ from rayraft.ray.operate.actors import side_by_side
 from rayraft.ray.operate.attaching import attach, take_over
 from rayraft.ray.operate.homes import in_use, is_whole, look_at_disks
 from rayraft.ray.operate.resuming import Begun, begin, end_begun, finish
-from rayraft.ray.operate.wanted import Wanted, check_arguments
+from rayraft.ray.operate.start_options import Wanted, check_arguments
 from rayraft.ray.placement import PlacementLike
 from rayraft.ray.settings import Settings
 from rayraft.ray.spread.cluster import check_routes, handle_of_all, lead_apart

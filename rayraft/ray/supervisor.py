@@ -20,8 +20,8 @@ import ray
 from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, NoQuorum, NoSuchGroup, NotEnoughMachines
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.cluster import Cluster
+from rayraft.ray.draining import leaving
 from rayraft.ray.flows import keep_workers
-from rayraft.ray.leaving import leaving
 from rayraft.ray.names import (
     NAMESPACE,
     Groups,
@@ -37,7 +37,7 @@ from rayraft.ray.operate.group import newest_log, serving_leader
 from rayraft.ray.operate.members import Home, Members, places_of, spec_like
 from rayraft.ray.placement import Place, plan
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.spread.keeping import Keeper
+from rayraft.ray.spread.balancer import Keeper
 from rayraft.ray.supervision import (
     Begin,
     Decision,

@@ -18,9 +18,9 @@ from ray.exceptions import RayError
 
 from rayraft.errors import NoQuorum, StorageError
 from rayraft.raft.types import NodeId
+from rayraft.ray.draining import leaving
 from rayraft.ray.founding import FOUNDING_FILE
 from rayraft.ray.ground import DirectoryUser, Ground, ground_of, holder
-from rayraft.ray.leaving import leaving
 from rayraft.ray.names import SHARD_DIRECTORY
 from rayraft.ray.placement import MACHINE_FIELD, Disk, Machine, Place, machines_of
 from rayraft.storage.files import make_directory, sync_directory, write_file

@@ -10,8 +10,8 @@ from rayraft.machine.requests import RequestKey
 from rayraft.raft.log import RaftLog
 from rayraft.raft.repairs import Repair, decode_repair
 from rayraft.raft.types import Entry, EntryKind
-from rayraft.replica.careful import apply_call_by_call, call_at, tell_call, upgrade
 from rayraft.replica.status import Stuck
+from rayraft.replica.stepwise import apply_call_by_call, call_at, tell_call, upgrade
 from rayraft.storage.deaths import Deaths
 
 MAX_DEATHS = 3  # of processes at one entry; after the second the fatal call is known

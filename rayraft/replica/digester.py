@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from rayraft.replica.forked import Copy, CopyFailed, fork
-from rayraft.replica.pages import LargePages
+from rayraft.replica.hugepages import LargePages
 
 Digest = Callable[[], bytes]
 

@@ -7,7 +7,7 @@ from rayraft.machine.requests import CommandBatch, encode_batch, encode_due
 from rayraft.machine.timers import Timers
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
-from rayraft.replica.living import Living
+from rayraft.replica.liveness import Living
 from rayraft.replica.logtime import LogTime
 
 KEPT_SECONDS = 10.0  # a restart of all nodes sets the log's time back by no more than this while calls are to come

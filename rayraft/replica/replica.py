@@ -42,7 +42,7 @@ from rayraft.replica.digester import Digester, InlineDigester
 from rayraft.replica.divergence import StateCheck
 from rayraft.replica.due import DueCalls
 from rayraft.replica.durations import Timing
-from rayraft.replica.living import Living
+from rayraft.replica.liveness import Living
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.reading import Reading
 from rayraft.replica.rebuild import Rebuild

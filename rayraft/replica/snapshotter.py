@@ -10,7 +10,7 @@ from typing import BinaryIO, Protocol
 from rayraft.machine.depth import with_room
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.forked import LONGEST_WAIT, Copy, CopyFailed, fork
-from rayraft.replica.pages import LargePages
+from rayraft.replica.hugepages import LargePages
 from rayraft.storage.protocol import SnapshotStore
 from rayraft.storage.snapshots import FileSnapshotStore
 

@@ -19,7 +19,7 @@ HOLD_SECONDS = 30.0  # after which a poll is answered without an event, so that 
 
 
 class Signs(Protocol):
-    """Takes the signs of processes, which ask for what is addressed to them (`rayraft.replica.living`)."""
+    """Takes the signs of processes, which ask for what is addressed to them (`rayraft.replica.liveness`)."""
 
     @property
     def sign_every(self) -> float: ...  # seconds, after which such a poll is answered without an event

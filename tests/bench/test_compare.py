@@ -8,7 +8,8 @@ from random import Random
 import pytest
 from typer.testing import CliRunner
 
-from rayraft.cli import app, bench
+from rayraft.cli import app
+from rayraft.cli.lab import bench
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.compare import LEVEL, compare, least_repeats, p_value
 from rayraft.lab.bench.report import Report, settings_of

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from typer.testing import CliRunner
 
-from rayraft.cli import app, machines
+from rayraft.cli import app
+from rayraft.cli.lab import machines
 
 
 @pytest.mark.parametrize("option", [["--machines", "3"], ["--machines=3"]])

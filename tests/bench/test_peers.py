@@ -17,7 +17,7 @@ from rich.console import Console
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.aims import aims, quick
 from rayraft.lab.bench.figures import Latency
-from rayraft.lab.bench.members import members
+from rayraft.lab.bench.peer_processes import members
 from rayraft.lab.bench.peers import Etcd, NotInstalled, Shape, build_client, leader_of
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.report import Report

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.client import client, lane, pipeline, results, room, worker
+from rayraft.client import backpressure, client, lane, pipeline, results, worker
 from rayraft.client.results import Packet, Result
 from rayraft.errors import CommandTimeout, SessionExpired
 from rayraft.machine.requests import Status, reply
@@ -23,7 +23,7 @@ from tests.client.support import PATIENCE, SESSION, Call, Scripted, Story, story
 
 # Python checks for signals after calls and at the ends of loops, not at these lines or when it leaves their blocks.
 BLOCKS = ("try:", "with ")
-FILES = tuple(module.__file__ for module in (client, lane, pipeline, results, room, worker))
+FILES = tuple(module.__file__ for module in (client, lane, pipeline, results, backpressure, worker))
 Trace = Callable[[FrameType, str, Any], Any]
 
 

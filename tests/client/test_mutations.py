@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from rayraft.client import pipeline as module
+from rayraft.client.backpressure import Room
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.gathering import FOREVER
 from rayraft.client.lane import Lane, Sent
 from rayraft.client.pipeline import Pipeline
 from rayraft.client.results import Packet
-from rayraft.client.room import Room
 from rayraft.errors import RayraftError
 from rayraft.machine.requests import encode_request, request_commands
 from tests.client import test_client, test_handle

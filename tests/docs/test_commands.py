@@ -12,13 +12,13 @@ from itertools import takewhile
 from pathlib import Path
 
 import pytest
-import typer.main
 from typer.testing import CliRunner
 
 from rayraft.cli import app
+from rayraft.cli.common import all_commands
 from tests.docs.pages import PAGES, ROOT, blocks, commands, prose
 
-GROUP = typer.main.get_command(app)
+GROUP = all_commands()
 NAMES = {name for group in (GROUP, *GROUP.commands.values()) for name in getattr(group, "commands", {})}
 TYPED = [
     (page, command.text)

@@ -8,10 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
-import typer.main
 
 import rayraft
-from rayraft.cli import app
+from rayraft.cli.common import all_commands
 from tests.docs.pages import ROOT
 
 
@@ -33,7 +32,7 @@ def test_the_site_builds(tmp_path: Path) -> None:
     functions = {name for name in rayraft.__all__ if not is_error(name)} - elsewhere
     assert not [name for name in functions if f'id="rayraft.{name}"' not in interface]
     commands = (tmp_path / "commands.html").read_text()
-    assert not [name for name in typer.main.get_command(app).commands if f"rayraft {name}" not in commands]
+    assert not [name for name in all_commands().commands if f"rayraft {name}" not in commands]
 
 
 def is_error(name: str) -> bool:

@@ -21,8 +21,8 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, encode_opening, encode_request
 from rayraft.raft.types import NodeId
-from rayraft.ray.process import around, transport
 from rayraft.ray.process import loop as loop_module
+from rayraft.ray.process import runtime, transport
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
@@ -75,9 +75,9 @@ class Loops:
             get=lambda future, timeout=None: future.result(timeout),
             util=SimpleNamespace(get_node_ip_address=lambda: "127.0.0.1"),
         )
-        monkeypatch.setattr(around, "ray", ray)
+        monkeypatch.setattr(runtime, "ray", ray)
         monkeypatch.setattr(transport, "PendingCall", Left)
-        monkeypatch.setattr(around, "node_handle", lambda _, node: Actor(self.loops[node]))
+        monkeypatch.setattr(runtime, "node_handle", lambda _, node: Actor(self.loops[node]))
         monkeypatch.setattr(loop_module, "RESTART_DELAY", 0.0)
         monkeypatch.setattr(loop_module.os, "_exit", self.ended.put)
         for node in self.voters:
@@ -106,7 +106,7 @@ class Loops:
             create=create,
             on_failure=self.failures.put,
             on_removed=lambda: None,
-            around=around.InRay(),
+            around=runtime.InRay(),
         )
 
     def leader(self) -> RaftLoop:

@@ -13,8 +13,8 @@ import pytest
 
 from rayraft.errors import StorageError
 from rayraft.ray.process import metrics
-from rayraft.ray.process.around import InRay
 from rayraft.ray.process.metrics import GAUGES, LAG, Metrics
+from rayraft.ray.process.runtime import InRay
 from rayraft.replica import Replica
 from rayraft.replica.durations import BOUNDS
 from tests.replica.support import Caller, Group

@@ -17,7 +17,7 @@ import rayraft
 from rayraft import BadConfiguration, KeyValue
 from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.operate import resuming
-from rayraft.ray.spread import keeping
+from rayraft.ray.spread import balancer
 from rayraft.ray.spread.cluster import ShardedCluster
 from tests.ray.support import wait_until
 from tests.ray.test_sharding import Bank, options
@@ -135,6 +135,8 @@ def test_the_supervisor_finishes_what_was_interrupted(options: dict[str, Any], m
     mover.send_signal(signal.SIGKILL)
     mover.wait()
     assert kv.increment(KEYS[0]) == 1
-    wait_until(lambda: ShardedCluster("spread").table().settled, 6 * keeping.INTERRUPTED_SECONDS, "that it is finished")
+    wait_until(
+        lambda: ShardedCluster("spread").table().settled, 6 * balancer.INTERRUPTED_SECONDS, "that it is finished"
+    )
     assert kv.count() == len(KEYS)
     assert Path(options["data_dir"], "shard-3").is_dir()

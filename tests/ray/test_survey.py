@@ -17,7 +17,7 @@ from rayraft.ray import survey as survey_module
 from rayraft.ray.ground import DirectoryUser, Ground
 from rayraft.ray.operate import homes as homes_module
 from rayraft.ray.operate.homes import Homes, find_homes, look_at_disks
-from rayraft.ray.operate.wanted import Wanted
+from rayraft.ray.operate.start_options import Wanted
 from rayraft.ray.placement import MACHINE_LABEL, Machine, Place, Placement
 from rayraft.ray.settings import Settings
 from rayraft.ray.survey import Answer, NodeDirectory, Survey, _retire, examine, leave_link, look, survey, write_places

@@ -152,8 +152,8 @@ def find(name: str) -> Any:
 
 def of_commands(command: Any, path: str) -> Iterator[tuple[str, Any]]:
     """Return the arguments of each command in order, and its options with their defaults."""
-    for name, each in getattr(command, "commands", {}).items():
-        yield from of_commands(each, f"{path} {name}")
+    for name in command.list_commands(None) if hasattr(command, "commands") else ():
+        yield from of_commands(command.commands[name], f"{path} {name}")
     arguments, options = {}, {}
     for parameter in command.params:
         need = "required" if parameter.required else "optional"

@@ -8,7 +8,7 @@ import pytest
 
 from rayraft.lab.simulation import SimulationFailed
 from rayraft.machine.calls import Raised
-from rayraft.replica import careful
+from rayraft.replica import stepwise
 from rayraft.replica.applying import Applying
 from tests.simulation.killers import Killing, simulate
 
@@ -42,19 +42,19 @@ def forget_repairs(patch: pytest.MonkeyPatch) -> None:
 
 def say_that_it_is_done(patch: pytest.MonkeyPatch) -> None:
     """The caller of a skipped command is told that it succeeded."""
-    patch.setattr(careful, "_skipped", lambda call: None)
+    patch.setattr(stepwise, "_skipped", lambda call: None)
     patch.setattr(Raised, "of", classmethod(lambda cls, error: error))
 
 
 def skip_the_whole_request(patch: pytest.MonkeyPatch) -> None:
     """The other commands of the same request are skipped along with the fatal one."""
-    begin = careful.CallByCall.__init__
+    begin = stepwise.CallByCall.__init__
 
     def mutant(self, machine, entry, skipped, begin_call):  # type: ignore[no-untyped-def]
         all_of_them = {(request, call) for request, _ in skipped for call in range(10)}
         begin(self, machine, entry, all_of_them, begin_call)
 
-    patch.setattr(careful.CallByCall, "__init__", mutant)
+    patch.setattr(stepwise.CallByCall, "__init__", mutant)
 
 
 @pytest.mark.parametrize("plant", [forget_repairs, say_that_it_is_done, skip_the_whole_request])

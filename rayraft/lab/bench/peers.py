@@ -31,7 +31,7 @@ from rich.markup import escape
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.figures import Latency
-from rayraft.lab.bench.members import MEMBERS, Members, members
+from rayraft.lab.bench.peer_processes import MEMBERS, Members, members
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.session import Disks, reports_of
 

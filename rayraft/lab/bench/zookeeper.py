@@ -12,7 +12,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final
 
-from rayraft.lab.bench.members import MEMBERS, members
+from rayraft.lab.bench.peer_processes import MEMBERS, members
 from rayraft.lab.bench.peers import START_SECONDS, NotInstalled
 
 JAR: Final = Path("/usr/share/java/zookeeper.jar")  # of Debian's package; it names the others that it needs

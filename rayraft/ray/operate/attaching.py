@@ -14,8 +14,8 @@ from rayraft.ray.operate.actors import left
 from rayraft.ray.operate.group import newest_of
 from rayraft.ray.operate.members import places_of
 from rayraft.ray.operate.repairing import wait_for_leader
+from rayraft.ray.operate.start_options import Wanted
 from rayraft.ray.operate.upgrades import differences
-from rayraft.ray.operate.wanted import Wanted
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.survey import directory_of
 

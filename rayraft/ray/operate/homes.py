@@ -20,7 +20,7 @@ from rayraft.ray.names import whole_of
 from rayraft.ray.notices import warn_once
 from rayraft.ray.operate.actors import left
 from rayraft.ray.operate.group import until
-from rayraft.ray.operate.wanted import Wanted
+from rayraft.ray.operate.start_options import Wanted
 from rayraft.ray.placement import Place, plan, settle
 from rayraft.ray.settings import bad_size
 from rayraft.ray.survey import DiskKind, NodeDirectory, Survey, alive_machines, directory_of, survey

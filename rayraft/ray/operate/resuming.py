@@ -24,7 +24,7 @@ from rayraft.ray.operate.group import newest_log, running
 from rayraft.ray.operate.homes import Homes, find_homes, in_use, listed, look_at_disks
 from rayraft.ray.operate.members import Members
 from rayraft.ray.operate.repairing import wait_for_leader
-from rayraft.ray.operate.wanted import Wanted
+from rayraft.ray.operate.start_options import Wanted
 from rayraft.ray.placement import Place
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import Survey

@@ -13,8 +13,8 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.code.border import full_name
 from rayraft.machine.code.classes import kept_with, pack_class, with_values
 from rayraft.machine.code.fingerprint import code_of, edited
-from rayraft.machine.code.foresight import faults_told
 from rayraft.machine.code.former import how_to_find, is_here, is_there
+from rayraft.machine.code.lint import faults_told
 from rayraft.machine.code.migration import hook_for
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.marks import marked_methods

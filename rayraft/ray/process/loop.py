@@ -29,8 +29,8 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NO_NODE, AnyMessage, Configuration, NodeId
 from rayraft.ray.offers import Offer, make_offer, speaker
-from rayraft.ray.process.around import Around
 from rayraft.ray.process.processes import Processes
+from rayraft.ray.process.runtime import Around
 from rayraft.ray.process.transport import FOREVER, RayTransport, Slot
 from rayraft.ray.process.watchers import Watchers
 from rayraft.ray.spec import NodeSpec

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from rayraft.errors import RayraftError
 from rayraft.raft.types import NO_NODE, NodeId
-from rayraft.ray.process.around import Around
+from rayraft.ray.process.runtime import Around
 from rayraft.ray.spec import NodeSpec
 from rayraft.replica import Replica
 from rayraft.replica.durations import BOUNDS, Durations

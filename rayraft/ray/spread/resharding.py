@@ -19,8 +19,8 @@ from rayraft.ray.names import SHARD_DIRECTORY, find_nodes, list_groups, shard_na
 from rayraft.ray.operate.actors import gather, left, side_by_side
 from rayraft.ray.operate.group import newest_of
 from rayraft.ray.operate.resuming import begin, end_begun, finish
+from rayraft.ray.operate.start_options import Wanted
 from rayraft.ray.operate.upgrades import upgrade_to
-from rayraft.ray.operate.wanted import Wanted
 from rayraft.ray.spec import NodeSpec
 from rayraft.spread.resharding import Order, Pause, Start, reshard, stored
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from rayraft.lab.bench.figures import Figure, Latency, amount, cost, rate, share
 from rayraft.lab.bench.load import Load, Style
-from rayraft.lab.bench.members import MEMBERS
+from rayraft.lab.bench.peer_processes import MEMBERS
 from rayraft.lab.bench.peers import Outcome, Peer, Shape, start_peers
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row

@@ -17,9 +17,9 @@ from typing import Any
 from rayraft.raft.types import NodeId
 from rayraft.ray.node import Node, concurrency_groups
 from rayraft.ray.offers import Offer
-from rayraft.ray.process.around import GREET_SECONDS
-from rayraft.ray.process.around import Instrument as Make
 from rayraft.ray.process.hosting.line import PipeEnd
+from rayraft.ray.process.runtime import GREET_SECONDS
+from rayraft.ray.process.runtime import Instrument as Make
 from rayraft.ray.spec import NodeSpec, Vitals
 
 _SET_PARENT_DEATH_SIGNAL = 1

@@ -22,10 +22,10 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.ends import ask_machines
 from rayraft.ray.names import Key, node_handle
 from rayraft.ray.offers import Offer
-from rayraft.ray.process.around import GREET_SECONDS
 from rayraft.ray.process.hosting.guest import TELL_SECONDS, be_node
 from rayraft.ray.process.hosting.line import PipeEnd
 from rayraft.ray.process.priority import take_niceness
+from rayraft.ray.process.runtime import GREET_SECONDS
 from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.storage.files import write_file
 from rayraft.versions import pickled_as

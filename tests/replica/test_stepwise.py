@@ -19,7 +19,7 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import CommandBatch, Status, encode_batch, encode_due, encode_opening, encode_request
 from rayraft.machine.state import object_state
 from rayraft.raft.types import Entry, EntryKind
-from rayraft.replica.careful import apply_call_by_call, call_at, tell_call
+from rayraft.replica.stepwise import apply_call_by_call, call_at, tell_call
 
 
 class Shop(KeyValue):

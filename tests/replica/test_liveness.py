@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from rayraft.replica import living
-from rayraft.replica.living import Living
+from rayraft.replica import liveness
+from rayraft.replica.liveness import Living
 
 SILENCE, ME = 90.0, "machine/1/0"
 RUNS = 300
@@ -70,7 +70,7 @@ def test_nobody_is_given_up_who_trusts_that_he_is_not() -> None:
 
 
 def trust_for_too_long(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(living, "TRUST", 1.0)
+    patch.setattr(liveness, "TRUST", 1.0)
 
 
 def vouch_after_the_end_of_the_term(patch: pytest.MonkeyPatch) -> None:
@@ -132,7 +132,7 @@ def test_a_thousand_processes_and_more_are_remembered_as_long_as_they_matter() -
         found.show(str(number), awaited=True, asks=True)
     assert found.silent_for("0") == 0
     found.have_ended(map(str, range(5000)))
-    assert len(found.over) == living.MAX_ENDED
+    assert len(found.over) == liveness.MAX_ENDED
 
 
 def test_who_does_not_ask_as_usual_is_looked_for_though_it_is_connected() -> None:

@@ -16,12 +16,12 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.replica import forked, pages
-from rayraft.replica.pages import LARGE, REFUSALS, LargePages, Region, gather
+from rayraft.replica import forked, hugepages
+from rayraft.replica.hugepages import LARGE, REFUSALS, LargePages, Region, gather
 
 SIZE = 16 * LARGE
 SECONDS = 60.0
-REGIONS = pages._regions
+REGIONS = hugepages._regions
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
 
@@ -58,8 +58,8 @@ class Memory:
 
 @pytest.fixture(scope="module", autouse=True)
 def large_pages() -> None:
-    if not pages.SETTING.exists() or "[madvise]" not in pages.SETTING.read_text():
-        pytest.skip(f"only with 'madvise' in {pages.SETTING} it shows who gathered a page")
+    if not hugepages.SETTING.exists() or "[madvise]" not in hugepages.SETTING.read_text():
+        pytest.skip(f"only with 'madvise' in {hugepages.SETTING} it shows who gathered a page")
     memory = Memory(1)
     gather_in_a_thread()
     if not memory.count("AnonHugePages"):
@@ -169,7 +169,7 @@ def test_a_copy_that_ended_is_none_whoever_has_its_number_now() -> None:
 def test_nobody_who_asks_later_is_told_that_it_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
     large = LargePages()
     until(large.prepare)
-    monkeypatch.setattr(pages, "FRESH", 0.0)
+    monkeypatch.setattr(hugepages, "FRESH", 0.0)
     assert not large.prepare()
     until(lambda: large._thread is not None and not large._thread.is_alive())
 
@@ -199,9 +199,9 @@ def test_what_was_read_and_never_written_takes_no_memory() -> None:
 def test_where_large_pages_are_forbidden_nothing_is_gathered(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     setting = tmp_path / "enabled"
     setting.write_text("always madvise [never]\n")
-    monkeypatch.setattr(pages, "SETTING", setting)
+    monkeypatch.setattr(hugepages, "SETTING", setting)
     asked: list[int] = []
-    monkeypatch.setattr(pages, "_collapse", asked.append)
+    monkeypatch.setattr(hugepages, "_collapse", asked.append)
     gather_in_a_thread()
     assert not asked
 
@@ -213,9 +213,9 @@ def test_what_the_kernel_refuses_does_not_end_the_rest(monkeypatch: pytest.Monke
         asked.append(page // LARGE)
         return page == 3 * LARGE
 
-    monkeypatch.setattr(pages, "_regions", lambda: [first, second])
-    monkeypatch.setattr(pages, "_in_use", lambda region: range(region.start, region.end, LARGE))
-    monkeypatch.setattr(pages, "_collapse", collapse)
+    monkeypatch.setattr(hugepages, "_regions", lambda: [first, second])
+    monkeypatch.setattr(hugepages, "_in_use", lambda region: range(region.start, region.end, LARGE))
+    monkeypatch.setattr(hugepages, "_collapse", collapse)
     gather_in_a_thread()
     assert asked == [*range(4 + REFUSALS), 50, 51]
 
@@ -225,20 +225,20 @@ def test_what_the_kernel_refuses_does_not_end_the_rest(monkeypatch: pytest.Monke
 
 def everything_is_gathered(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        pages, "_in_use", lambda region: range(-(-region.start // LARGE) * LARGE, region.end - LARGE + 1, LARGE)
+        hugepages, "_in_use", lambda region: range(-(-region.start // LARGE) * LARGE, region.end - LARGE + 1, LARGE)
     )
 
 
 def what_was_read_counts(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(pages, "_regions", lambda: [region._replace(resident=1 << 60) for region in REGIONS()])
+    patch.setattr(hugepages, "_regions", lambda: [region._replace(resident=1 << 60) for region in REGIONS()])
 
 
 def nothing_is_gathered(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(pages, "_in_use", lambda region: [])
+    patch.setattr(hugepages, "_in_use", lambda region: [])
 
 
 def copies_are_not_looked_for(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(pages, "any_copy", lambda: False)
+    patch.setattr(hugepages, "any_copy", lambda: False)
 
 
 @pytest.mark.parametrize(

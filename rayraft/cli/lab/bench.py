@@ -14,9 +14,9 @@ from typing import Annotated, Any, Final, get_type_hints
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import MEASURE, Function, app, command, err, flag, help_of, one_line_errors
-from rayraft.cli.load import DataDir, Keep, RunAddress
-from rayraft.cli.machines import run_on_machines
+from rayraft.cli.common import MEASURE, Function, command, err, flag, help_of, lab, one_line_errors
+from rayraft.cli.lab.demo import DataDir, Keep, RunAddress
+from rayraft.cli.lab.machines import run_on_machines
 from rayraft.console import make_console
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aims import QUICK_SECTIONS, aims, quick, summary
@@ -54,7 +54,7 @@ def _help() -> str:
 
 
 bench = typer.Typer(invoke_without_command=True)
-app.add_typer(bench, name="bench", help=_help(), rich_help_panel=MEASURE)
+lab.add_typer(bench, name="bench", help=_help(), rich_help_panel=MEASURE)
 
 
 def _with_plan(**defaults: Any) -> Callable[[Function], Function]:

@@ -20,7 +20,7 @@ from uuid import uuid4 as new
 import pytest
 
 import rayraft
-from rayraft.machine.code.foresight import MOST, faults_told
+from rayraft.machine.code.lint import MOST, faults_told
 from rayraft.ray import notices, starting
 
 log = logging.getLogger(__name__)
@@ -178,12 +178,12 @@ COMMANDS = [name for name, member in vars(Reads).items() if hasattr(member, "__r
 def test_a_command_that_is_not_deterministic_is_named_with_its_line(command: str) -> None:
     told = faults_told(only(command))
     assert f"Only.{command}, line " in told
-    assert "of test_foresight.py" in told
+    assert "of test_lint.py" in told
 
 
 def test_the_line_and_what_to_write_instead_are_told() -> None:
     line = Reads.by_module.__code__.co_firstlineno + 2
-    assert f"line {line} of test_foresight.py: time.time() reads the clock" in faults_told(only("by_module"))
+    assert f"line {line} of test_lint.py: time.time() reads the clock" in faults_told(only("by_module"))
     assert "use rayraft.now(), or pass the time in as an argument" in faults_told(only("by_module"))
     assert faults_told(Reads).count("\n") == MOST + 1  # and how many more there are
 

@@ -8,8 +8,8 @@ import pytest
 
 from rayraft.machine.table import Table
 from rayraft.ray.placement import Place
-from rayraft.ray.spread import keeping
-from rayraft.ray.spread.keeping import EVEN_SECONDS, INTERRUPTED_SECONDS, Keeper
+from rayraft.ray.spread import balancer
+from rayraft.ray.spread.balancer import EVEN_SECONDS, INTERRUPTED_SECONDS, Keeper
 from rayraft.ray.supervision import Rules
 
 
@@ -37,9 +37,9 @@ class Whole:
 @pytest.fixture
 def whole(monkeypatch: pytest.MonkeyPatch) -> Whole:
     made = Whole()
-    monkeypatch.setattr(keeping, "ShardedCluster", lambda name: made)
-    monkeypatch.setattr(keeping, "end_empty_groups", lambda name: None)
-    monkeypatch.setattr(keeping, "LOOK_SECONDS", 1e6)  # the test looks
+    monkeypatch.setattr(balancer, "ShardedCluster", lambda name: made)
+    monkeypatch.setattr(balancer, "end_empty_groups", lambda name: None)
+    monkeypatch.setattr(balancer, "LOOK_SECONDS", 1e6)  # the test looks
     return made
 
 
