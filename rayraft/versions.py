@@ -42,7 +42,7 @@ def between_versions(cls: Record) -> Record:
 
     cls.__reduce__ = reduce  # type: ignore[assignment]
     if dataclasses.is_dataclass(cls):  # the first version pickled the list of its values
-        cls.__setstate__ = _take  # type: ignore[attr-defined]
+        cls.__setstate__ = _set_fields  # type: ignore[attr-defined]
     return cls
 
 
@@ -63,13 +63,13 @@ def stored_with(first: int) -> Callable[[Record], Record]:
             return values
 
         cls.__getstate__ = getstate  # type: ignore[attr-defined]
-        cls.__setstate__ = _take  # type: ignore[attr-defined]
+        cls.__setstate__ = _set_fields  # type: ignore[attr-defined]
         return cls
 
     return decorate
 
 
-def _take(self: Any, state: list[Any]) -> None:
+def _set_fields(self: Any, state: list[Any]) -> None:
     """Set the fields to a list of values. Those that it lacks get their defaults."""
     fields = dataclasses.fields(self)
     rest = [_default(field) for field in fields[len(state) :]]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import logging
 import os
 import signal
@@ -25,6 +26,10 @@ settings.load_profile("rayraft")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-links", action="store_true", help="Groups use Ray's remote calls alone.")
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # or each collection of garbage goes through all modules and tests again
 
 
 @pytest.fixture(scope="session")

@@ -110,12 +110,12 @@ def locks(name: Group, address: Address = None, as_json: AsJson = False) -> None
     rows = table("", "kind", "name", "state")
     for path, state in found.items():
         kind, _, own_name = path.partition("/")
-        rows.add_row(kind, escape(own_name), escape(_told(state)))
+        rows.add_row(kind, escape(own_name), escape(_describe(state)))
     rows.columns[-1].overflow = "fold"
     make_console().print(rows)
 
 
-def _told(state: dict[str, Any]) -> str:
+def _describe(state: dict[str, Any]) -> str:
     if "holding" not in state:
         text = ", ".join(f"{name} {count}" for name, count in state.items() if isinstance(count, int))
         return f"{text}; at work: {', '.join(state['workers'])}" if state.get("workers") else text

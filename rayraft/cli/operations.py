@@ -87,10 +87,10 @@ def reshard(
         if name in list_groups():
             find_cluster(name).reshard(shards)
 
-        def tell(table: Table) -> None:
+        def print_progress(table: Table) -> None:
             progress(f"{table.to_move()} of {SLOTS} slots of keys are to move")
 
-        ShardedCluster(name).reshard(shards, timeout_s=timeout, on_progress=tell)
+        ShardedCluster(name).reshard(shards, timeout_s=timeout, on_progress=print_progress)
     out.print(f"{name} is spread over {shards} group{'s' * (shards > 1)}")
 
 

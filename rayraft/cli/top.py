@@ -52,13 +52,13 @@ def top(
     """
     console = make_console()
     with ray_session(address, local=False):
-        before, looked = _look(name), time.monotonic()
+        before, looked = _fetch_status(name), time.monotonic()
         with Live(console=console, auto_refresh=False, screen=console.is_terminal) as live:
             while True:
                 time.sleep(max(0.0, looked + interval - time.monotonic()))
                 looked = time.monotonic()
                 try:
-                    now = _look(name)
+                    now = _fetch_status(name)
                 except RayraftError as error:
                     if not console.is_terminal:
                         raise
@@ -75,16 +75,16 @@ def top(
                 before = now
 
 
-def _look(name: str) -> dict[str, Reports]:
+def _fetch_status(name: str) -> dict[str, Reports]:
     """Look at the group, or at each group of an object."""
     running = list_groups()
     clusters = [find_cluster(group, running) for group in groups_of(name, running)]
 
-    def look(cluster: Cluster) -> Reports:
+    def status_of(cluster: Cluster) -> Reports:
         reports = cluster.status()
         return Reports(time.monotonic(), reports)
 
-    looks = side_by_side(look, clusters)
+    looks = side_by_side(status_of, clusters)
     return {cluster.name: look for cluster, look in zip(clusters, looks, strict=True)}
 
 

@@ -10,7 +10,7 @@ from rayraft.client.interrupts import wait_for
 from rayraft.client.results import Packet
 
 
-class Room:
+class Backpressure:
     """Counts the calls without an answer, and lets callers wait while there are too many.
 
     Use it only with ``lock`` held, which `wait` releases while it waits.

@@ -21,7 +21,7 @@ from rayraft.client.trace import CommandTrace
 from rayraft.client.trouble import Trouble, own
 from rayraft.client.unanswered import report_unanswered
 from rayraft.client.uptime import uptime
-from rayraft.client.worker import Worker
+from rayraft.client.worker import ClientThread
 from rayraft.errors import BadCall, ClientClosed, Overloaded
 from rayraft.machine.feed import Poll
 from rayraft.machine.shards import Elsewhere
@@ -43,7 +43,7 @@ class KeepAlive:
 
 
 class Client:
-    """Takes calls for a group, and gives out their results. A `Pipeline` sends them, a `Worker` is its thread.
+    """Takes calls for a group, and gives out their results. A `Pipeline` sends them, a `ClientThread` is its thread.
 
     1. `ClientConfig.max_open_bytes` and `max_open_calls` limit the calls that have no answer yet.
     2. The client closes by itself when nobody can call it and every call has its answer. It closes without the answers
@@ -67,7 +67,7 @@ class Client:
         self.on_elsewhere: Callable[[Client], None] | None = None  # is told that another group has some of the keys
         self.config = config or ClientConfig()
         self._endpoints = endpoints
-        self._worker = Worker(self._look)
+        self._worker = ClientThread(self._run_due)
         self._pipeline = Pipeline(endpoints, self.config, clock, self._worker.wake, self._cut_off, self._elsewhere)
         self._polls = Polls(endpoints, self._pipeline.tracker, self.config, self._pipeline.lock, self._worker.wake)
         self._lifeline: weakref.ref[KeepAlive] | None = None
@@ -110,7 +110,7 @@ class Client:
                 result = packet.add(call, timeout_s)
                 self._worker.wake()
             except BaseException:
-                pipeline.mend()
+                pipeline.repair()
                 raise
         return result
 
@@ -151,7 +151,7 @@ class Client:
                 lane.gathering.arrived()
                 pipeline.pump(lane, packet)
             except BaseException:
-                pipeline.mend()
+                pipeline.repair()
                 raise
 
     def _add(
@@ -171,7 +171,7 @@ class Client:
                 result = packet.add(call, timeout_s)
                 if tracing is not None:
                     packet.traced += (tracing,)
-                when = lane.gathering.arrived() if lane.gathering.stirs else NOW
+                when = lane.gathering.arrived() if lane.gathering.has_work else NOW
                 if packet.size * lane.weight >= config.packet_bytes or len(packet.calls) >= config.packet_calls:
                     lane.close_filling()
                     pipeline.pump(lane, packet if waits else None)
@@ -181,7 +181,7 @@ class Client:
                     elif len(packet.calls) == 1:  # the client's thread runs when this one waits, or after 5 ms
                         self._worker.wake()
             except BaseException:
-                pipeline.mend()
+                pipeline.repair()
                 raise
         return result
 
@@ -300,7 +300,7 @@ class Client:
 
     # --- the client's own thread --------------------------------------------------------------------------------------
 
-    def _look(self) -> float | None:
+    def _run_due(self) -> float | None:
         """Do what is due, and return when to look again, or None if the client is closed."""
         pipeline = self._pipeline
         with pipeline.lock:
@@ -310,10 +310,12 @@ class Client:
             pipeline.wakes_always = retired = self._retired
             ends = self._ends(now) if retired else FOREVER
             if ends <= now:
-                self.leave(ClientClosed("the handle was dropped, and the call had no answer before its deadline"))
+                self.end_session_and_close(
+                    ClientClosed("the handle was dropped, and the call had no answer before its deadline")
+                )
                 return None
             try:
-                due = min(pipeline.tend(now, ends), self._polls.tend(now))
+                due = min(pipeline.send_due(now, ends), self._polls.send_due(now))
                 self._dismiss_who_waits_in_vain(now)
                 in_vain = self._polls.in_vain(now)
             except Exception as error:  # without this thread, callers would wait for ever
@@ -381,7 +383,7 @@ class Client:
     def closed(self) -> bool:
         return self._error is not None
 
-    def leave(self, error: BaseException | None = None) -> None:
+    def end_session_and_close(self, error: BaseException | None = None) -> None:
         """Tell the group that this client's session has ended, then `close`."""
         with self._pipeline.lock:
             if self._error is None:
@@ -389,7 +391,7 @@ class Client:
         self.close(error)
 
     def retire(self, say_goodbye: Callable[[], None]) -> None:
-        """Do as `leave`, but only when the group has got all that was sent, and what ``say_goodbye`` sends."""
+        """End the session and close when the group has got all that was sent, and what ``say_goodbye`` sends."""
         pipeline = self._pipeline
         with pipeline.lock:
             if self._error is not None:

@@ -13,13 +13,13 @@ Done: TypeAlias = Callable[[bytes | BaseException], None]
 
 
 class Pending(Protocol):
-    """A call under way. Its answer is handed over only after `wait` or `leave` was called."""
+    """A call under way. Its answer is handed over only after `wait` or `detach` was called."""
 
     def wait(self, timeout_s: float) -> None:
-        """Receive the answer in this thread if it comes soon, and within ``timeout_s`` seconds; else do as `leave`."""
+        """Receive the answer in this thread if it comes soon, and within ``timeout_s`` seconds; else do as `detach`."""
         ...
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         """Have another thread receive the answer when it comes."""
         ...
 
@@ -45,7 +45,7 @@ class Endpoints(Protocol):
         ...
 
     def submit(self, node: NodeId, request: bytes, done: Done) -> Pending | None:
-        """Send commands. Return None if the caller need not call `Pending.wait` or `Pending.leave`."""
+        """Send commands. Return None if the caller need not call `Pending.wait` or `Pending.detach`."""
         ...
 
     def submit_traced(

@@ -33,7 +33,7 @@ class Gathering:
     2. When fewer than half of them have called, the next few rounds wait for nobody: the callers have gone away.
     3. If more calls were answered than callers waited, some callers make many calls in series. ``in_series`` says so
        until the next answers. More calls most likely follow each one, so it should not be sent at once.
-    4. Unless it ``stirs``, nobody is waited for, and `arrived` and an answer to a single call change nothing.
+    4. Unless it ``has_work``, nobody is waited for, and `arrived` and an answer to a single call change nothing.
     """
 
     expected: int = 0  # callers who have not called again yet
@@ -41,7 +41,7 @@ class Gathering:
     called: int = 0  # how many callers were expected at first
     rounds_off: int = 0  # how many of the next rounds wait for nobody
     in_series: bool = False
-    stirs: bool = False
+    has_work: bool = False
 
     def begin(self, callers: int, calls: int, now: float) -> None:
         """Begin a round: ``calls`` calls are answered now, for which ``callers`` callers have waited."""
@@ -51,7 +51,7 @@ class Gathering:
         elif callers > 1:
             self.called = self.expected = callers
             self.until = now + min(MAX_GATHERING, GATHERING_START + callers * GATHERING_EACH)
-        self.stirs = self.in_series or self.rounds_off > 0 or self.expected > 0
+        self.has_work = self.in_series or self.rounds_off > 0 or self.expected > 0
 
     def arrived(self) -> When:
         """Count a call, and return when to look whether it can be sent."""

@@ -126,7 +126,7 @@ class Access:
         mailbox, self.mailbox = self.mailbox, None
         if held is not None and not self._shared:
             if mailbox is None:
-                held[0].leave()
+                held[0].end_session_and_close()
             else:
                 held[0].retire(mailbox.leave_all)
         elif mailbox is not None:

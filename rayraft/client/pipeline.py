@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from rayraft.client.backpressure import Room
+from rayraft.client.backpressure import Backpressure
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.gathering import FOREVER
@@ -71,7 +71,7 @@ class Pipeline:
         on_closed: Callable[[BaseException], None],
         on_elsewhere: Callable[[], BaseException | None],
     ) -> None:
-        """``wake`` makes another thread call `tend` soon. ``on_closed`` is called when the nodes cannot be called.
+        """``wake`` makes another thread call `send_due` soon. ``on_closed`` is called when the nodes cannot be called.
 
         ``on_elsewhere`` is called, with the lock held, when the group refuses keys that another one has. It returns the
         error for their callers, or None if somebody will `take_back` the calls.
@@ -83,17 +83,17 @@ class Pipeline:
         self._on_closed = on_closed
         self._on_elsewhere = on_elsewhere
         self.lock = threading.RLock()  # reentrant, because a request may be answered within the call that sends it
-        self.room = Room(self.lock, config)
+        self.room = Backpressure(self.lock, config)
         self.trouble = Trouble()
         self.commands = Lane(self.trouble)
         self.queries: dict[Reads, Lane] = {}
         self.halted = False  # another group has some of the keys: nothing new is sent (invariant 4)
-        self.wakes_always = False  # whether every answer wakes the thread that calls `tend`
+        self.wakes_always = False  # whether every answer wakes the thread that calls `send_due`
         self.tracker = LeaderTracker(endpoints, random.Random())
         self._session = NEW_SESSION
         self._session_used = self._now = clock()  # ``_now`` is when commands were looked through last
         self._renewed = False  # the session replaces a forgotten one, and nothing has been answered in it yet
-        self._next_tend = FOREVER  # when `tend` is called next, if nobody wakes its thread before
+        self._next_tend = FOREVER  # when `send_due` is called next, if nobody wakes its thread before
 
     def add_lane(self, reads: Reads) -> Lane:
         """Return a new lane for queries. Each distinct ``max_staleness_s`` needs one, so drop idle ones if many."""
@@ -152,15 +152,15 @@ class Pipeline:
         else:
             answered = min(lane.sent, default=number) - 1
             data = encode_request(self._session, number, answered, calls)
-        # From this line on it is under way. After Ctrl-C, `mend` works out the rest from it.
+        # From this line on it is under way. After Ctrl-C, `repair` works out the rest from it.
         lane.sent[number] = sent = Sent(number, packets, data, self._now, traced=traced)
         lane.last_number = number
         for _ in packets:
             lane.waiting.popleft()
         self._send(lane, sent, awaited)
 
-    def mend(self, ended: Sent | None = None) -> None:
-        """Repair everything after Ctrl-C at any place, so that the thread which calls `tend` can go on.
+    def repair(self, ended: Sent | None = None) -> None:
+        """Repair everything after Ctrl-C at any place, so that the thread which calls `send_due` can go on.
 
         This works everything out anew from what is certain: `Lane.sent` and the outcomes of requests. ``ended`` is a
         request that may be in no lane any more. If Ctrl-C interrupts the repair, it can be repeated.
@@ -224,14 +224,14 @@ class Pipeline:
             if awaited is not None and sent.packets[-1] is awaited:
                 awaited.call = call
             else:
-                call.leave()
+                call.detach()
         if sent.attempt == attempt and sent.node != NO_NODE:  # else an answer has come already
             sent.due = now + patience
         if sent.due < self._next_tend:  # the client's thread must wake up in time to repeat the request
             self._next_tend = sent.due
             self._wake()
 
-    def tend(self, now: float, latest: float) -> float:
+    def send_due(self, now: float, latest: float) -> float:
         """Send what is due, and return when to call this again, which is ``latest`` at the latest."""
         due = latest
         for lane in self.lanes():
@@ -257,7 +257,7 @@ class Pipeline:
             node = self.tracker.target(time.monotonic())
             call = self._endpoints.submit(node, encode_ending(self._session), lambda _: None)
             if call is not None:
-                call.leave()
+                call.detach()
             self._session = NEW_SESSION
 
     def end(self) -> list[Packet]:
@@ -281,7 +281,7 @@ class Pipeline:
             else:
                 self._on_refusal(lane, sent, attempt, answer)
         except BaseException:  # Ctrl-C, in a thread that waits for the answer
-            self.mend(sent)
+            self.repair(sent)
             raise
 
     def _on_ok(self, lane: Lane, sent: Sent, answer: bytes) -> None:
@@ -321,7 +321,7 @@ class Pipeline:
         calls = 0
         for packet in sent.packets:
             calls += packet.sent_calls
-        if calls > 1 or gathering.stirs:
+        if calls > 1 or gathering.has_work:
             gathering.begin(sum(packet.awaited for packet in sent.packets), calls, time.monotonic())
         return bool(lane.waiting or lane.filling.calls or self.wakes_always or gathering.expected)
 
@@ -394,7 +394,7 @@ class Pipeline:
             sent.outcome = error
         # One statement, so that Ctrl-C comes either before it or after it.
         lane.sent, lane.waiting, lane.last_number, self._session, self._renewed = lost, waiting, 0, NEW_SESSION, True
-        self.mend()
+        self.repair()
 
     def _on_other_group(self, lane: Lane, refused: Sent) -> None:
         first = refused.number if lane.reads is None else 0  # queries may be answered by anybody, in any order

@@ -70,7 +70,7 @@ class Polls:
         polls, self._open = list(self._open), {}
         return polls
 
-    def tend(self, now: float) -> float:
+    def send_due(self, now: float) -> float:
         """Send what is due, and return when to call this again."""
         leader = self._tracker.leader
         for poll in list(self._open):

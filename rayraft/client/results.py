@@ -280,7 +280,7 @@ class Packet:
         except BaseException:  # Ctrl-C
             self._stop_waiting(waiter)
             if call is not None:
-                call.leave()
+                call.detach()
             raise
         return self.done
 

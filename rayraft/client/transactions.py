@@ -98,7 +98,7 @@ class TransactionView:
         self._written: dict[str, Any] = {}  # _MISSING: deleted
         self._ends: dict[str, tuple[float | None, str | bool] | None] = {}  # of written keys; None: it stays as it is
 
-    def _look(self, keys: list[str]) -> None:
+    def _fetch(self, keys: list[str]) -> None:
         new = [key for key in keys if key not in self._read]
         if not new:
             return
@@ -111,7 +111,7 @@ class TransactionView:
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of ``key``, or ``default`` if it is not there."""
         if key not in self._written:
-            self._look([key])
+            self._fetch([key])
         value = self._written[key] if key in self._written else self._read[key][0]
         return default if value is _MISSING else value
 
@@ -119,7 +119,7 @@ class TransactionView:
         """Return the items whose key begins with ``prefix``, in the order of their keys."""
         if prefix not in self._scanned:
             self._scanned[prefix] = [key for key, _ in self._kv.scan(prefix)]
-        self._look(self._scanned[prefix])
+        self._fetch(self._scanned[prefix])
         keys = {*self._scanned[prefix], *(key for key in self._written if key.startswith(prefix))}
         items = [(key, self.get(key, _MISSING)) for key in sorted(keys)]
         return [(key, value) for key, value in items if value is not _MISSING]

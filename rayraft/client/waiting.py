@@ -57,11 +57,11 @@ class Within:
         self._arrival = arrival
         self._deadline = time.monotonic() + (threading.TIMEOUT_MAX if timeout_s is None else timeout_s)
 
-    def _left(self) -> float:
+    def _seconds_left(self) -> float:
         return max(0.0, self._deadline - time.monotonic())
 
     def result(self) -> Any:
-        if not self._arrival.done() and not wait_for(self._arrival.has_come, self._left()):
+        if not self._arrival.done() and not wait_for(self._arrival.has_come, self._seconds_left()):
             raise TimeoutError
         return self._arrival.result()
 
@@ -75,7 +75,7 @@ class Within:
                     loop.call_soon_threadsafe(_set, arrived)
 
             self._arrival.add_done_callback(wake)
-            timer = loop.call_later(self._left(), _set, arrived)
+            timer = loop.call_later(self._seconds_left(), _set, arrived)
             try:
                 yield from arrived
             finally:

@@ -147,10 +147,10 @@ class Watch:
                 continue
             with self._taking:
                 if news is self._news:  # no other thread has taken it
-                    self._take(found)
+                    self._on_news(found)
         return change._replace(value=change.value.decode()) if type(change.value) is Encoded else change
 
-    def _take(self, news: News) -> None:
+    def _on_news(self, news: News) -> None:
         poll = self._poll
         if news.state is not None:
             self._ready.extend(self._all_that_is_there(news))

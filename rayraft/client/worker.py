@@ -12,7 +12,7 @@ from queue import Empty, SimpleQueue
 from rayraft.client.gathering import FOREVER
 
 
-class Worker:
+class ClientThread:
     """A thread that calls ``look`` when that is due, and whenever somebody calls `wake`.
 
     ``look`` returns when it is due again, or None to end the thread.

@@ -109,7 +109,7 @@ class Flow(Structure):
         FREE_SLOT.get()()
         while True:
             try:
-                run = yield from _join(self._coordinator, self.name, _left(end), code, True, self._is_fresh)
+                run = yield from _join(self._coordinator, self.name, _seconds_left(end), code, True, self._is_fresh)
             except LockLost:  # the answer was missed
                 continue
             self._is_fresh = False
@@ -127,7 +127,7 @@ class Flow(Structure):
         if run is not None:
             done = in_thread(partial(take_steps, work(run, self._function)))
             with suppress(TimeoutError):
-                yield done.within(_left(end))
+                yield done.within(_seconds_left(end))
             if done.done():
                 return done.result()
         state = (yield from self.status.steps())["state"]
@@ -254,7 +254,7 @@ def _by_value(function: Any) -> Iterator[None]:
 # --- to work on a run -------------------------------------------------------------------------------------------------
 
 
-def _left(end: float | None) -> float | None:
+def _seconds_left(end: float | None) -> float | None:
     return None if end is None else max(0.0, end - now())
 
 

@@ -99,7 +99,7 @@ class Holding:
         if self.ended:
             return
         self.ended = True
-        self._mailbox.tell(command, self.ticket, *args)
+        self._mailbox.post(command, self.ticket, *args)
 
     def __del__(self) -> None:
         if not getattr(self, "ended", True):

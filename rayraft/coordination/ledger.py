@@ -147,7 +147,7 @@ class Progress(Tasks[Part]):
         """Return how many parts are ``todo``, ``doing`` and ``done``, and how many have ``failed`` for good, if any."""
         if self._new is not None:
             yield from self.plan.steps()
-        found = {"todo": 0, "doing": 0, "done": 0, **(yield from self._look())}
+        found = {"todo": 0, "doing": 0, "done": 0, **(yield from self._summary())}
         if self.knows_failures:
             found.update((yield Calling(self._coordinator.counts, self._place, self._items)))
         return {
@@ -159,7 +159,7 @@ class Progress(Tasks[Part]):
     @both
     def workers(self) -> Steps[list[str]]:
         """Return the processes that work on a part now."""
-        return list((yield from self._look()).get("workers", ()))
+        return list((yield from self._summary()).get("workers", ()))
 
     @both
     def retry(self, *ids: Any) -> Steps[int]:

@@ -140,13 +140,13 @@ class _Turns(Structure):
     @both
     def holders(self) -> Steps[list[Holder]]:
         """Return who has it now."""
-        found = yield from self._look()
+        found = yield from self._summary()
         return [Holder(**each) for each in found.get("holding", ())]
 
     @both
     def waiting(self) -> Steps[list[str]]:
         """Return the processes that wait in line, the next one first."""
-        found = yield from self._look()
+        found = yield from self._summary()
         return list(found.get("waiting", ()))
 
 
@@ -190,7 +190,7 @@ class Lock(_Turns):
     @both
     def locked(self) -> Steps[bool]:
         """Return whether somebody has the lock."""
-        return bool((yield from self._look()).get("holding"))
+        return bool((yield from self._summary()).get("holding"))
 
 
 class Semaphore(_Turns):
@@ -286,7 +286,7 @@ class Election(_Turns):
     @both
     def leader(self) -> Steps[Leader | None]:
         """Return who leads now, or None."""
-        for each in (yield from self._look()).get("holding", ()):
+        for each in (yield from self._summary()).get("holding", ()):
             return Leader(each["value"], each["token"])
         return None
 

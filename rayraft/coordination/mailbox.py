@@ -66,7 +66,7 @@ class Contender:
             self.is_settled = True
         self._mailbox.forget(self.ticket)
 
-    def take(self, answer: Any) -> None:
+    def deliver(self, answer: Any) -> None:
         """Take what the group has given to the ticket. It may be told twice."""
         with self._mailbox.lock:
             arrival = self.arrival
@@ -86,7 +86,7 @@ class Mailbox:
 
     1. A ticket is registered before its command is sent, so no answer is missed.
     2. Every ticket that waits gets one answer, or an error.
-    3. What `tell` sends arrives, unless the process ends before, which does the same.
+    3. What `post` sends arrives, unless the process ends before, which does the same.
     """
 
     def __init__(self, coordinator: Handle) -> None:
@@ -135,16 +135,16 @@ class Mailbox:
         except BaseException:
             self._listens = False
             raise
-        self._see_off()
+        self._resend_failed()
 
     def _ask(self, poll: Poll) -> None:
         mine = weakref.ref(self)  # the client must not keep the mailbox, which keeps the client open
 
-        def take(news: News | BaseException) -> None:
+        def deliver(news: News | BaseException) -> None:
             if (mailbox := mine()) is not None:
-                mailbox._take(news)
+                mailbox._on_news(news)
 
-        self._client.poll(poll, take)
+        self._client.poll(poll, deliver)
 
     # --- tickets ------------------------------------------------------------------------------------------------------
 
@@ -178,7 +178,7 @@ class Mailbox:
         for contender in self._all_contenders():
             if contender.place == place:
                 contender.is_withdrawn = True
-                contender.take(None)
+                contender.deliver(None)
         for ticket, each in [*self._held.items()]:
             if getattr(each(), "place", None) == place:
                 self._take_from(ticket)
@@ -190,7 +190,7 @@ class Mailbox:
     def _take_from(self, ticket: str) -> None:
         """Give back what the process has under a ticket, and tell the holder, if there is still one."""
         self._lose(ticket)
-        self.tell("leave", ticket)
+        self.post("leave", ticket)
 
     def leave_all(self) -> None:
         """Leave every line, and give back what nobody can use any more, because the handle is closed."""
@@ -202,7 +202,7 @@ class Mailbox:
 
     # --- news, in any thread ------------------------------------------------------------------------------------------
 
-    def _take(self, news: News | BaseException) -> None:
+    def _on_news(self, news: News | BaseException) -> None:
         if isinstance(news, BaseException):
             self._fail(news)
             if self._held and not isinstance(news, ClientClosed):
@@ -210,7 +210,7 @@ class Mailbox:
             return
         if not self._listens:
             return
-        in_touch = self.trust.hear(news.trust)
+        in_touch = self.trust.renew(news.trust)
         missed = news.state is not None
         home = news.home if in_touch or missed else ""  # without it, the answer comes at once
         with contextlib.suppress(ClientClosed):  # then the client has failed this mailbox
@@ -220,7 +220,7 @@ class Mailbox:
             missed = bool(self._held) or not in_touch  # it has heard nothing for a while
         if missed:
             threading.Thread(target=self._catch_up, name="rayraft-catch-up", daemon=True).start()
-        self._see_off()
+        self._resend_failed()
         for _, _, data in news.events:
             if data is not None:
                 self._deliver(*decode_value(data))
@@ -242,7 +242,7 @@ class Mailbox:
             return
         found = self._contenders.get(ticket)
         if found is not None and (contender := found()) is not None:
-            contender.take(answer)
+            contender.deliver(answer)
 
     def _lose(self, ticket: str) -> None:
         holding = self._held.pop(ticket, None)
@@ -278,11 +278,11 @@ class Mailbox:
                 with contextlib.suppress(InvalidStateError):
                     arrival.set_exception(LockLost("the group does not know this request: make it again"))
         if answers is not None:
-            self.trust.go_on()
+            self.trust.resume()
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
-    def tell(self, method: str, ticket: str, *args: Any) -> None:
+    def post(self, method: str, ticket: str, *args: Any) -> None:
         """Send a command that nobody waits for, together with the next one if that comes at once."""
         self.let_go(ticket)
         timeout_s = self._timeout_s if method == "finish" else min(self._timeout_s, ANSWER_SECONDS)
@@ -293,18 +293,18 @@ class Mailbox:
             _owed.setdefault(self.coordinator.name, []).append((method, (ticket, *args)))
         with contextlib.suppress(IndexError):  # another thread may see them off, too
             if self._told[0][2].done():
-                self._see_off()
+                self._resend_failed()
 
     def give_up(self, ticket: str) -> None:
         """Leave the line. What the ticket was given meanwhile goes back as if nobody had had it."""
-        self.tell("put_back" if "put_back" in self.coordinator._group.commands else "leave", ticket)
+        self.post("put_back" if "put_back" in self.coordinator._group.commands else "leave", ticket)
 
     def silence(self, seconds: float) -> CommandTimeout:
         """Return the error for a request that the group has not answered in time."""
         advice = "The request was given up, so nothing will be taken for it later: try again when the group serves"
         return self._client.trouble.timeout(f"no answer within {seconds:g} s", advice, outcome_known=True)
 
-    def _see_off(self) -> None:
+    def _resend_failed(self) -> None:
         """Forget which commands have arrived, and send those again of which that is not known."""
         again = _owed.pop(self.coordinator.name, []) if self._listens else []
         with self.lock:
@@ -313,14 +313,14 @@ class Mailbox:
                 if result.failed:
                     again.append((method, args))
         for method, args in again:
-            self.tell(method, *args)
+            self.post(method, *args)
 
     def let_go(self, ticket: str) -> None:
         """Forget what the process has under a ticket: it ends, and need not be told of a loss."""
         self._held.pop(ticket, None)
 
     def settled(self, group: Handle) -> Steps[bool]:
-        """Wait until the group has done what `tell` has sent: what is read after this shows its effect.
+        """Wait until the group has done what `post` has sent: what is read after this shows its effect.
 
         Return whether that has taken time.
         """
@@ -365,7 +365,7 @@ def give_back_all() -> None:
 
 def release_later(mailbox: Mailbox, ticket: str) -> None:
     """Give back what a ticket has. The garbage collector may call this at any moment."""
-    _helper.run(lambda: mailbox.tell("leave", ticket))
+    _helper.run(lambda: mailbox.post("leave", ticket))
 
 
 def check_handle(found: Handle) -> Handle:

@@ -50,7 +50,7 @@ class Barrier(Structure):
     @both
     def n_waiting(self) -> Steps[int]:
         """Return how many have come and wait for the others."""
-        return (yield from self._look()).get("waiting", 0)  # type: ignore[no-any-return]
+        return (yield from self._summary()).get("waiting", 0)  # type: ignore[no-any-return]
 
 
 class Latch(Structure):
@@ -87,7 +87,7 @@ class Latch(Structure):
     @both
     def left(self) -> Steps[int]:
         """Return what is left of the count."""
-        found: dict[str, Any] = yield from self._look()
+        found: dict[str, Any] = yield from self._summary()
         return found.get("left", self._count)  # type: ignore[no-any-return]
 
     @both

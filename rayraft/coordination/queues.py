@@ -177,17 +177,17 @@ class Queue(Tasks[Job]):
     @both
     def qsize(self) -> Steps[int]:
         """Return how many jobs wait. Those that were taken do not count."""
-        return (yield from self._look()).get("size", 0)  # type: ignore[no-any-return]
+        return (yield from self._summary()).get("size", 0)  # type: ignore[no-any-return]
 
     @both
     def taken(self) -> Steps[int]:
         """Return how many jobs were taken and are not done."""
-        return (yield from self._look()).get("taken", 0)  # type: ignore[no-any-return]
+        return (yield from self._summary()).get("taken", 0)  # type: ignore[no-any-return]
 
     @both
     def workers(self) -> Steps[list[str]]:
         """Return the processes that have taken a job and are not done."""
-        return list((yield from self._look()).get("workers", ()))
+        return list((yield from self._summary()).get("workers", ()))
 
     def empty(self) -> bool:
         return not self.qsize()

@@ -104,13 +104,13 @@ class Workshop:
             self.runs.add(run)
             begins, self._tells = not self._tells, True
         if begins:
-            self.begin(self._tell())
+            self.begin(self._report_long_steps())
         try:
             yield
         finally:
             self.runs.discard(run)
 
-    async def _tell(self) -> None:
+    async def _report_long_steps(self) -> None:
         """Tell groups which steps take long, for people who want to know where a run is."""
         while True:
             await asyncio.sleep(LONG_SECONDS)

@@ -28,7 +28,7 @@ class Structure:
             group = group.options(timeout_s=limits.left_to_answer)
         return group
 
-    def _look(self) -> Steps[dict[str, Any]]:
+    def _summary(self) -> Steps[dict[str, Any]]:
         group = yield from self._settled()
         found: dict[str, Any] | None = yield Calling(group.look, self._place)
         return found or {}

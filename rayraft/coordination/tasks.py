@@ -203,14 +203,14 @@ class Tasks(Structure, Generic[OneTask]):
             raise
         if found is not None and found[1]:
             self._brought.append((asked, self._made(found[0], asked, found[1])))
-            _keeper.watch(self)
+            _prefetch_expiry.watch(self)
         self._ended_at = now()
 
     @staticmethod
     def _finish_later(mailbox: Mailbox, ticket: str) -> None:
         """Send the end once more, because nobody knows whether it has arrived. It does no harm if it has."""
         with contextlib.suppress(RayraftError):  # there is another one to raise
-            mailbox.tell("finish", ticket)
+            mailbox.post("finish", ticket)
 
     # --- what was brought along ---------------------------------------------------------------------------------------
 
@@ -222,9 +222,9 @@ class Tasks(Structure, Generic[OneTask]):
                 _, task = self._brought.popleft()
                 task._end("put_back")
 
-    def _look(self) -> Steps[dict[str, Any]]:
+    def _summary(self) -> Steps[dict[str, Any]]:
         self.give_back_brought()
-        return (yield from super()._look())
+        return (yield from super()._summary())
 
     # --- what has failed ----------------------------------------------------------------------------------------------
 
@@ -241,7 +241,7 @@ class Tasks(Structure, Generic[OneTask]):
     def failed(self) -> Steps[list[Failure]]:
         """Return what was set aside because it has failed too often, then what rests because it has failed."""
         self._need("failed()")
-        yield from self._look()
+        yield from self._summary()
         found = yield Calling(self._coordinator.failed, self._place)
         return [Failure(*each) for each in found.get(self._place, ())]
 
@@ -262,7 +262,7 @@ class Tasks(Structure, Generic[OneTask]):
         return (yield Calling(self._coordinator.drop, self._place, ids))  # type: ignore[no-any-return]
 
 
-class _Keeper:
+class _PrefetchExpiry:
     """Gives back the tasks that were brought along for workers who rest now."""
 
     def __init__(self) -> None:
@@ -302,4 +302,4 @@ class _Keeper:
             tasks.give_back_brought()
 
 
-_keeper = _Keeper()
+_prefetch_expiry = _PrefetchExpiry()

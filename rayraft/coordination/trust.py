@@ -21,10 +21,10 @@ class Trust:
         self._next = self.until
         self._moved = threading.Condition()
 
-    def hear(self, seconds: float | None) -> bool:
+    def renew(self, seconds: float | None) -> bool:
         """Note that the group trusts this process for so long from now. None: for ever.
 
-        Return False if the time was over before: find out what this process still has, and call `go_on`.
+        Return False if the time was over before: find out what this process still has, and call `resume`.
         """
         now = uptime()
         self._next = float("inf") if seconds is None else now + seconds
@@ -33,7 +33,7 @@ class Trust:
         self.until = self._next
         return True
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Note that this process knows what it still has."""
         with self._moved:
             self.until = self._next

@@ -29,7 +29,7 @@ class DeadManSwitch:
         self._door, self._ear = socket.socketpair()
         threading.Thread(target=self._run, name="rayraft-deadman", daemon=True).start()
 
-    def keep(self, node: int, sock: socket.socket) -> None:
+    def adopt(self, node: int, sock: socket.socket) -> None:
         """Take over the newest connection to ``node``."""
         with sock, contextlib.suppress(OSError):
             socket.send_fds(self._door, [node.to_bytes(8, "little")], [sock.fileno()])

@@ -128,18 +128,18 @@ class FrameWriter:
         """Send a frame, or as much of it as the socket accepts now. Raise OSError."""
         header = _HEADER.pack(len(body), kind, number)
         if self._waiting:
-            self._keep(header, 0)
-            self._keep(body, 0)
+            self._buffer(header, 0)
+            self._buffer(body, 0)
             return
         try:
             sent = self._sock.sendmsg((header, body))
         except BlockingIOError:
             sent = 0
         if sent < len(header) + len(body):
-            self._keep(header, sent)
-            self._keep(body, max(0, sent - len(header)))
+            self._buffer(header, sent)
+            self._buffer(body, max(0, sent - len(header)))
 
-    def _keep(self, data: bytes, sent: int) -> None:
+    def _buffer(self, data: bytes, sent: int) -> None:
         if sent < len(data):
             self._waiting.append(memoryview(data)[sent:])
             self.bytes += len(data) - sent

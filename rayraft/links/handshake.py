@@ -130,7 +130,7 @@ class Greeting:
         self._data = b""
         self._mine = b""
 
-    def go_on(self) -> tuple[Speaker, int] | None:
+    def advance(self) -> tuple[Speaker, int] | None:
         """Read what has arrived. Return the other side and the version to speak, or None while the handshake goes on.
 
         Raise LinkRefused or OSError.

@@ -109,7 +109,7 @@ class Hub:
         self._came_at, self._gap = 0.0, LONGEST_GAP  # when something arrived last, and the average time between two
         for sock in (self._bell, self._ear):
             sock.setblocking(False)
-        self._register(self._ear, self._hear)
+        self._register(self._ear, self._drain_wakeups)
 
     def accept_at(self, listener: socket.socket, key: bytes, speaker: Speaker) -> None:
         """Accept connections from processes that have ``key``."""
@@ -143,7 +143,7 @@ class Hub:
             with contextlib.suppress(OSError):  # it was closed, or is full of rings
                 self._bell.send(b"!")
 
-    def _hear(self) -> None:
+    def _drain_wakeups(self) -> None:
         with contextlib.suppress(BlockingIOError):
             self._ear.recv(4096)
         self._rung = False  # only after reading, so that the next ring is sent
@@ -241,7 +241,7 @@ class Hub:
     def _greet(self, greeting: Greeting) -> None:
         sock = greeting.sock
         try:
-            found = greeting.go_on()
+            found = greeting.advance()
         except LinkRefused as error:
             log.debug("refused a connection: %s", error)
             self._refuse(sock)

@@ -182,7 +182,7 @@ class LinkCall:
         """Receive the answer in this thread if it comes within ``timeout_s`` and `WAIT_SECONDS`."""
         self._link.read_for(self, time.monotonic() + min(timeout_s, WAIT_SECONDS))
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         """Do nothing: the `LinkThread` receives every answer that no caller reads."""
 
 

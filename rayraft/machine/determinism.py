@@ -83,10 +83,10 @@ class ReplayedState:
         return f"{self.call} (entry {self.index}) is not deterministic: applied twice it gives two states"
 
 
-def first_difference(machine: bytes, evidence: Evidence, *, timeout_s: float = 600.0) -> ReplayedState | None:
+def first_difference(founding: bytes, evidence: Evidence, *, timeout_s: float = 600.0) -> ReplayedState | None:
     """Return the first state in ``evidence`` that differs between two processes; None if none does.
 
-    ``machine`` is the cloudpickle of (class, args, kwargs). This takes a few passes; in each, two processes apply the
+    ``founding`` is the cloudpickle of (class, args, kwargs). This takes a few passes; in each, two processes apply the
     entries and hash the state at most `PARTS` times. Raises CommandFailed when it fails, or takes longer than
     ``timeout_s`` seconds.
     """
@@ -94,7 +94,7 @@ def first_difference(machine: bytes, evidence: Evidence, *, timeout_s: float = 6
     deadline = time.monotonic() + timeout_s
     while high:
         stride = max(1, -(-(high - low) // PARTS))
-        work = ReplayWork(sys.path, machine, evidence, (low, high, stride))
+        work = ReplayWork(sys.path, founding, evidence, (low, high, stride))
         states = _replay_twice(work, deadline - time.monotonic())
         for one, other in states:
             if one.digest == other.digest:

@@ -113,7 +113,7 @@ class QueryGuard:
         if self._cached:
             self._cached.clear()
 
-    def _look(self) -> Outline:
+    def _note_outline(self) -> Outline:
         self._seen = seen = outline(self._attributes)
         self._by_commands = seen.attributes.keys() & self._shared
         return seen
@@ -137,7 +137,7 @@ class QueryGuard:
         self._packets += 1
         if self._packets % CHECK_EVERY == 0:
             self.check_next(1)
-        attributes, before = self._attributes, self._seen or self._look()
+        attributes, before = self._attributes, self._seen or self._note_outline()
         if self._cached:
             attributes.update(self._cached)
         try:
@@ -264,7 +264,7 @@ class QueryGuard:
     def changed_by(self, packets: Iterable[bytes]) -> dict[str, list[str]]:
         """Run queries, and return which of them change the object, and which attributes. The changes stay."""
         found: dict[str, list[str]] = {}
-        self._look()
+        self._note_outline()
         state = _digests(object_state(self._object))
         for name, calls in self._calls_in(packets).items():
             for call in calls:

@@ -96,7 +96,7 @@ def cancel(number: int) -> bool:
     Return whether the call was still to come.
     """
     services = _services("cancel")
-    return services is not None and services.timers.take(number) is not None
+    return services is not None and services.timers.pop(number) is not None
 
 
 def ordered(number: int) -> float | str | None:

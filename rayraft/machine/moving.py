@@ -55,7 +55,7 @@ def forget(services: Services, move: int) -> None:
         shard.left = None
 
 
-def leave(services: Services, obj: Any, move: int, slots: list[int]) -> bytes:
+def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> bytes:
     """Take the keys of these slots out of the object, and return what it had of them (`is_part`).
 
     If they cannot go, return why, as text. Then they stay, and so does this answer: whoever repeats the move gets the
@@ -90,12 +90,12 @@ def _refuse(shard: Shard, move: int, reason: str) -> bytes:
 
 
 def is_part(answer: bytes) -> bool:
-    """Return whether `leave` has returned a part, not a reason."""
+    """Return whether `export_slots` has returned a part, not a reason."""
     return answer.startswith(pickle.PROTO)
 
 
 def join(services: Services, obj: Any, names: Mapping[Name, type], move: int, slots: list[int], packed: bytes) -> None:
-    """Add to the object what `leave` has returned."""
+    """Add to the object what `export_slots` has returned."""
     shard = services.shard
     if shard.begin(move):
         keys, part, fences = load(io.BytesIO(packed), names)

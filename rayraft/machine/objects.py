@@ -94,9 +94,9 @@ class ObjectMachine:
         self._bind()
 
     @classmethod
-    def founded(cls, machine: bytes) -> ObjectMachine:
-        """Make the object from ``machine``, the cloudpickle of (class, args, kwargs)."""
-        return cls(*load_founding(machine))
+    def founded(cls, founding: bytes) -> ObjectMachine:
+        """Make the object from ``founding``, the cloudpickle of (class, args, kwargs)."""
+        return cls(*load_founding(founding))
 
     @property
     def cls(self) -> type:
@@ -155,7 +155,7 @@ class ObjectMachine:
         self._commands[TABLE] = partial(moving.swap_table, self.services)
         self._commands[SORT] = lambda count: moving.sort(self.services, self._object, count)
         self._commands[FORGET] = partial(moving.forget, self.services)
-        self._commands[LEAVE] = lambda move, slots: moving.leave(self.services, self._object, move, slots)
+        self._commands[LEAVE] = lambda move, slots: moving.export_slots(self.services, self._object, move, slots)
         self._commands[JOIN] = self._join
 
     def _atomic(self, name: str) -> Callable[..., Any]:
@@ -271,7 +271,7 @@ class ObjectMachine:
 
     def _call_later(self, number: int, refused: str = "") -> None:
         """Run the command that makes the call with this number, unless it was cancelled."""
-        later = self.services.timers.take(number)
+        later = self.services.timers.pop(number)
         if later is None:
             return
         try:

@@ -59,7 +59,7 @@ class Timers:
             self.orders += 1
         return self.last
 
-    def take(self, number: int) -> Later | None:
+    def pop(self, number: int) -> Later | None:
         found = self.waiting.pop(number, None)
         if type(found) is AtEnd:
             calls = self.ends[found.process]

@@ -244,14 +244,14 @@ class Elections:
             self._leader_heard += passed
             self.due += passed
 
-    def rest(self, seconds: float) -> None:
+    def quiesce(self, seconds: float) -> None:
         """Expect the next word of the leader, which was heard just now, so much later than usual."""
         self._leader_heard += seconds
         self.due += seconds
         self.rest_is_new = True
 
     @property
-    def rests(self) -> bool:
+    def quiesced(self) -> bool:
         """Return whether the leader has announced a longer silence, which is not over."""
         return self._raft.leader != NO_NODE and self._leader_heard > self._raft.now
 

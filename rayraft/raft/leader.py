@@ -332,11 +332,11 @@ class LeaderRole:
                 progress.last_response = max(progress.last_response, self.heartbeat_due)
 
     @property
-    def rests(self) -> bool:
+    def quiesced(self) -> bool:
         return self.heartbeat_due > self._raft.now + self._raft.config.heartbeat_interval
 
     def _all_agree(self) -> bool:
-        return all(progress.rests_since >= self._rest_asked for progress in self.progress.values())
+        return all(progress.quiesced_since >= self._rest_asked for progress in self.progress.values())
 
     def _end_rest(self) -> None:
         """Go on with heartbeats as often as usual: what is sent now has the members expect them."""
@@ -346,7 +346,7 @@ class LeaderRole:
     def wake(self) -> None:
         """Send heartbeats soon, and as often as usual for a while, because somebody has missed them."""
         self.busy_at = self._raft.now
-        if self.rests:
+        if self.quiesced:
             self.heartbeat_due = self._raft.now
 
     # --- heartbeats and reads -----------------------------------------------------------------------------------------
@@ -390,7 +390,7 @@ class LeaderRole:
         if progress.state is PROBE and progress.match == self._raft.log.last_index():
             self._send_append(progress)  # it lacks nothing: only the answer to an empty message ends the probing
         if message.rest:
-            progress.rests_since = max(progress.rests_since, message.echo)
+            progress.quiesced_since = max(progress.quiesced_since, message.echo)
             self._rest_if_agreed(message.rest)
         if message.read_id > progress.acked_read:
             progress.acked_read = message.read_id
@@ -600,7 +600,7 @@ class LeaderRole:
         pending = [i for i in raft.log.configurations.indexes if i > raft.log.commit and i > self.noop_index]
         assert len(pending) <= 1, "4: one change at a time"
         may_rest = self._rest_asked < FOREVER and self._all_agree()
-        assert may_rest or not self.rests, "6: silent by agreement"
+        assert may_rest or not self.quiesced, "6: silent by agreement"
 
     def drop_reads(self) -> list[Any]:
         """Return the tokens of this node's own reads, which cannot be confirmed because its leadership is gone."""

@@ -79,7 +79,7 @@ class FollowerProgress:
         "next",
         "node",
         "probe_sent",
-        "rests_since",
+        "quiesced_since",
         "snapshot_index",
         "stalled_at",
         "stalled_since",
@@ -104,7 +104,7 @@ class FollowerProgress:
         self.confirmed_at = float("-inf")  # when the newest heartbeat it has answered was sent (leader's clock)
         self.stamp = 0.0  # the follower's clock in its newest answer
         self.last_response = now  # in the future while it may be silent, because there is nothing to do
-        self.rests_since = 0.0  # stamp of the newest heartbeat after which it has agreed to a longer silence
+        self.quiesced_since = 0.0  # stamp of the newest heartbeat after which it has agreed to a longer silence
         # `match` when a heartbeat answer first found sent entries that are not confirmed; -1: there were none
         self.stalled_at = -1
         self.stalled_since = now

@@ -171,15 +171,15 @@ class Raft:
             self.elections.campaign()
 
     @property
-    def rests(self) -> bool:
+    def quiesced(self) -> bool:
         """Return whether the group is idle, so that its leader sends heartbeats seldom."""
-        return self.elections.rests if self.leading is None else self.leading.rests
+        return self.elections.quiesced if self.leading is None else self.leading.quiesced
 
     def wake(self) -> None:
         """Have an idle leader show itself soon: somebody misses it, or needs a newer state."""
         if self.leading is not None:
             self.leading.wake()
-        elif self.elections.rests:
+        elif self.elections.quiesced:
             self.elections.wake()
             self.send(ReadIndexRequest(self.term, self.id, self.leader, NO_READ))
 
@@ -566,9 +566,9 @@ class Raft:
             age = message.age / (1 - (self.config.max_clock_drift or 0.0))  # the leader's clock may be the slower one
             self._freshness.heard(message.newest, self.time_of(message.echo) - age, self.log.applied)
         if message.rest:
-            self.elections.rest(message.rest)
+            self.elections.quiesce(message.rest)
         if message.time and self.log_time is not None:
-            self.log_time.hear(message.time)
+            self.log_time.on_heartbeat(message.time)
         answer = HeartbeatResponse(
             self.term, self.id, message.src, message.read_id, self.stamp(), message.stamp, message.rest
         )

@@ -70,10 +70,10 @@ class NodeMachine(ObjectMachine):
             loaded.names.world.take_place()
 
 
-def load_machine(machine: bytes) -> tuple[type, Any, Any, OwnNames]:
+def load_machine(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
     """Return the same as `load_founding`. Raises ClassNotLoadable."""
     try:
-        return load_founding(machine)
+        return load_founding(founding)
     except Exception as error:
         raise ClassNotLoadable(
             f"the group's class or its arguments cannot be loaded on machine {os.uname().nodename} "
@@ -82,9 +82,9 @@ def load_machine(machine: bytes) -> tuple[type, Any, Any, OwnNames]:
         ) from error
 
 
-def make_founding(machine: bytes) -> NodeMachine:
+def make_founding(founding: bytes) -> NodeMachine:
     """Create the object that the log begins with. Raises ClassNotLoadable, BadConfiguration."""
-    cls, args, kwargs, names = load_machine(machine)
+    cls, args, kwargs, names = load_machine(founding)
     try:
         return NodeMachine(cls, args, kwargs, names)
     except RayraftError:
@@ -99,29 +99,29 @@ def make_founding(machine: bytes) -> NodeMachine:
 # --- on the disk ------------------------------------------------------------------------------------------------------
 
 
-def keep_founding(directory: str, machine: bytes) -> bytes:
-    """Store ``machine`` durably, unless the directory has a founding class already. Returns the one that is stored.
+def keep_founding(directory: str, founding: bytes) -> bytes:
+    """Store ``founding`` durably, unless the directory has a founding class already. Returns the one that is stored.
 
-    ``machine`` is the cloudpickle of (class, args, kwargs); the text of their modules is added if it lacks that. Raises
+    ``founding`` is the pickle of (class, args, kwargs); the text of their modules is added if it lacks that. Raises
     StorageError.
     """
     kept = founding_machine(directory)
     if kept is not None:
         return kept
-    machine = with_sources(machine)
+    founding = with_sources(founding)
     path = Path(directory) / CLASS_FILE
     try:
-        write_file(path, pack_bytes(machine))
+        write_file(path, pack_bytes(founding))
     except OSError as error:
         raise DiskFailed(f"cannot write {path}: {error}") from error
-    return machine
+    return founding
 
 
-def with_sources(machine: bytes) -> bytes:
-    if kept_with(machine) is not None:
-        return machine
-    cls, args, kwargs = cloudpickle.loads(machine)
-    return keep_sources(machine, cls, args, kwargs)
+def with_sources(founding: bytes) -> bytes:
+    if kept_with(founding) is not None:
+        return founding
+    cls, args, kwargs = cloudpickle.loads(founding)
+    return keep_sources(founding, cls, args, kwargs)
 
 
 def forget_founding(directory: str) -> None:

@@ -31,13 +31,13 @@ def check_installed(places: Iterable[Place]) -> None:
             continue
         if theirs[1:] != ours[1:]:
             raise WrongVersion(
-                f"machine {place} has another rayraft than this program: {_told(*theirs)} there, {_told(*ours)} here. "
+                f"machine {place} has another rayraft than this program: {_text(*theirs)} there, {_text(*ours)} here. "
                 "Install the same one on every machine of the Ray cluster (`pip install ...`) and start Ray there "
                 "again, or run the program with the one that the machines have"
             )
 
 
-def _told(folder: str, protocol: int, code: str) -> str:
+def _text(folder: str, protocol: int, code: str) -> str:
     return f"version {__version__} with protocol {protocol} (code {code}, in {folder})"
 
 

@@ -62,7 +62,7 @@ from rayraft.ray.process.loop import RESTART_DELAY, RaftLoop
 from rayraft.ray.process.metrics import Metrics, WaitingMetrics, resident_bytes
 from rayraft.ray.process.observer import Observer
 from rayraft.ray.process.priority import take_niceness, use_few_heaps
-from rayraft.ray.process.runtime import Around, InRay
+from rayraft.ray.process.runtime import InRay, Runtime
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import leave_link, read_places, write_places
 from rayraft.ray.wire import check_version, join
@@ -119,9 +119,9 @@ def answered_in(threads: str) -> Callable[[Method], Method]:
 class Node:
     """The remote interface. Every wait has a time limit, and no wait holds a slot that is needed to end it."""
 
-    def __init__(self, spec: NodeSpec, around: Around | None = None) -> None:
+    def __init__(self, spec: NodeSpec, runtime: Runtime | None = None) -> None:
         self._spec = spec
-        self._around = around or InRay()
+        self._runtime = runtime or InRay()
         self._machine: NodeMachine | None = None
         self._fresh: NodeMachine | None = None  # the object that the log begins with, while founding
         self._needs = ""  # why the founding class cannot run here
@@ -204,7 +204,7 @@ class Node:
                 create=create,
                 on_failure=self._fail,
                 on_removed=self._on_removed,
-                around=self._around,
+                runtime=self._runtime,
             )
         except (DamagedSnapshot, NoSnapshot) as error:
             raise snapshot_damaged(self._spec.directory, error) from error
@@ -221,10 +221,10 @@ class Node:
         loop.start()
         self._watch = DiskWatch(self._spec.directory, loop, self._backups)
         self._watch.start()
-        Metrics(self._spec, loop, self._around).start()
+        Metrics(self._spec, loop, self._runtime).start()
         self._journal = Journal(self._spec.directory)
         self._journal.note(f"has started on {os.uname().nodename}, as process {os.getpid()}")
-        Observer(loop, self._journal, self._warning, self._around.tell).start()
+        Observer(loop, self._journal, self._warning, self._runtime.report_vitals).start()
 
     def _may_recover(self) -> bool:
         """Return whether opening the disk again may help: it was full or failed, or another process still held it."""
@@ -232,7 +232,7 @@ class Node:
 
     def _open_again(self) -> None:
         delay = RESTART_DELAY
-        with WaitingMetrics(self._spec, self._around):
+        with WaitingMetrics(self._spec, self._runtime):
             while self._may_recover():
                 time.sleep(delay)
                 with contextlib.suppress(DiskFailed):
@@ -257,7 +257,7 @@ class Node:
         if not isinstance(error, RayraftError):
             error = StorageError("".join(traceback.format_exception(error)))
         self._error, self._state = error, NodeState.FAILED
-        self._around.tell(None)
+        self._runtime.report_vitals(None)
         if self._journal is not None and not isinstance(error, LostDisk):
             self._journal.note(f"has failed: {error}")
         print(
@@ -268,7 +268,7 @@ class Node:
         """Mark the disk, so that this node never takes part again: the group goes on without it."""
         self._identity = retire(self._spec.directory)
         self._state, self._loop = NodeState.REMOVED, None
-        self._around.tell(None)
+        self._runtime.report_vitals(None)
         self._error = NodeRemoved(
             f"node {self._spec.node_id} was removed from {self._spec.group!r}: its directory {self._spec.directory} is "
             "no longer needed"

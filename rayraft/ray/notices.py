@@ -9,7 +9,7 @@ log = logging.getLogger("rayraft")
 _said: set[str] = set()
 
 
-def tell(text: str) -> None:
+def announce(text: str) -> None:
     """Print good news if the program has configured no logging: Python's own default shows only warnings."""
     if not log.hasHandlers():
         print(f"rayraft: {text}", file=sys.stderr)

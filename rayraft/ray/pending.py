@@ -21,7 +21,7 @@ WAIT_SECONDS = 0.02
 
 
 class PendingCall:
-    """One remote call. ``take`` gets its answer once, after `wait` or `leave` was called."""
+    """One remote call. ``take`` gets its answer once, after `wait` or `detach` was called."""
 
     __slots__ = ("_reference", "_take")
 
@@ -29,7 +29,7 @@ class PendingCall:
         self._reference = reference
         self._take = take
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         """Have the answer taken in a thread of Ray's when it comes."""
         take = self._take
         try:
@@ -43,19 +43,19 @@ class PendingCall:
             future.add_done_callback(lambda ended: take(_outcome(ended), False))
 
     def wait(self, timeout_s: float = WAIT_SECONDS) -> None:
-        """Take the answer in this thread if it comes within ``timeout_s`` and `WAIT_SECONDS`; else as `leave`."""
+        """Take the answer in this thread if it comes within ``timeout_s`` and `WAIT_SECONDS`; else as `detach`."""
         if not ray.is_initialized():  # waiting would quietly start a new Ray cluster
             self._take(ConnectionError("Ray was shut down in this process"), True)
             return
         try:
             answer = ray.get(self._reference, timeout=min(timeout_s, WAIT_SECONDS))
         except GetTimeoutError:
-            self.leave()
+            self.detach()
             return
         except Exception as error:
             answer = error
         except BaseException:  # Ctrl-C: another thread may wait for the answer, too
-            self.leave()
+            self.detach()
             raise
         self._take(answer, True)
 

@@ -14,7 +14,7 @@ from rayraft.machine.parting import check_parts
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import number_of
-from rayraft.ray.operate.actors import gather, left
+from rayraft.ray.operate.actors import gather, seconds_left
 from rayraft.ray.operate.start_options import check_arguments
 from rayraft.ray.placement import PlacementLike
 from rayraft.ray.process.backup_source import CHUNK_BYTES
@@ -119,7 +119,7 @@ def _plant(cluster: Cluster, path: Path, meta: SnapshotMeta, deadline: float) ->
 
 
 def _answers(cluster: Cluster, calls: Mapping[NodeId, Any], deadline: float) -> dict[NodeId, Any]:
-    answers = gather(calls, left(deadline))
+    answers = gather(calls, seconds_left(deadline))
     failed = [f"node {node}: {answer}" for node, answer in answers.items() if isinstance(answer, Exception)]
     if failed:
         raise NoQuorum(f"{cluster.name!r} could not be restored ({'; '.join(failed)}): {_AGAIN}")

@@ -25,7 +25,7 @@ from rayraft.ray.operate.actors import side_by_side
 from rayraft.ray.operate.attaching import attach, take_over
 from rayraft.ray.operate.homes import in_use, is_whole, look_at_disks
 from rayraft.ray.operate.resuming import Begun, begin, end_begun, finish
-from rayraft.ray.operate.start_options import Wanted, check_arguments
+from rayraft.ray.operate.start_options import StartOptions, check_arguments
 from rayraft.ray.placement import PlacementLike
 from rayraft.ray.settings import Settings
 from rayraft.ray.spread.cluster import check_routes, handle_of_all, lead_apart
@@ -101,7 +101,7 @@ def start(
     )  # fmt: skip
 
 
-def bring_up(wanted: Wanted, shards: int | None) -> Handle:
+def bring_up(wanted: StartOptions, shards: int | None) -> Handle:
     """Do what `start` does, with arguments that are checked."""
     for told in (class_state_told(wanted.cls), faults_told(wanted.cls)):
         if told:
@@ -127,11 +127,11 @@ def bring_up(wanted: Wanted, shards: int | None) -> Handle:
     return _start_spread(wanted, shards, there)
 
 
-def _deadline(wanted: Wanted) -> float:
+def _deadline(wanted: StartOptions) -> float:
     return time.monotonic() + wanted.start_timeout_s
 
 
-def _start_group(wanted: Wanted, deadline: float, begun: Begun | None = None) -> Handle:
+def _start_group(wanted: StartOptions, deadline: float, begun: Begun | None = None) -> Handle:
     """Connect to a group if it runs; else found or resume it. ``begun`` is the group if it has new actors already."""
     while begun is None:
         if (cluster := attach(wanted, deadline)) is not None:
@@ -151,7 +151,7 @@ def _start_group(wanted: Wanted, deadline: float, begun: Begun | None = None) ->
     return handle
 
 
-def _start_spread(wanted: Wanted, shards: int | None, there: int) -> ShardedHandle:
+def _start_spread(wanted: StartOptions, shards: int | None, there: int) -> ShardedHandle:
     """Start the groups of an object that is spread over several, and return a handle of all.
 
     ``shards`` is None if there are to be as many as before: ``there``, as far as is known. The first group knows it, so
@@ -210,7 +210,7 @@ def _start_spread(wanted: Wanted, shards: int | None, there: int) -> ShardedHand
     return handle
 
 
-def _part(wanted: Wanted, number: int) -> Wanted:
+def _part(wanted: StartOptions, number: int) -> StartOptions:
     """Return what is wanted of one group of a spread object."""
     name, data_dir = shard_name(wanted.name, number), f"{wanted.data_dir}/{SHARD_DIRECTORY}{number}"
     return replace(wanted, name=name, data_dir=data_dir)

@@ -189,7 +189,7 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
         return Decision(Tell(min(view.forgotten)))
     if view.changing:
         return Decision(notes=("a change of the members is under way",))
-    return _go_on(view, rules, now) or _begin(view, rules, now)
+    return _continue_replacement(view, rules, now) or _begin(view, rules, now)
 
 
 def _make_way(view: GroupView) -> MakeWay | None:
@@ -216,7 +216,7 @@ def _patience_with(stranger: Stranger) -> float:
     return HALFWAY_SECONDS if stranger.replaces else ABANDONED_SECONDS
 
 
-def _go_on(view: GroupView, rules: Rules, now: float) -> Decision | None:
+def _continue_replacement(view: GroupView, rules: Rules, now: float) -> Decision | None:
     """Finish or withdraw a replacement that was begun, by any supervisor or operator."""
     members = {member.node: member for member in view.members}
     claimed: set[NodeId] = set()

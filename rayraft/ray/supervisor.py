@@ -37,7 +37,7 @@ from rayraft.ray.operate.group import newest_log, serving_leader
 from rayraft.ray.operate.members import Home, Members, places_of, spec_like
 from rayraft.ray.placement import Place, plan
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.spread.balancer import Keeper
+from rayraft.ray.spread.balancer import Balancer
 from rayraft.ray.supervision import (
     Begin,
     Decision,
@@ -153,7 +153,7 @@ class GroupSupervisor:
                 continue
             try:
                 groups = self._listing.groups()
-                look = Look(Cluster(self._group, find_nodes(self._group, groups)), self._knowledge)
+                look = Inspection(Cluster(self._group, find_nodes(self._group, groups)), self._knowledge)
                 self._replace_workers(groups)
                 self._decision = decide(look.view, self._rules, time.monotonic())
                 if (step := self._decision.step) is not None and not self._stopped.is_set():
@@ -205,8 +205,8 @@ class Supervisor:
         self._released: set[str] = set()
         self._changing = threading.Lock()
         self._over = threading.Event()
-        self._keeper = Keeper(name[:-1], rules) if name.endswith("#") else None
-        if self._keeper is None:
+        self._balancer = Balancer(name[:-1], rules) if name.endswith("#") else None
+        if self._balancer is None:
             self.follow(name)
         self._thread = threading.Thread(target=self._main, name="rayraft-groups", daemon=True)
         self._thread.start()
@@ -234,8 +234,8 @@ class Supervisor:
         """Take no further step for a group, or for any from now on, and wait until the current ones are finished."""
         if not group:
             self._over.set()
-            if self._keeper is not None:
-                self._keeper.stop()
+            if self._balancer is not None:
+                self._balancer.stop()
         with self._changing:
             named = [group] if group else list(self._watchers)
             self._released |= set(named)
@@ -263,7 +263,7 @@ class Supervisor:
                 ray.kill(supervisor, no_restart=True)
 
 
-class Look:
+class Inspection:
     """One look at the group, and the steps that it may lead to."""
 
     def __init__(self, cluster: Cluster, knowledge: Knowledge) -> None:

@@ -28,14 +28,14 @@ def check_version(group: str, newest: int, oldest: int, machine: str = "") -> No
     if max(OLDEST_PROTOCOL, oldest) > min(PROTOCOL_VERSION, newest):
         where = f" on {machine}" if machine else ""
         raise WrongVersion(
-            f"the nodes of {group!r}{where} run a rayraft with {_told(min(oldest, newest), newest)}; the one installed "
-            f"here, with {_told(OLDEST_PROTOCOL, PROTOCOL_VERSION)}, cannot run beside it: shut the group down with "
+            f"the nodes of {group!r}{where} run a rayraft with {_span(min(oldest, newest), newest)}; the one installed "
+            f"here, with {_span(OLDEST_PROTOCOL, PROTOCOL_VERSION)}, cannot run beside it: shut the group down with "
             f"`rayraft shutdown {group}`, install one version everywhere, and start it again on its directories, which "
             "loses nothing; or install the old version here"
         )
 
 
-def _told(oldest: int, newest: int) -> str:
+def _span(oldest: int, newest: int) -> str:
     return f"protocol {newest}" if oldest == newest else f"protocols {oldest} to {newest}"
 
 

@@ -76,7 +76,7 @@ class Administration:
         self._applying = applying
         self.orders: list[Open] = []  # that are not done yet
 
-    def take(self, data: bytes, answer: Answer) -> None:
+    def submit(self, data: bytes, answer: Answer) -> None:
         raft = self._raft
         try:
             order = _decoder.decode(data)
@@ -119,7 +119,7 @@ class Administration:
             return log.commit  # once is enough: a snapshot may lie between two, and the second would overrule its state
         return self._raft.propose_repair(repair)
 
-    def tend(self) -> None:
+    def answer_finished(self) -> None:
         """Answer the orders that are done; call this after every turn as long as there are ``orders``."""
         still_open = []
         for item in self.orders:

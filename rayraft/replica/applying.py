@@ -33,7 +33,7 @@ class Applying:
        was repaired, an operator wants it tried again, or a later state has come from another node.
     2. An entry is applied as all its repairs in the log say; the core holds it back until these are committed.
     3. A node that comes to a repair, but has applied the repaired entry without it, has a wrong state.
-    4. After `apply` has returned `Halted` nothing is applied before `restore` or `go_on`.
+    4. After `apply` has returned `Halted` nothing is applied before `restore` or `resume`.
     """
 
     def __init__(self, log: RaftLog, machine: ReplicatedMachine, deaths: Deaths) -> None:
@@ -63,10 +63,10 @@ class Applying:
             else:
                 replies = self._apply_with_care(entry)
         except Exception:  # the entry has not ended the process: this does not count as a death
-            self._deaths.leave()
+            self._deaths.note_refused()
             raise
         if isinstance(replies, Halted):
-            self._deaths.leave()
+            self._deaths.note_refused()
         else:
             notes.applied = index
         return replies
@@ -121,7 +121,7 @@ class Applying:
             return False
         return self._deaths.count < MAX_DEATHS or self._deaths.is_news(len(self.repairs_of(index)))
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.stuck = None
 
     def close(self) -> None:

@@ -62,7 +62,7 @@ class Compaction:
         self._ordered = False
         self._keep_from = 0  # the log's first index once the snapshot that is being saved is durable
         self._candidate: SnapshotMeta | None = None  # durable, and recorded only when it is checked
-        self.stirs = True  # whether `tend` may have something to do
+        self.has_work = True  # whether `compact_if_due` may have something to do
         self.error = ""  # why the last snapshot could not be saved, or received from another node
 
     def _in_turn(self) -> tuple[int, int]:
@@ -86,7 +86,7 @@ class Compaction:
             self._sizes.append(size)
         applied = entries[-1].index - self._tried_at
         if applied >= self._due_after or self._bytes_since >= self._config.snapshot_bytes:
-            self.stirs = True
+            self.has_work = True
 
     def installed(self) -> None:
         """Start over, because state and log were replaced by those of another node."""
@@ -97,7 +97,7 @@ class Compaction:
 
     def replaced(self, index: int) -> None:
         """Note that the state now comes from a snapshot of ``index`` and the entries after it."""
-        self._tried_at, self.stirs = max(self._tried_at, index), True
+        self._tried_at, self.has_work = max(self._tried_at, index), True
 
     def diverged(self) -> None:
         """Drop a snapshot that is not recorded yet, because the state is wrong."""
@@ -111,8 +111,8 @@ class Compaction:
 
     @property
     def busy(self) -> bool:
-        """Return whether `tend` has something to do soon, even if nothing comes in."""
-        return self.stirs and (self._snapshotter.busy or self._wants())
+        """Return whether `compact_if_due` has something to do soon, even if nothing comes in."""
+        return self.has_work and (self._snapshotter.busy or self._wants())
 
     @property
     def unchecked(self) -> int:
@@ -135,9 +135,9 @@ class Compaction:
 
     def order(self) -> None:
         """Have a snapshot taken as soon as that is prepared."""
-        self._ordered, self.stirs = self._state_check.trusted, True
+        self._ordered, self.has_work = self._state_check.trusted, True
 
-    def tend(self) -> bool:
+    def compact_if_due(self) -> bool:
         """Save the state when that is due, and cut the log when that is done; return whether the log was cut."""
         recorded = False
         try:
@@ -146,17 +146,17 @@ class Compaction:
             if self._wants() and self._may_save():
                 if self._due():
                     recorded |= self._record()  # without a verdict for so long: the log must not grow for ever
-                self.take()
+                self.begin_snapshot()
         except SnapshotNotSaved as error:  # the log is complete without it; the next attempt is when one is due
             if not self.error:
                 log.warning("node %d: %s", self._raft.id, error)
             self.error = str(error)
-        self.stirs = self._ordered or self._candidate is not None or self._snapshotter.busy or self._due()
+        self.has_work = self._ordered or self._candidate is not None or self._snapshotter.busy or self._due()
         return recorded
 
-    def take(self) -> None:
+    def begin_snapshot(self) -> None:
         """Begin to save the state as it is. Raise SnapshotNotSaved."""
-        self._ordered, self.stirs = False, True
+        self._ordered, self.has_work = False, True
         index = self._raft.log.applied
         term = self._raft.log.term(index)
         members = self._raft.log.configurations.at(index)

@@ -118,7 +118,7 @@ class StateCheck:
         self._newest = Comparison(snapshot_index, raft.now)
         self._proposed: tuple[int, int] | None = None  # (term, index) of the DIGEST entry that this node logged last
         self.settled = snapshot_index  # marks up to here have their verdict
-        self.stirs = False  # whether something is compared or reported now; if not, a leader logs the next mark ...
+        self.has_work = False  # whether something is compared or reported now; if not, a leader logs the next mark ...
         self.due_at = UNBOUNDED  # ... when it has applied so much, ...
         self.due = FOREVER  # ... or at this time
         self._count_from(snapshot_index)
@@ -136,11 +136,11 @@ class StateCheck:
         """Return the index of the newest mark."""
         return self._newest.index
 
-    def rest(self) -> None:
+    def reschedule(self) -> None:
         """Note whether there is more to do soon, after a look at everything."""
         newest = self._newest
         waits = newest.turn is not None or newest.index > self.settled  # for this node's turn, or for the verdict
-        self.stirs = waits or self.computes or self.found is not None
+        self.has_work = waits or self.computes or self.found is not None
 
     def _count_from(self, index: int) -> None:
         """Count the entries until the next mark from ``index``, that of the last DIGEST entry.
@@ -159,7 +159,7 @@ class StateCheck:
         """Take in a DIGEST entry that was applied; return its index if it is a verdict against this node."""
         if self._raft.is_witness:
             return None
-        self.stirs = True
+        self.has_work = True
         if entry.data:
             self._count_from(entry.index)
             verdict = _decoder.decode(entry.data)
@@ -191,14 +191,14 @@ class StateCheck:
     def _wait(self, seconds: float) -> None:
         self._newest.turn, self._raft.apply_limit = self._raft.now + seconds, self.marked
 
-    def _go_on(self) -> None:
+    def _release_apply(self) -> None:
         self._newest.turn, self._raft.apply_limit = None, UNBOUNDED
 
     def take_turn(self) -> None:
         """Begin with the digest if it is this node's turn. A node that has just won an election does not wait."""
         turn = self._newest.turn
         if turn is not None and (self._raft.now >= turn or self._raft.is_leader):
-            self._go_on()
+            self._release_apply()
             self.computes = True
             self._digester.begin(self.marked, self._machine.digest)
 
@@ -260,7 +260,7 @@ class StateCheck:
         """Start over, because the state was replaced by that of a snapshot of ``index``, which others have checked."""
         self._digester.close()
         self.computes = False
-        self._go_on()
+        self._release_apply()
         newest = self._newest
         if newest.index <= index:
             self._newest, self.settled = Comparison(index, newest.began), index
@@ -270,7 +270,7 @@ class StateCheck:
         if not self.trusted and self._machine.guard is not None:
             self.computes = True
             self._digester.begin(QUERIES, self._machine.guard.find_culprits)
-        self.trusted = self.stirs = True
+        self.trusted = self.has_work = True
 
     def name(self, culprit: str) -> None:
         """Note which command has caused the divergence."""

@@ -7,7 +7,7 @@ from rayraft.machine.requests import CommandBatch, encode_batch, encode_due
 from rayraft.machine.timers import Timers
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
-from rayraft.replica.liveness import Living
+from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 
 KEPT_SECONDS = 10.0  # a restart of all nodes sets the log's time back by no more than this while calls are to come
@@ -24,7 +24,7 @@ class DueCalls:
     __slots__ = (
         "_entry",
         "_founded",
-        "_living",
+        "_liveness",
         "_log_time",
         "_machine",
         "_nothing_at",
@@ -33,27 +33,29 @@ class DueCalls:
         "timers",
     )
 
-    def __init__(self, raft: Raft, machine: ReplicatedMachine, log_time: LogTime, founded: int, living: Living) -> None:
+    def __init__(
+        self, raft: Raft, machine: ReplicatedMachine, log_time: LogTime, founded: int, living: Liveness
+    ) -> None:
         self._raft = raft
         self._machine = machine
         self.timers = None if machine.services is None else machine.services.timers
         self._log_time = log_time
         self._founded = founded
         self._entry = 0  # the last one of this kind
-        self._living = living
-        self._nothing_at = (0, 0)  # `Timers.orders` and `Living.news` when nothing was due
+        self._liveness = living
+        self._nothing_at = (0, 0)  # `Timers.orders` and `Liveness.news` when nothing was due
         self.next_look = FOREVER
 
     @property
     def awaited(self) -> list[str]:
         """The processes at whose end a call is to be made, as far as these are not known to be over."""
-        return [] if self.timers is None else [one for one in self.timers.ends if one not in self._living.over]
+        return [] if self.timers is None else [one for one in self.timers.ends if one not in self._liveness.over]
 
     def awaits(self, process: str) -> bool:
         """Return whether a call is to be made at the end of this process."""
         return self.timers is not None and process in self.timers.ends
 
-    def tend(self, now: float, *, may_propose: bool) -> None:
+    def propose_due(self, now: float, *, may_propose: bool) -> None:
         """Log what is due at ``now``, and note when to look again."""
         self.next_look = FOREVER  # a leader has a turn at each heartbeat anyway
         timers = self.timers
@@ -62,7 +64,7 @@ class DueCalls:
         if self._raft.log.applied < self._entry <= self._raft.log.last_index():
             return
         if timers.ends:
-            self._living.look(self._raft.term, now)
+            self._liveness.tick(self._raft.term, now)
         newest = self._machine.time
         time = self._log_time.read(now)
         numbers = self._of_ended(timers)
@@ -80,8 +82,8 @@ class DueCalls:
         self._entry = self._raft.propose([encode_batch(batch)])
 
     def _of_ended(self, timers: Timers) -> list[int]:
-        over = self._living.over
-        present = timers.orders, self._living.news
+        over = self._liveness.over
+        present = timers.orders, self._liveness.news
         if not timers.ends or not over or present == self._nothing_at:
             return []
         found = timers.due_at_end(over)

@@ -11,7 +11,7 @@ KEPT = 3  # times the silence, for which the last sign is remembered
 MAX_ENDED = 1_000  # processes; the one that has ended first is forgotten first
 
 
-class Living:
+class Liveness:
     """What one leader knows of processes. No two living ones ever believe that they have the same lock:
 
     1. A process has **ended** only if its machine says so. A connection that was closed proves nothing.
@@ -37,7 +37,7 @@ class Living:
         self._before = self._seen = 0.0
         self._rests = 0.0
 
-    def look(self, term: int, now: float) -> None:
+    def tick(self, term: int, now: float) -> None:
         """Note that this node leads in ``term`` and works. Call this often."""
         if now - self._before > STILL * self.silence:
             self._rests += now - self._before - STILL * self.silence

@@ -62,7 +62,7 @@ class LogTime:
             index -= 1
         return term == self._term
 
-    def hear(self, time: int) -> None:
+    def on_heartbeat(self, time: int) -> None:
         """Note the time that the leader's heartbeat tells, if this log is known to be a part of the leader's."""
         if self._raft.log.last_term() == self._raft.term:
             self._term, self._time, self._at = self._raft.term, time, self._clock()

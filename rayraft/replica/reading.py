@@ -48,7 +48,7 @@ class Reading:
         self.answered = 0  # without those that are only shown
 
     def at_once(self, queries: bytes, now: float) -> bytes | None:
-        """Return the answer if there is nothing to wait for, else None: then `take` the queries."""
+        """Return the answer if there is nothing to wait for, else None: then `submit` the queries."""
         kind = consistency_of(queries)
         if kind == Consistency.LEASE:
             ready = self._raft.may_read(now)
@@ -56,7 +56,7 @@ class Reading:
             ready = kind == Consistency.STALE and now - self._raft.fresh_as_of <= query_header(queries).max_age
         return self._run(queries) if ready else None
 
-    def take(self, queries: bytes, answer: Answer) -> None:
+    def submit(self, queries: bytes, answer: Answer) -> None:
         pending = PendingRead(queries, answer)
         self._open[pending] = None
         self.arrived.append(pending)

@@ -58,7 +58,7 @@ class Rebuild:
         self._asked_at = raft.now
         return SnapshotRequest(raft.term, raft.id, raft.leader, self.verdict)
 
-    def go_on(self, machine: Applying, trailing: int, max_bytes: int) -> bool | Halted:
+    def advance(self, machine: Applying, trailing: int, max_bytes: int) -> bool | Halted:
         """Do one step; return whether the state is complete and as new as the log, or why it gets no further."""
         applied = self._raft.log.applied
         if not self.catching_up:

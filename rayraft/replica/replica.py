@@ -42,7 +42,7 @@ from rayraft.replica.digester import Digester, InlineDigester
 from rayraft.replica.divergence import StateCheck
 from rayraft.replica.due import DueCalls
 from rayraft.replica.durations import Timing
-from rayraft.replica.liveness import Living
+from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.reading import Reading
 from rayraft.replica.rebuild import Rebuild
@@ -115,8 +115,8 @@ class Replica:
         self._transport = transport
         self._log_time = self.raft.log_time = LogTime(self.raft, machine, clock, wall_clock)
         self._founded = founded_at(cluster_id)
-        self._living = Living(config.silence)
-        self._due_calls = DueCalls(self.raft, machine, self._log_time, self._founded, self._living)
+        self._liveness = Liveness(config.silence)
+        self._due_calls = DueCalls(self.raft, machine, self._log_time, self._founded, self._liveness)
         self._watching = Watching(machine, cluster_id, self)
         self.timing = Timing(clock)
         self._tracing = Tracing(self.raft, clock, transport.send)
@@ -168,7 +168,7 @@ class Replica:
         deadline = raft.next_deadline if leading is None else leading.next_deadline
         deadline = min(deadline, self._due_calls.next_look, self._watching.next_end)
         compares = self.state_check.computes or raft.apply_limit < UNBOUNDED
-        if compares or (compaction.stirs and compaction.busy) or self._sender.active:
+        if compares or (compaction.has_work and compaction.busy) or self._sender.active:
             deadline = min(deadline, self._now + 0.02, self._sender.next_chunk)
         return self._now if self._rebuild is not None and self._rebuild.catching_up else deadline
 
@@ -224,7 +224,7 @@ class Replica:
         """Take in encoded queries, which say how consistent the answer must be. It may come before this returns."""
         at_once = self.answer_at_once(queries)
         if at_once is None:
-            self._reading.take(queries, answer)
+            self._reading.submit(queries, answer)
         else:
             answer(at_once)
 
@@ -241,7 +241,7 @@ class Replica:
         elif self.halted is not None:
             answer(self._refusal())
         else:
-            self._watching.take(poll, answer, link, self._now)
+            self._watching.subscribe(poll, answer, link, self._now)
 
     def forget_link(self, link: object) -> None:
         """Drop the polls that came over a connection which has ended."""
@@ -263,33 +263,33 @@ class Replica:
         return self._due_calls.awaited
 
     @property
-    def living(self) -> Living:
+    def living(self) -> Liveness:
         """What this node, if it leads, knows of these processes."""
-        return self._living
+        return self._liveness
 
     def processes_ended(self, processes: Collection[str]) -> None:
         """Note that the processes of these names have certainly ended (`rayraft.client.identity`)."""
-        self._living.have_ended(processes)
+        self._liveness.have_ended(processes)
 
     @property
     def sign_every(self) -> float:
-        return self._living.sign_every
+        return self._liveness.sign_every
 
     def process_shows(self, process: str, *, asks: bool = False) -> None:
         """Note that the process of this name lives at this moment. ``asks``: it asks for news."""
-        self._living.look(self.raft.term, self._clock())
-        self._living.show(process, awaited=self._due_calls.awaits(process), asks=asks)
+        self._liveness.tick(self.raft.term, self._clock())
+        self._liveness.show(process, awaited=self._due_calls.awaits(process), asks=asks)
 
     def trust(self, process: str) -> float:
         """Return for how long a process that has asked for news may trust that it is not given up."""
         leading = self.raft.leading
         if leading is None or not leading.established:
             return 0.0
-        return self._living.trust(process, self._clock() - leading.lease_start())
+        return self._liveness.trust(process, self._clock() - leading.lease_start())
 
     def order(self, order: bytes, answer: Answer) -> None:
         """Take in an operator's order (`rayraft.replica.administration`)."""
-        self._administration.take(order, answer)
+        self._administration.submit(order, answer)
 
     def receive(self, message: AnyMessage) -> None:
         """Take in a message from another node. Most are for the core."""
@@ -306,34 +306,34 @@ class Replica:
         due_calls.next_look = FOREVER
         if raft.leading is not None and due_calls.timers is not None and due_calls.timers.waiting:
             may_propose = raft.serves and not (self._holding() or raft.uncommitted_full or self.halted is not None)
-            due_calls.tend(self._now, may_propose=may_propose)
+            due_calls.propose_due(self._now, may_propose=may_propose)
         self._serve()
-        self._tend()
+        self._housekeeping()
 
-    def _tend(self) -> None:
+    def _housekeeping(self) -> None:
         """Do what can wait until all answers that are ready were given.
 
         What has nothing to do is not even called: each call takes about a thousandth of the time of a command.
         """
         raft, check, compaction = self.raft, self.state_check, self.compaction
-        compares = check.stirs or raft.log.applied >= check.due_at or self._now >= check.due
-        compares = compares or (compaction.stirs and compaction.unchecked > 0)
+        compares = check.has_work or raft.log.applied >= check.due_at or self._now >= check.due
+        compares = compares or (compaction.has_work and compaction.unchecked > 0)
         if compares and self._compare_states():
             self._serve()
         if self._administration.orders:
-            self._administration.tend()
+            self._administration.answer_finished()
         if (raft.leading is not None) is not self._was_leader:
             self._follow_role()
         if compares:
             check.take_turn()
             self._tell_digest()
-            check.rest()
+            check.reschedule()
         if self._rebuild is not None:
             self._tend_rebuild()
-        if compaction.stirs or self._sender.active:
+        if compaction.has_work or self._sender.active:
             self._tend_snapshots()
         if self._watching.next_end <= self._now:
-            self._watching.tend(self._now)
+            self._watching.expire_polls(self._now)
         if self._clock() - self._now > self._watchdog.slow or self._watchdog.slow_turns:
             self._watch_over_itself()
 
@@ -471,7 +471,7 @@ class Replica:
         self.counters.entries += len(entries)
         self.compaction.applied(entries)
         if self._watching.waiting:
-            self._watching.tell()
+            self._watching.publish()
 
     # --- without a state ----------------------------------------------------------------------------------------------
 
@@ -565,12 +565,12 @@ class Replica:
             else:
                 self._make_way()
         if self._applying.may_go_on:
-            self._applying.go_on()
+            self._applying.resume()
             rebuild.resume()
         request = rebuild.request()
         if request is not None:
             self._transport.send([request])
-        done = rebuild.go_on(self._applying, self.config.snapshot_trailing, self.config.raft.max_apply_bytes)
+        done = rebuild.advance(self._applying, self.config.snapshot_trailing, self.config.raft.max_apply_bytes)
         if isinstance(done, Halted):
             self._halt(done, rebuild.next)
         elif done:
@@ -650,7 +650,7 @@ class Replica:
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def _tend_snapshots(self) -> None:
-        if self._applying.settled and self.compaction.tend():
+        if self._applying.settled and self.compaction.compact_if_due():
             self._admission.prune()
         if self._sender.active:
             chunks, given_up = self._sender.tick(self._now)

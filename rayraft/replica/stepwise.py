@@ -116,7 +116,7 @@ def _cancel_if_due(machine: StateMachine, call: bytes) -> None:
     """Cancel a call that `rayraft.after` had ordered: as long as it is due, each leader logs it again."""
     item = decode_item(call)
     if isinstance(machine, ObjectMachine) and type(item) is list and item[0] == LATER:
-        machine.services.timers.take(item[1])
+        machine.services.timers.pop(item[1])
 
 
 def _skipped(call: bytes) -> CommandFailed:

@@ -129,7 +129,7 @@ class Tracing:
             )
         return TracedStore(store, self)
 
-    def left(self) -> None:
+    def entries_sent(self) -> None:
         """Note that the entries of this turn have left, and that their writing begins."""
         self._begun = now = self.clock()
         for traced in self._fresh:
@@ -190,7 +190,7 @@ class TracedStore:
         self._store, self._tracing = store, tracing
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        self._tracing.left()
+        self._tracing.entries_sent()
         self._store.write(hard_state, entries)
         self._tracing.written()
 

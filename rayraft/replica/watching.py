@@ -51,7 +51,7 @@ class Watching:
         self._services = machine.services
         self._home = home
         self._desk = desk
-        self.waiting: dict[WaitingPoll, None] = {}  # in the order of arrival; as long as there is one, call `tell`
+        self.waiting: dict[WaitingPoll, None] = {}  # in the order of arrival; as long as there is one, call `publish`
         self._told = 0  # the number of the last event that the polls were told of
         self._last_move = 0  # of keys, between groups
         self._shorter: dict[WaitingPoll, None] = {}  # those by which processes show themselves
@@ -64,7 +64,7 @@ class Watching:
     def count(self) -> int:
         return len(self.waiting)
 
-    def take(self, request: bytes, answer: Answer, link: object, now: float) -> None:
+    def subscribe(self, request: bytes, answer: Answer, link: object, now: float) -> None:
         """Take in an encoded `Poll`. The answer may come before this returns."""
         services = self._machine.services
         try:
@@ -86,9 +86,9 @@ class Watching:
 
     def _anew(self, feed: Feed, poll: Poll) -> bytes:
         """Encode the present state, for one who cannot have the events."""
-        return self._tell(poll, feed.last, [], self._machine.scan(poll.topic) if poll.state else b"")
+        return self._encode_news(poll, feed.last, [], self._machine.scan(poll.topic) if poll.state else b"")
 
-    def _tell(self, poll: Poll, position: int, events: list[Numbered], state: bytes | None = None) -> bytes:
+    def _encode_news(self, poll: Poll, position: int, events: list[Numbered], state: bytes | None = None) -> bytes:
         process = process_of(poll)
         trust = self._desk.trust(process) if process else None
         old = self._machine.services.feed.old if poll.old and self._machine.services is not None else {}
@@ -102,11 +102,11 @@ class Watching:
         for event in events:
             size += len(event[2] or feed.old.get(event[0], b"")) + len(event[1])
             if found and size > MAX_NEWS:
-                return self._tell(poll, found[-1][0], found)
+                return self._encode_news(poll, found[-1][0], found)
             found.append(event)
-        return self._tell(poll, feed.last, found)
+        return self._encode_news(poll, feed.last, found)
 
-    def tell(self) -> None:
+    def publish(self) -> None:
         """Answer the polls for which there are new events. Call this after entries were applied."""
         services = self._services
         if services is None:
@@ -142,12 +142,12 @@ class Watching:
             if (watchers := prefixes.get(topic[:length])) is not None:
                 yield watchers
 
-    def tend(self, now: float) -> None:
+    def expire_polls(self, now: float) -> None:
         """Answer the polls that have waited for long."""
         for waiting in (self._shorter, self.waiting):
             while waiting and (watcher := next(iter(waiting))).until <= now:
                 self._remove(watcher)
-                watcher.answer(self._tell(watcher.poll, self._told, []))
+                watcher.answer(self._encode_news(watcher.poll, self._told, []))
 
     def forget(self, link: object) -> None:
         """Drop the polls that came over a connection which has ended."""

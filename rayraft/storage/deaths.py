@@ -100,7 +100,7 @@ class Deaths:
         """The last entry that an earlier process of this node has applied: its callers may have an answer."""
         return self.notes.highest
 
-    def leave(self) -> None:
+    def note_refused(self) -> None:
         """Note that the entry was not applied, and that the process has noticed why."""
         self.notes.applying = self.notes.applied
 

@@ -14,7 +14,7 @@ from rayraft.storage.guard import SyncPoint
 from rayraft.storage.records import ANCHOR, ENTRY_PREFIX, Anchor, entry_key, unpack
 from rayraft.storage.rules import SyncedDataGone
 from rayraft.storage.space import disk_failed
-from rayraft.storage.tail import is_whole, mend, whole_part
+from rayraft.storage.tail import is_whole, truncate_torn_tail, whole_part
 
 MIB = 1 << 20
 LOOKED_UP = frozenset({EntryKind.CONFIGURATION, EntryKind.REPAIR})  # kinds that take effect before they are applied
@@ -105,7 +105,7 @@ def open_database(path: Path, owner: str, promised: SyncPoint | None, *, create:
                 raise _why(path, str(error)) from error
     _refuse_if_in_use(path)
     try:
-        mend(path, records.log_number(owner), promised.number)
+        truncate_torn_tail(path, records.log_number(owner), promised.number)
         return _open(path, options(create=create))
     except SyncedDataGone as gone:
         index = _first_untrusted(path)

@@ -81,7 +81,7 @@ def is_whole(database: Path) -> bool:
         return True
 
 
-def mend(database: Path, log: int, promised: int) -> None:
+def truncate_torn_tail(database: Path, log: int, promised: int) -> None:
     """Cut off what was written after the last whole write. Nobody may be using the database.
 
     ``log`` is its `log_number`, ``promised`` the last write that the guard calls synced. Raises SyncedDataGone, with

@@ -96,7 +96,7 @@ class Deferred:
                 return
         self._take(answer)
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         with self._lock:
             self.left = True
         with suppress(Empty):
@@ -106,7 +106,7 @@ class Deferred:
     def wait(self, timeout_s: float) -> None:
         with suppress(Empty):
             self._take(self._answers.get(timeout=min(timeout_s, self._patience)))
-        self.leave()
+        self.detach()
 
 
 @dataclass

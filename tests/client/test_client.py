@@ -728,7 +728,7 @@ def test_an_interrupt_leaves_no_place_behind() -> None:
     def interrupt(timeout_s: float) -> None:
         raise KeyboardInterrupt
 
-    packet.call = SimpleNamespace(wait=interrupt, leave=lambda: None)  # type: ignore[assignment]
+    packet.call = SimpleNamespace(wait=interrupt, detach=lambda: None)  # type: ignore[assignment]
     with pytest.raises(KeyboardInterrupt):
         packet.wait(PATIENCE)
     assert packet.awaited == 0
@@ -1282,11 +1282,11 @@ def test_a_forked_child_is_told_to_connect_anew() -> None:
 def check_a_client_that_leaves_ends_its_session() -> None:
     """It says so once, and does not wait for an answer."""
     with story_in_session() as s:
-        s.client.leave()
+        s.client.end_session_and_close()
         ending = s.next()
         assert ending.header == (SESSION, LAST, 0)
         ending.fail()
-        s.client.leave()
+        s.client.end_session_and_close()
         assert s.endpoints.calls.empty()
 
 
@@ -1296,7 +1296,7 @@ def test_a_client_that_leaves_ends_its_session() -> None:
 
 def test_a_client_without_a_session_has_none_to_end() -> None:
     with story() as s:
-        s.client.leave()
+        s.client.end_session_and_close()
         assert s.endpoints.calls.empty()
 
 
@@ -1304,7 +1304,7 @@ def test_what_is_under_way_when_a_client_leaves_fails() -> None:
     with story_in_session() as s:
         made = s.note("a")
         late = s.next()
-        s.client.leave()
+        s.client.end_session_and_close()
         with pytest.raises(ClientClosed):
             made.result()
         assert s.next().header == (SESSION, LAST, 0)

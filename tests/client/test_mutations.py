@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rayraft.client import pipeline as module
-from rayraft.client.backpressure import Room
+from rayraft.client.backpressure import Backpressure
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.gathering import FOREVER
 from rayraft.client.lane import Lane, Sent
@@ -82,7 +82,7 @@ def confirms_what_it_has_not_heard(patch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_what_was_answered_in_the_account(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Room, "free", lambda self, packets: None)
+    patch.setattr(Backpressure, "free", lambda self, packets: None)
 
 
 def gives_up_after_one_attempt(patch: pytest.MonkeyPatch) -> None:
@@ -154,7 +154,7 @@ def test_sending_again_what_a_forgotten_session_may_have_applied_is_caught(monke
 
 
 def test_leaving_without_a_word_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Client, "leave", Client.close)
+    monkeypatch.setattr(Client, "end_session_and_close", Client.close)
     noticed(monkeypatch, test_client.check_a_client_that_leaves_ends_its_session)
 
 

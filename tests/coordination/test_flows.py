@@ -179,7 +179,7 @@ def test_what_was_done_while_the_group_was_away_is_kept(processes: Processes, mo
     def work() -> str:
         trust = coord._access.mailbox.trust
         trust.until = 0.0  # for all that it knows, somebody else may have the run
-        threading.Timer(0.1, lambda: (trust.hear(None), trust.go_on())).start()
+        threading.Timer(0.1, lambda: (trust.renew(None), trust.resume())).start()
         return do.function("work")  # type: ignore[no-any-return]
 
     assert Flow(coord, "main", lambda: log.do("") + work() + do("!")).result() == "work!"
@@ -196,8 +196,8 @@ def test_a_rest_costs_nothing_while_the_group_is_away(processes: Processes, monk
         assert isinstance(place, Branch)
         trust.until = 0.0
         place.run.rest(0.05).result()
-        trust.hear(None)
-        trust.go_on()
+        trust.renew(None)
+        trust.resume()
 
     Flow(coord, "main", main).result()
     assert len(looks) == 1

@@ -386,7 +386,7 @@ def test_a_holder_hears_of_a_group_that_is_started_again(
     assert lost is not None
     mailbox = Mailbox.of(ann)
     ann.leave(lost.ticket)
-    mailbox._take(NoSuchGroup("it was shut down"))
+    mailbox._on_news(NoSuchGroup("it was shut down"))
     group.restart()
     until(lost.lost.is_set)
     kept.check()

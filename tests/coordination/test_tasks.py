@@ -44,7 +44,7 @@ def make(request: pytest.FixtureRequest, group: Solo) -> Make:
 def no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have every worker taken for one that goes on at once, and keep what was brought along for it."""
     monkeypatch.setattr(tasks, "SOON", PATIENCE)
-    monkeypatch.setattr(tasks._keeper, "watch", lambda _: None)
+    monkeypatch.setattr(tasks._prefetch_expiry, "watch", lambda _: None)
 
 
 def left(group: Solo, place: Tasks[Any]) -> list[Any]:

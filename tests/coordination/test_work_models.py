@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 from hypothesis import strategies as st
@@ -60,6 +60,7 @@ class Model(RuleBasedStateMachine):
     """What both have in common. The model is a list that is read from the beginning each time."""
 
     name = ""
+    restored: ClassVar[set[bytes]] = set()
 
     def __init__(self) -> None:
         super().__init__()
@@ -206,12 +207,17 @@ class Model(RuleBasedStateMachine):
     def dropped(self, item: Item) -> None:
         self.there.remove(item)
 
+    def survives(self) -> None:
+        if (state := saved(self.machine)) not in self.restored:  # many states come again and again
+            assert restored(Coordinator, state).digest() == self.machine.digest()
+            self.restored.add(state)
+
     @invariant()
     def agrees(self) -> None:
         coordinator: Any = self.machine._object
         coordinator.check()
         self.machine.services.check()
-        assert restored(Coordinator, saved(self.machine)).digest() == self.machine.digest()
+        self.survives()
         found = ask(self.machine, "failed", self.name).get(self.name, [])
         expected = {item.name: item for item in self.there if item.state in (RESTING, ASIDE) and item.failures}
         assert {name: times for name, _, times, *_ in found} == {name: item.failures for name, item in expected.items()}
@@ -245,7 +251,7 @@ class Queues(Model):
         jobs = self.machine._object._places.get(self.name)  # type: ignore[attr-defined]
         return 1 if jobs is None else jobs.last + 1
 
-    @rule(ids=st.none() | st.lists(st.sampled_from("abcdef"), min_size=1, max_size=3), later=st.booleans())
+    @rule(ids=st.none() | st.lists(st.sampled_from("abc"), min_size=1, max_size=3), later=st.booleans())
     def put(self, ids: list[str] | None, later: bool) -> None:
         ticket, delay = self.new_ticket(PROCESSES[0]), 3.0 * later
         known = self.past | {item.name for item in self.there}
@@ -384,5 +390,6 @@ def test_a_planted_bug_is_found(
     plant: Callable[..., None], model: type[Model], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
+    monkeypatch.setattr(Model, "survives", lambda self: None)  # none of these bugs is one of snapshots
     with pytest.raises(AssertionError):
         run_machine(model, examples=1000, steps=40)

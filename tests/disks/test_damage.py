@@ -107,7 +107,7 @@ def test_damage_that_nobody_reads_is_found_under_a_running_node(disk: Path, tmp_
     with node_on(Order(directory=str(copy))) as node:
         watch, loop = node._watch, node._running()
         assert watch is not None
-        watch.look()
+        watch.check_disk()
         watch.check_snapshot()  # all is well
         if what == "snapshot":
             for path in snapshots_of(copy):
@@ -122,7 +122,7 @@ def test_damage_that_nobody_reads_is_found_under_a_running_node(disk: Path, tmp_
 
         def look_until_found() -> None:
             for _ in range(100):
-                watch.look()
+                watch.check_disk()
 
         with pytest.raises(DamagedLog):
             look_until_found()
@@ -161,10 +161,10 @@ def test_a_deleted_directory_is_found(disk: Path, tmp_path: Path, gone: str, mon
     shutil.copytree(disk, copy)
     with node_on(Order(directory=str(copy))) as node:
         assert node._watch is not None
-        node._watch.look()
+        node._watch.check_disk()
         os.rename(copy / gone, tmp_path / "away")
         with pytest.raises(LostDisk, match="deleted or replaced"):
-            node._watch.look()
+            node._watch.check_disk()
 
 
 def test_a_node_whose_directory_was_deleted_stops_and_never_votes_again(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from rayraft.links.deadman import DeadManSwitch
 address = "127.0.0.1", int(sys.argv[1])
 usual, switch = socket.create_connection(address), DeadManSwitch()
 for _ in range(4):
-    switch.keep(2, socket.create_connection(address))
+    switch.adopt(2, socket.create_connection(address))
 if copy := os.fork():  # it has all files that the threads share
     usual.send(b"%d\\n" % copy)
 time.sleep(600)
@@ -50,7 +50,7 @@ def test_it_ends_although_the_files_of_the_process_live_on() -> None:
 
 def test_closing_it_ends_its_connections() -> None:
     switch, (ours, theirs) = DeadManSwitch(), socket.socketpair()
-    switch.keep(2, theirs)
+    switch.adopt(2, theirs)
     assert not has_ended(ours, 0)
     switch.close()
     assert has_ended(ours, 60)

@@ -141,7 +141,7 @@ def test_what_cannot_go_stays() -> None:
     run(machine, "clear_later", "a")
     reason = run(machine, LEAVE, 2, [slot_of("a")])
     assert b"a Things has ordered calls with rayraft.after, which cannot go with its keys" in reason
-    machine.services.timers.take(1)
+    machine.services.timers.pop(1)
     assert run(machine, LEAVE, 2, [slot_of("a")]) == reason, "who repeats the move gets the same answer"
     run(machine, "add", "a", 2)
     assert is_part(run(machine, LEAVE, 3, [slot_of("a")]))

@@ -106,7 +106,7 @@ class Loops:
             create=create,
             on_failure=self.failures.put,
             on_removed=lambda: None,
-            around=runtime.InRay(),
+            runtime=runtime.InRay(),
         )
 
     def leader(self) -> RaftLoop:
@@ -143,7 +143,7 @@ class Left:
     def __init__(self, future: Future[Any], take: Any) -> None:
         self._future, self._take = future, take
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         self._future.add_done_callback(lambda future: self._take(future.exception() or future.result(), False))
 
 

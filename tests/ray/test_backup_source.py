@@ -37,7 +37,7 @@ def files(order: Order) -> list[Path]:
 
 def look(node: Node) -> None:
     assert node._watch is not None
-    node._watch.look()
+    node._watch.check_disk()
 
 
 def saved(node: Node) -> str:

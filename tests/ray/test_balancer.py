@@ -9,7 +9,7 @@ import pytest
 from rayraft.machine.table import Table
 from rayraft.ray.placement import Place
 from rayraft.ray.spread import balancer
-from rayraft.ray.spread.balancer import EVEN_SECONDS, INTERRUPTED_SECONDS, Keeper
+from rayraft.ray.spread.balancer import EVEN_SECONDS, INTERRUPTED_SECONDS, Balancer
 from rayraft.ray.supervision import Rules
 
 
@@ -44,24 +44,24 @@ def whole(monkeypatch: pytest.MonkeyPatch) -> Whole:
 
 
 def test_a_resharding_that_stands_still_is_finished(whole: Whole) -> None:
-    keeper = Keeper("kv", Rules())
+    keeper = Balancer("kv", Rules())
     whole.now = whole.now.resized(3)
-    keeper.look(0.0)
+    keeper.reconcile(0.0)
     whole.now = whole.now.with_groups([0])  # somebody is at it
-    keeper.look(INTERRUPTED_SECONDS)
+    keeper.reconcile(INTERRUPTED_SECONDS)
     assert whole.done == []
-    keeper.look(2 * INTERRUPTED_SECONDS)
+    keeper.reconcile(2 * INTERRUPTED_SECONDS)
     assert whole.done == ["reshard 3"]
 
 
 def test_nodes_move_when_machines_have_come_for_a_while(whole: Whole) -> None:
-    keeper = Keeper("kv", Rules())
+    keeper = Balancer("kv", Rules())
     at = 0.0
 
     def look(seconds: float) -> Any:
         nonlocal at
         at += seconds
-        keeper.look(at)
+        keeper.reconcile(at)
         return whole.done
 
     look(1.0)
@@ -77,10 +77,10 @@ def test_nodes_move_when_machines_have_come_for_a_while(whole: Whole) -> None:
 
 
 def test_nodes_stay_where_lost_ones_are_not_replaced_either(whole: Whole) -> None:
-    keeper = Keeper("kv", Rules(replace_after=None))
-    keeper.look(0.0)
-    keeper.look(1.0)
+    keeper = Balancer("kv", Rules(replace_after=None))
+    keeper.reconcile(0.0)
+    keeper.reconcile(1.0)
     whole.homes.append("m3")
-    keeper.look(2.0)
-    keeper.look(10 * EVEN_SECONDS)
+    keeper.reconcile(2.0)
+    keeper.reconcile(10 * EVEN_SECONDS)
     assert whole.done == []

@@ -54,6 +54,6 @@ def test_a_node_that_is_stopped_in_the_middle_of_a_look_ends_the_watch_quietly(
         watch._loop.stopped.set()
         raise RayraftError("the node was stopped")
 
-    monkeypatch.setattr(watch, "look", stop)
+    monkeypatch.setattr(watch, "check_disk", stop)
     watch._run()
     assert watch._loop.stopped.is_set()

@@ -100,10 +100,10 @@ def test_a_ray_is_the_program_s_own_if_it_has_begun_it_and_no_other_machine_came
 def test_good_news_is_one_line_unless_the_program_logs(
     capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    notices.tell("all is well")
+    notices.announce("all is well")
     assert capsys.readouterr().err == ""
     monkeypatch.setattr(notices.log, "hasHandlers", lambda: False)
-    notices.tell("all is well")
+    notices.announce("all is well")
     assert capsys.readouterr().err == "rayraft: all is well\n"
     with caplog.at_level(logging.WARNING):
         for group in ("one", "two"):

@@ -25,10 +25,10 @@ def test_a_process_without_links_shows_itself_by_remote_calls(monkeypatch: pytes
 
     line = Lifeline(SimpleNamespace(poll=SimpleNamespace(remote=remote)), lambda: None)
     for _ in range(31):
-        line.mend()
+        line.reconnect()
         clock[0] += 1.0
     assert [poll.topic for poll in asked] == [f"@{rayraft.this_process()}"] * 3
     line.is_open = True
     clock[0] += 100.0
-    line.mend()
+    line.reconnect()
     assert len(asked) == 3

@@ -107,7 +107,7 @@ def test_an_error_is_handed_over_like_an_answer() -> None:
     calls, error = Calls(), ConnectionError("the node is gone")
     calls("a", Reference(error)).wait()
     reference = Reference()
-    calls("b", reference).leave()
+    calls("b", reference).detach()
     reference.futures[0].set_exception(error)
     assert calls.taken == [("a", error, True), ("b", error, False)]
 
@@ -120,7 +120,7 @@ def test_a_ray_that_is_shutting_down_can_not_be_left_anything() -> None:
 
     reference = Reference()
     reference.future = future  # type: ignore[method-assign]
-    calls("a", reference).leave()
+    calls("a", reference).detach()
     assert calls.taken == [("a", error, False)]
 
 
@@ -144,7 +144,7 @@ def test_by_ray_client_no_answer_is_taken_in_the_thread_that_brings_it(ray: Ray)
 
     references = [Reference(), Reference()]
     for reference in references:
-        PendingCall(reference, take).leave()
+        PendingCall(reference, take).detach()
     with lock:  # held by somebody who asks Ray for something
         references[0].futures[0].set_result(b"first")
         references[1].futures[0].set_exception(ConnectionError("lost"))

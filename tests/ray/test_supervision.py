@@ -260,7 +260,7 @@ def operators_disturbed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def one_after_the_other_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supervision, "_go_on", lambda *_: None)
+    monkeypatch.setattr(supervision, "_continue_replacement", lambda *_: None)
 
 
 def restless(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from rayraft.ray import survey as survey_module
 from rayraft.ray.ground import DirectoryUser, Ground
 from rayraft.ray.operate import homes as homes_module
 from rayraft.ray.operate.homes import Homes, find_homes, look_at_disks
-from rayraft.ray.operate.start_options import Wanted
+from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.placement import MACHINE_LABEL, Machine, Place, Placement
 from rayraft.ray.settings import Settings
 from rayraft.ray.survey import Answer, NodeDirectory, Survey, _retire, examine, leave_link, look, survey, write_places
@@ -70,7 +70,7 @@ def decided(
     monkeypatch.setattr(homes_module, "session_name", lambda: "session")
     monkeypatch.setattr(homes_module, "is_own_ray", lambda: True)
     founding = FoundingClass("C", (), (), "", (3, 10))
-    wanted = Wanted(group, nodes, 0, data_dir, b"", {}, founding, Settings(), placement)
+    wanted = StartOptions(group, nodes, 0, data_dir, b"", {}, founding, Settings(), placement)
     return find_homes(wanted, look_at_disks(wanted, 0.0), 0.0)
 
 

@@ -379,7 +379,7 @@ def check_any_story(seed: int) -> None:
         elif kind == "cut" and calm:
             group.cut = {node}
         elif kind == "save":
-            group[rng.choice(up)].compaction.take()
+            group[rng.choice(up)].compaction.begin_snapshot()
         elif kind == "compare":
             group.elect().raft.propose_digest()
         elif kind == "write":
@@ -427,7 +427,7 @@ def test_a_node_that_replays_into_a_wrong_state_is_found_again() -> None:
     caller = Caller(group, group.elect())
     caller.run(group.elect(), "keep", 1)
     for replica in group.replicas.values():
-        replica.compaction.take()
+        replica.compaction.begin_snapshot()
     group.elect().raft.propose_digest()
     group.until(lambda: all(replica.status().snapshot for replica in group.replicas.values()))
     caller.run(group.elect(), "roll", 10**9)
@@ -463,7 +463,7 @@ def check_a_wrong_snapshot_does_not_spread() -> None:
     group.cut = {behind.raft.id}
     write(group, caller, 5, "without it")
     corrupt(group, wrong.raft.id)
-    wrong.compaction.take()
+    wrong.compaction.begin_snapshot()
     for _ in range(50):
         group.step()  # it is saved, but not confirmed by the others yet
     group.cut = set()
@@ -488,7 +488,7 @@ def test_a_snapshot_is_recorded_after_the_verdict_and_the_log_kept_until_then() 
     write(group, Caller(group, group.elect()), 5)
     group.lose = lambda message: isinstance(message, StateDigest)
     leader = group.elect()
-    leader.compaction.take()
+    leader.compaction.begin_snapshot()
     for _ in range(20):
         group.step()
     assert leader.status().snapshot == 0
@@ -508,7 +508,7 @@ def test_a_snapshot_takes_the_place_of_one_that_still_waits() -> None:
         waiting = leader.compaction.unchecked
         write(group, caller, 5)
         leader.compaction.order()
-        leader.compaction.tend()
+        leader.compaction.compact_if_due()
         leader.compaction.record_for(waiting)
         group.until(lambda: leader.state_check.settled >= leader.compaction.unchecked > 0)
     assert leader.compaction.record_for(waiting + 1)
@@ -607,7 +607,7 @@ def test_the_command_is_named_from_the_log(method: str, args: tuple[Any, ...]) -
     caller = Caller(group, group.elect())
     for number in range(20):
         caller.run(group.elect(), "keep", number)
-    group.elect().compaction.take()
+    group.elect().compaction.begin_snapshot()
     group.until(lambda: group.elect().status().snapshot)
     caller.run(group.elect(), "keep", 0)
     caller.run(group.elect(), method, *args)

@@ -48,18 +48,18 @@ def it_is_never_rebuilt(patch: pytest.MonkeyPatch) -> None:
 
 
 def it_is_rebuilt_without_the_log_behind_the_snapshot(patch: pytest.MonkeyPatch) -> None:
-    go_on = Rebuild.go_on
+    go_on = Rebuild.advance
 
     def mutant(self: Rebuild, machine: ReplicatedMachine, trailing: int, max_bytes: int) -> bool:
         go_on(self, machine, trailing, max_bytes)
         return self.catching_up
 
-    patch.setattr(Rebuild, "go_on", mutant)
+    patch.setattr(Rebuild, "advance", mutant)
 
 
 def it_applies_to_its_wrong_state_what_the_snapshot_has(patch: pytest.MonkeyPatch) -> None:
     """The snapshot is recorded, but never loaded."""
-    go_on = Rebuild.go_on
+    go_on = Rebuild.advance
 
     def mutant(self: Rebuild, machine: ReplicatedMachine, trailing: int, max_bytes: int) -> bool:
         restore, ReplicatedMachine.restore = ReplicatedMachine.restore, lambda self, stream: None  # type: ignore[method-assign, assignment]
@@ -68,7 +68,7 @@ def it_applies_to_its_wrong_state_what_the_snapshot_has(patch: pytest.MonkeyPatc
         finally:
             ReplicatedMachine.restore = restore  # type: ignore[method-assign]
 
-    patch.setattr(Rebuild, "go_on", mutant)
+    patch.setattr(Rebuild, "advance", mutant)
 
 
 def a_snapshot_is_recorded_unchecked(patch: pytest.MonkeyPatch) -> None:

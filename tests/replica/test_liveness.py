@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from rayraft.replica import liveness
-from rayraft.replica.liveness import Living
+from rayraft.replica.liveness import Liveness
 
 SILENCE, ME = 90.0, "machine/1/0"
 RUNS = 300
@@ -18,7 +18,7 @@ class Leader:
     """A node that leads, or still believes so. Its clock goes up to 10 % faster than that of the process."""
 
     def __init__(self, dice: random.Random) -> None:
-        self.living = Living(SILENCE)
+        self.living = Liveness(SILENCE)
         self.rate, self.offset = dice.uniform(1.0, 1.1), dice.uniform(0.0, 1e6)
         self.term = self.confirmed = 0.0
 
@@ -26,7 +26,7 @@ class Leader:
         return self.offset + now * self.rate
 
     def look(self, now: float) -> None:
-        self.living.look(int(self.term), self.clock(now))
+        self.living.tick(int(self.term), self.clock(now))
 
 
 def run(seed: int) -> int:
@@ -74,8 +74,8 @@ def trust_for_too_long(patch: pytest.MonkeyPatch) -> None:
 
 
 def vouch_after_the_end_of_the_term(patch: pytest.MonkeyPatch) -> None:
-    trust = Living.trust
-    patch.setattr(Living, "trust", lambda self, process, unsure: trust(self, process, 0.0))
+    trust = Liveness.trust
+    patch.setattr(Liveness, "trust", lambda self, process, unsure: trust(self, process, 0.0))
 
 
 @pytest.mark.parametrize("plant", [trust_for_too_long, vouch_after_the_end_of_the_term])
@@ -85,17 +85,17 @@ def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], mo
         [run(seed) for seed in range(RUNS)]
 
 
-def led(*, until: float) -> Living:
+def led(*, until: float) -> Liveness:
     """Return what a leader knows that has looked every second."""
-    found = Living(SILENCE)
+    found = Liveness(SILENCE)
     for second in range(int(until) + 1):
-        found.look(1, float(second))
+        found.tick(1, float(second))
     return found
 
 
 def test_a_leader_that_stood_still_gives_nobody_up_for_that() -> None:
     found = led(until=50)
-    found.look(1, 5000.0)
+    found.tick(1, 5000.0)
     found.give_up([ME])
     assert not found.over
     assert found.silent_for(ME) < SILENCE
@@ -104,7 +104,7 @@ def test_a_leader_that_stood_still_gives_nobody_up_for_that() -> None:
 def test_a_leader_counts_from_the_beginning_of_its_term() -> None:
     """Meanwhile the process may have talked to another one."""
     found = led(until=89)
-    found.look(3, 90.0)
+    found.tick(3, 90.0)
     found.give_up([ME])
     assert not found.over
 
@@ -122,7 +122,7 @@ def test_only_those_who_have_ended_are_over_in_the_next_term() -> None:
     found = led(until=100)
     found.have_ended(["dead"])
     found.give_up([ME])
-    found.look(2, 101.0)
+    found.tick(2, 101.0)
     assert [*found.over] == ["dead"]
 
 
@@ -141,6 +141,6 @@ def test_who_does_not_ask_as_usual_is_looked_for_though_it_is_connected() -> Non
     found.show("asks", awaited=True, asks=True)
     found.show("is connected", awaited=True, asks=False)
     for second in range(10, 200):
-        found.look(1, float(second))
+        found.tick(1, float(second))
         assert found.is_overdue("asks") == (second > 30)
         assert not found.is_overdue("is connected")

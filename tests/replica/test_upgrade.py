@@ -102,7 +102,7 @@ def test_nodes_that_restart_around_the_upgrade(snapshot: str) -> None:
 
     def save() -> None:
         for replica in group.replicas.values():
-            replica.compaction.take()
+            replica.compaction.begin_snapshot()
         group.step()
 
     group.until(group.all_equal)
@@ -152,7 +152,7 @@ def check_a_lagging_follower_gets_the_snapshot(group: Group, leader: Replica, ca
     group.cut = {late.raft.id}
     caller.run(leader, UPGRADE, 0, pack_class(Wallet))
     caller.run(leader, "put", 3)
-    leader.compaction.take()
+    leader.compaction.begin_snapshot()
     group.step()
     assert leader.raft.log.first_index() > late.raft.log.last_index() + 1, "the log still has the upgrade"
     group.cut = set()
@@ -305,7 +305,7 @@ class Story:
     def save(self) -> None:
         for node, replica in self.group.replicas.items():
             if node not in self.group.cut and self.random.random() < 0.5:
-                replica.compaction.take()
+                replica.compaction.begin_snapshot()
 
     def crash(self) -> None:
         """Crash a node, if no other is away."""

@@ -424,7 +424,7 @@ def a_write_of_replaced_entries_counts(patch: Patch) -> None:
 @mutation
 def a_snapshot_ends_before_the_commit(patch: Patch) -> None:
     """A snapshot is saved under the index of the last entry in the log. Its state contains only what was applied."""
-    take = Compaction.take
+    take = Compaction.begin_snapshot
 
     def mutant(self: Compaction) -> None:
         begin = self._snapshotter.begin
@@ -439,7 +439,7 @@ def a_snapshot_ends_before_the_commit(patch: Patch) -> None:
         finally:
             self._snapshotter.begin = begin  # type: ignore[method-assign]
 
-    patch.setattr(Compaction, "take", mutant)
+    patch.setattr(Compaction, "begin_snapshot", mutant)
 
 
 @mutation

@@ -104,7 +104,7 @@ def log_cut_before_the_snapshot_is_saved(patch: Patch) -> None:
 
     If it crashes before the snapshot is saved, the entries are lost.
     """
-    take = Compaction.take
+    take = Compaction.begin_snapshot
 
     def mutant(self: Compaction) -> None:
         index = self._raft.log.applied
@@ -114,7 +114,7 @@ def log_cut_before_the_snapshot_is_saved(patch: Patch) -> None:
             meta = SnapshotMeta(index, term, self._raft.configuration)
             self._store.compact(meta, max(self._store.first_index(), index + 1 - self._config.snapshot_trailing))
 
-    patch.setattr(Compaction, "take", mutant)
+    patch.setattr(Compaction, "begin_snapshot", mutant)
 
 
 @mutation
@@ -123,7 +123,7 @@ def old_snapshot_discarded_first(patch: Patch) -> None:
 
     A crash in between leaves a log without the snapshot that it needs.
     """
-    tend = Compaction.tend
+    tend = Compaction.compact_if_due
 
     def mutant(self: Compaction) -> bool:
         poll = self._snapshotter.poll
@@ -140,7 +140,7 @@ def old_snapshot_discarded_first(patch: Patch) -> None:
         finally:
             self._snapshotter.poll = poll  # type: ignore[method-assign]
 
-    patch.setattr(Compaction, "tend", mutant)
+    patch.setattr(Compaction, "compact_if_due", mutant)
 
 
 @mutation
@@ -435,7 +435,7 @@ def snapshot_without_sessions(patch: Patch) -> None:
 @mutation
 def snapshot_without_configuration(patch: Patch) -> None:
     """A snapshot does not contain the members of the group."""
-    take = Compaction.take
+    take = Compaction.begin_snapshot
 
     def mutant(self: Compaction) -> None:
         begin = self._snapshotter.begin
@@ -445,7 +445,7 @@ def snapshot_without_configuration(patch: Patch) -> None:
         finally:
             self._snapshotter.begin = begin  # type: ignore[method-assign]
 
-    patch.setattr(Compaction, "take", mutant)
+    patch.setattr(Compaction, "begin_snapshot", mutant)
 
 
 @mutation
@@ -592,7 +592,7 @@ def the_log_follows_the_time_of_day(patch: Patch) -> None:
 @mutation
 def time_stands_still_between_leaders(patch: Patch) -> None:
     """A new leader goes on from the newest time in the log. What ends by that time lives longer after each election."""
-    patch.setattr(LogTime, "hear", lambda self, time: None)
+    patch.setattr(LogTime, "on_heartbeat", lambda self, time: None)
 
 
 @mutation

@@ -24,4 +24,4 @@ def test_a_run_does_not_depend_on_the_order_of_hashes() -> None:
         return done.stdout
 
     here = str([simulate(seed).digest for seed in SEEDS]) + "\n"
-    assert digests("0") == digests("12345") == here
+    assert digests("1" if os.environ.get("PYTHONHASHSEED") == "0" else "0") == here

@@ -263,7 +263,7 @@ def test_keys_that_cannot_go_stay_and_are_served() -> None:
             diary.reshard(2)
         assert kv.note(PEOPLE[0], 1) == 2
         assert kv.count() == len(PEOPLE)
-        machine.services.timers.take(1)
+        machine.services.timers.pop(1)
         diary.reshard(2)
         assert kv.note(PEOPLE[0], 2) == 3
         check_groups(diary)

@@ -60,7 +60,7 @@ def test_who_ends_between_two_entries_has_no_suspect() -> None:
     assert again(notes).suspect == 0
     deaths = again(notes)
     deaths.notes.applying = 5
-    deaths.leave()  # an error that the process has noticed
+    deaths.note_refused()  # an error that the process has noticed
     assert again(notes).suspect == 0
 
 

@@ -161,7 +161,7 @@ class Watched:
         self._places_at = 0.0
         self._failed: dict[str, list[Any]] = {}
         self._runs: dict[str, dict[str, Any]] = {}
-        for work in (self._look, self._look_slowly, self._look_at_places):
+        for work in (self._refresh, self._look_slowly, self._look_at_places):
             threads.begin(work)
 
     def _wait(self, seconds: float) -> bool:
@@ -179,7 +179,7 @@ class Watched:
             if not self._wait(ASK_SECONDS):
                 return
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         before = self._newest()
         while self._wait(LOOK_SECONDS):
             with contextlib.suppress(Exception):  # Ray's head may be away, or this process ends

@@ -172,9 +172,9 @@ def with_values(packed: bytes, values: bytes) -> bytes:
     return msgspec.structs.replace(unpack_class(packed), values=values).sealed()
 
 
-def pack_bytes(machine: bytes) -> bytes:
+def pack_bytes(founding: bytes) -> bytes:
     """Return a founding class as bytes for a file: `unpack_class` returns it as ``pickle``."""
-    return PackedClass("", PYTHON, machine).sealed()
+    return PackedClass("", PYTHON, founding).sealed()
 
 
 def _is_all_there(modules: Iterable[str], sources: Sources) -> bool:
@@ -287,13 +287,13 @@ def sources_with(cls: type) -> Sources:
 # --- the class that a group is founded with ---------------------------------------------------------------------------
 
 
-def load_founding(machine: bytes) -> tuple[type, Any, Any, OwnNames]:
+def load_founding(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
     """Unpickle (class, args, kwargs), and return them with the classes by name that came by value.
 
     If the text of their modules follows the pickle, it is used in place of the files until the process ends or the
     class is upgraded.
     """
-    kept, unpickler = kept_with(machine), BorderUnpickler(io.BytesIO(machine), {})
+    kept, unpickler = kept_with(founding), BorderUnpickler(io.BytesIO(founding), {})
     if kept is None:
         cls, args, kwargs = unpickler.load()
         return cls, args, kwargs, OwnNames(unpickler.made)
@@ -305,35 +305,35 @@ def load_founding(machine: bytes) -> tuple[type, Any, Any, OwnNames]:
     return cls, args, kwargs, OwnNames(unpickler.made, world)
 
 
-def keep_sources(machine: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-    """Add the text of the modules that are needed to ``machine``, the cloudpickle of (class, args, kwargs).
+def keep_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    """Add the text of the modules that are needed to ``founding``, the cloudpickle of (class, args, kwargs).
 
-    The text follows the pickle, so the result can be unpickled like ``machine`` itself.
+    The text follows the pickle, so the result can be unpickled like ``founding`` itself.
     """
     try:
         sources = _pickled(cls, (cls, args, kwargs))[2]
     except Exception:  # the class can still be sent, with the text of its own module
         sources = sources_of([cls.__module__])
-    return with_kept(machine, sources)
+    return with_kept(founding, sources)
 
 
-def with_kept(machine: bytes, sources: Sources) -> bytes:
-    """Return ``machine`` with ``sources`` behind it, in place of any that were there."""
-    if (old := kept_with(machine)) is not None:
-        machine = machine[: -_END.size - len(msgspec.msgpack.encode(old))]
+def with_kept(founding: bytes, sources: Sources) -> bytes:
+    """Return ``founding`` with ``sources`` behind it, in place of any that were there."""
+    if (old := kept_with(founding)) is not None:
+        founding = founding[: -_END.size - len(msgspec.msgpack.encode(old))]
     kept = msgspec.msgpack.encode(Kept(PYTHON, pack_sources(sources)))
-    return machine + kept + _END.pack(len(kept), _MARK)
+    return founding + kept + _END.pack(len(kept), _MARK)
 
 
-def kept_with(machine: bytes) -> Kept | None:
-    """Return what follows the pickle in ``machine``, or None."""
-    if len(machine) < _END.size or not machine.endswith(_MARK):
+def kept_with(founding: bytes) -> Kept | None:
+    """Return what follows the pickle in ``founding``, or None."""
+    if len(founding) < _END.size or not founding.endswith(_MARK):
         return None
-    length, _ = _END.unpack(machine[-_END.size :])
-    return msgspec.msgpack.decode(machine[-_END.size - length : -_END.size], type=Kept)
+    length, _ = _END.unpack(founding[-_END.size :])
+    return msgspec.msgpack.decode(founding[-_END.size - length : -_END.size], type=Kept)
 
 
-def runs_here(machine: bytes) -> bool:
+def runs_here(founding: bytes) -> bool:
     """Whether this version of Python can run a founding class: only the version that made bytecode can run it."""
-    kept = kept_with(machine)
-    return kept is None or kept.python == PYTHON or _CODE not in machine
+    kept = kept_with(founding)
+    return kept is None or kept.python == PYTHON or _CODE not in founding

@@ -251,13 +251,13 @@ class _Text:
         self.hash = _hash(ast.dump(tree))
         self._body = tree.body
         self._functions = {each.name: ast.dump(each) for each in tree.body if isinstance(each, ast.FunctionDef)}
-        self._look(tree.body, "")
+        self._visit(tree.body, "")
 
-    def _look(self, body: Iterable[ast.stmt], above: str) -> None:
+    def _visit(self, body: Iterable[ast.stmt], above: str) -> None:
         found: dict[str, list[str]] = {}
         for statement in body:
             if isinstance(statement, ast.ClassDef):
-                self._look(statement.body, f"{above}{statement.name}.")
+                self._visit(statement.body, f"{above}{statement.name}.")
             elif not isinstance(statement, (ast.FunctionDef, ast.AsyncFunctionDef)):
                 names = {node.id for node in ast.walk(statement) if isinstance(node, ast.Name)}
                 used = [self._functions[name] for name in sorted(names & self._functions.keys())]

@@ -89,7 +89,7 @@ class _CommandWalk:
         self._texts.begin(scope.tree)
         for node, place in places.items():
             for what, why in (*scope.faults(node), *self._texts.faults(node, scope.nodes_above)):
-                yield _told(place, what, why)
+                yield _describe(place, what, why)
         for node, place in places.items():
             if isinstance(node, (ast.Name, ast.Attribute)):
                 yield from self._called(node, scope, cls, method, place)
@@ -120,10 +120,10 @@ class _CommandWalk:
             if isinstance(factory, FunctionType):
                 yield from self._function(factory, None, method)
             elif factory is not dataclasses.MISSING and (why := why_not(factory, 0)):
-                yield _told(place, f"{helper.__name__}.{field.name}, made by {factory.__name__}(),", why)
+                yield _describe(place, f"{helper.__name__}.{field.name}, made by {factory.__name__}(),", why)
 
 
-def _told(place: str, what: str, why: Why) -> str:
+def _describe(place: str, what: str, why: Why) -> str:
     why = why._replace(remedy=AT_START) if ".__init__, line " in place else why
     return f"{place}: {what} {why}"
 

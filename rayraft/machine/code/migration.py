@@ -39,10 +39,10 @@ class NewAttributes(NamedTuple):
 NONE = NewAttributes({}, b"", ())
 
 
-def new_attributes(state: Any, loaded: LoadedClass, machine: bytes) -> NewAttributes:
+def new_attributes(state: Any, loaded: LoadedClass, founding: bytes) -> NewAttributes:
     """Return the attributes that ``__init__`` of the class in ``loaded`` makes and the old ``state`` lacks.
 
-    ``state`` is what `object_state` returned, ``machine`` the pickled founding class with its arguments. This runs code
+    ``state`` is what `object_state` returned, ``founding`` the pickled first class with its arguments. This runs code
     of the user, so imports must find the new modules.
     """
     cls = loaded.cls
@@ -52,7 +52,7 @@ def new_attributes(state: Any, loaded: LoadedClass, machine: bytes) -> NewAttrib
     if old is None:
         return NONE
     try:
-        _, args, kwargs = loads(machine, loaded.names)
+        _, args, kwargs = loads(founding, loaded.names)
         made = attributes_in(object_state(cls(*args, **kwargs))) or {}
     except Exception:  # it takes other arguments now, so only its code shows what it makes
         return NewAttributes({}, b"", tuple(sorted(_set_by(cls) - old.keys())))

@@ -255,7 +255,7 @@ class World:
         sys.meta_path.insert(0, self)
         self._offer_classes()
 
-    def _leave(self) -> None:
+    def _exit(self) -> None:
         sys.meta_path.remove(self)
         self._modules = {name: sys.modules[name] for name in self.sources if name in sys.modules}
         _exchange(self._modules, self._aside)
@@ -299,7 +299,7 @@ _places = _Places()
 def use_files() -> None:
     """Make imports find the files again, and the modules that were imported from them."""
     if _places.world is not None:
-        _places.world._leave()
+        _places.world._exit()
         _places.world = None
 
 

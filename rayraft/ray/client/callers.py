@@ -80,7 +80,7 @@ class Caller:
         if self._opening.acquire(blocking=False):
             try:
                 self._open_at, self._pause = now + self._pause, min(2 * self._pause, LONGEST_PAUSE)
-                PendingCall(self._handle.offer_link.remote(), self._on_offer).leave()
+                PendingCall(self._handle.offer_link.remote(), self._on_offer).detach()
             except BaseException:
                 self._opening.release()
                 raise

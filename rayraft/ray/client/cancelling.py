@@ -17,7 +17,7 @@ class Told(threading.local):
 _told = Told()
 
 
-def look() -> bool:
+def raise_if_cancelled() -> bool:
     """Raise TaskCancelledError, once, if the method that runs in this thread was cancelled. See `interrupts.look`."""
     context = ray.get_runtime_context()
     try:
@@ -35,4 +35,4 @@ def notice_in_a_worker() -> None:
     """Have threads that wait notice it, if this worker has an actor, and this version of Ray tells."""
     context = ray.get_runtime_context()
     if hasattr(context, "is_canceled") and context.get_actor_id() is not None:
-        interrupts.look = look
+        interrupts.look = raise_if_cancelled

@@ -77,13 +77,13 @@ class RayEndpoints:
             self._hurry.set()
         if self._looking.acquire(blocking=False):
             try:
-                threading.Thread(target=self._look, args=(delay_s,), name="rayraft-look", daemon=True).start()
+                threading.Thread(target=self._find_nodes, args=(delay_s,), name="rayraft-look", daemon=True).start()
             except BaseException as error:
                 self._looking.release()
                 if not isinstance(error, RuntimeError):  # no more threads, as at the end of a process: retried later
                     raise
 
-    def _look(self, delay_s: float) -> None:
+    def _find_nodes(self, delay_s: float) -> None:
         try:
             self._hurry.wait(delay_s)
             self._hurry.clear()
@@ -160,7 +160,7 @@ class RayEndpoints:
 
         call = self._guarded(make, watch.end)
         if call is not None:
-            call.leave()
+            call.detach()
 
     def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
         def make() -> Pending:
@@ -173,7 +173,7 @@ class RayEndpoints:
 
         call = self._guarded(make, done)
         if call is not None:
-            call.leave()
+            call.detach()
 
     def _watch_over(self, node: NodeId, link: Link) -> None:
         """Repeat open watches on the new link to ``node``: it brings news sooner than a remote call does."""
@@ -208,7 +208,7 @@ def _for_main_thread(call: Pending | None) -> Pending | None:
     that shuts Ray down, at the end of the process at the latest.
     """
     if isinstance(call, PendingCall) and threading.current_thread() is not threading.main_thread():
-        call.leave()
+        call.detach()
         return None
     return call
 

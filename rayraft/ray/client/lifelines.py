@@ -37,7 +37,7 @@ class Lifeline:
         self._next_sign = time.monotonic() + SIGN_SECONDS
         self.is_open = False
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         """Begin to connect, unless it is connected or was tried just now."""
         if self.is_open:
             return
@@ -45,7 +45,7 @@ class Lifeline:
         if time.monotonic() >= self._next_sign:  # there are no links, or none from here
             self._next_sign = time.monotonic() + SIGN_SECONDS
             sign = encode(Poll("", FROM_NOW, f"@{this_process()}", exact=True, state=False))
-            PendingCall(self._handle.poll.remote(sign), lambda *_: None).leave()
+            PendingCall(self._handle.poll.remote(sign), lambda *_: None).detach()
 
     def _on_link(self, link: Link) -> None:
         self.is_open = True  # first, for it may end at once
@@ -88,7 +88,7 @@ class Lifelines:
                 continue
             for handle in [handle for handles in list(self._groups.values()) for handle in handles.values()]:
                 try:
-                    self._line(handle).mend()
+                    self._line(handle).reconnect()
                 except Exception as error:  # Ray is shutting down, or the node is gone for good
                     log.debug("no lifeline to %s: %s", handle, error)
 

@@ -108,7 +108,7 @@ def renew_process(node: Any) -> None:
     ray.kill(node, no_restart=False)
 
 
-def left(deadline: float, least: float = 1.0) -> float:
+def seconds_left(deadline: float, least: float = 1.0) -> float:
     """Return the seconds until ``deadline``, but at least ``least``, so that a last question has a chance."""
     return max(least, deadline - time.monotonic())
 

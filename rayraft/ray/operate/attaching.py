@@ -10,11 +10,11 @@ from pathlib import Path
 from rayraft.errors import GroupExists, NoQuorum, NoSuchGroup, UpgradeFailed
 from rayraft.ray.cluster import Cluster, Found, Origin
 from rayraft.ray.names import find_nodes
-from rayraft.ray.operate.actors import left
+from rayraft.ray.operate.actors import seconds_left
 from rayraft.ray.operate.group import newest_of
 from rayraft.ray.operate.members import places_of
 from rayraft.ray.operate.repairing import wait_for_leader
-from rayraft.ray.operate.start_options import Wanted
+from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.operate.upgrades import differences
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.survey import directory_of
@@ -24,7 +24,7 @@ SHOWN = 6  # at most so many parts of a class are named in a message
 ATTACH_SECONDS = 2.0  # between two checks whether a group that does not serve yet still exists
 
 
-def attach(wanted: Wanted, deadline: float) -> Cluster | None:
+def attach(wanted: StartOptions, deadline: float) -> Cluster | None:
     """Return the group of this name that runs already, as soon as it serves; None if there is none, or if it ends.
 
     Raises GroupExists if it is a different group, NoQuorum if it does not serve in time.
@@ -39,7 +39,7 @@ def attach(wanted: Wanted, deadline: float) -> Cluster | None:
                 f"{wanted.name!r} runs already: a backup is restored as a new group, under a name that is free"
             )
         try:
-            stuck = wait_for_leader(cluster, min(ATTACH_SECONDS, left(deadline, 0.1)))
+            stuck = wait_for_leader(cluster, min(ATTACH_SECONDS, seconds_left(deadline, 0.1)))
         except NoQuorum as error:
             if time.monotonic() < deadline:
                 continue
@@ -53,7 +53,7 @@ def attach(wanted: Wanted, deadline: float) -> Cluster | None:
         return cluster
 
 
-def _check_same(cluster: Cluster, reports: Collection[NodeReport], wanted: Wanted) -> None:
+def _check_same(cluster: Cluster, reports: Collection[NodeReport], wanted: StartOptions) -> None:
     running = newest_of({report.node_id: report for report in reports})
     founders = {voter for report in reports if report.identity for voter in report.identity.voters}
     if wanted.nodes not in (len(cluster.nodes), len(founders)):
@@ -76,7 +76,7 @@ def _check_same(cluster: Cluster, reports: Collection[NodeReport], wanted: Wante
             raise GroupExists(f"a group {cluster.name!r} runs already, in another data directory: {report.directory}")
 
 
-def take_over(cluster: Cluster, before: Found, wanted: Wanted, deadline: float) -> None:
+def take_over(cluster: Cluster, before: Found, wanted: StartOptions, deadline: float) -> None:
     """Upgrade a group that was founded earlier to the code that `start` was given, or warn that it runs other code.
 
     A group that was resumed is upgraded unless ``upgrade`` is False. One that runs already is upgraded only if it is
@@ -85,7 +85,7 @@ def take_over(cluster: Cluster, before: Found, wanted: Wanted, deadline: float) 
     """
     name, upgrade = wanted.cls.__name__, wanted.upgrade
     resumed, stuck = before.origin is not Origin.RUNNING, before.stuck
-    found = newest_of(cluster.quick_reports()) if stuck else cluster.leader_report(left(deadline, 0.1))[0]
+    found = newest_of(cluster.quick_reports()) if stuck else cluster.leader_report(seconds_left(deadline, 0.1))[0]
     takes = upgrade or (upgrade is None and (resumed or bool(stuck)))
     is_other = found.machine != name and not upgrade
     changed = [] if is_other else differences(cluster, found.node_id, wanted.cls, wanted.machine)
@@ -99,7 +99,9 @@ def take_over(cluster: Cluster, before: Found, wanted: Wanted, deadline: float) 
         )
     elif changed and takes:
         try:
-            version = cluster.upgrade(wanted.cls, without_absent=resumed and not stuck, timeout_s=left(deadline))
+            version = cluster.upgrade(
+                wanted.cls, without_absent=resumed and not stuck, timeout_s=seconds_left(deadline)
+            )
         except UpgradeFailed as error:
             if not resumed or newest_of(cluster.reports()).version != found.version:  # somebody else was faster
                 raise

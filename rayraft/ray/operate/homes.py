@@ -18,9 +18,9 @@ from rayraft.ray.founding import check_founding, founding_machine
 from rayraft.ray.ground import IN_CONTAINER, Ground, is_in_job
 from rayraft.ray.names import whole_of
 from rayraft.ray.notices import warn_once
-from rayraft.ray.operate.actors import left
+from rayraft.ray.operate.actors import seconds_left
 from rayraft.ray.operate.group import until
-from rayraft.ray.operate.start_options import Wanted
+from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.placement import Place, plan, settle
 from rayraft.ray.settings import bad_size
 from rayraft.ray.survey import DiskKind, NodeDirectory, Survey, alive_machines, directory_of, survey
@@ -34,7 +34,7 @@ class Homes:
     """Which nodes to start, and where."""
 
     origin: Origin  # NEW: the group is to be founded; RESUMED: a disk shows that it was
-    machine: bytes  # the class to start them with, see `Wanted`
+    machine: bytes  # the class to start them with, see `StartOptions`
     places: dict[NodeId, Place]
     absent: dict[NodeId, str]  # the nodes that do not start now, and why
     unfinished: dict[NodeId, str]  # the directories of nodes that never became members, and are not started
@@ -42,14 +42,14 @@ class Homes:
     aside: Mapping[NodeId, str] = field(default_factory=dict)  # see `Answer`
 
 
-def look_at_disks(wanted: Wanted, deadline: float) -> Survey:
+def look_at_disks(wanted: StartOptions, deadline: float) -> Survey:
     """Ask the machines what they have stored of the group.
 
     Raises DirectoryInUse if another Ray cluster runs it, and NoQuorum.
     """
     session = session_name()
     for _ in until(time.monotonic() + RELEASE_SECONDS, pause=0.5):
-        found = survey(wanted.data_dir, alive_machines(wanted.placement.label), left(deadline))
+        found = survey(wanted.data_dir, alive_machines(wanted.placement.label), seconds_left(deadline))
         disks = [
             disk for _, disk in found.all_of(DiskKind.MEMBER) if disk.identity and disk.identity.group == wanted.name
         ]
@@ -59,7 +59,7 @@ def look_at_disks(wanted: Wanted, deadline: float) -> Survey:
     raise _runs_elsewhere(wanted.name, elsewhere[0])
 
 
-def find_homes(wanted: Wanted, found: Survey, deadline: float) -> Homes:
+def find_homes(wanted: StartOptions, found: Survey, deadline: float) -> Homes:
     """Decide by the disks whether to found or resume the group, and where its nodes start.
 
     Raises WrongDirectory, BadConfiguration, NotEnoughMachines, and NoQuorum.
@@ -103,7 +103,7 @@ def in_use(directories: str) -> WrongDirectory:
     )
 
 
-def _check_owner(wanted: Wanted, found: Survey) -> None:
+def _check_owner(wanted: StartOptions, found: Survey) -> None:
     """Raise WrongDirectory if a directory belongs to a group of another name."""
     for _, disk in found.all_of(DiskKind.UNFINISHED, DiskKind.FOUNDING, DiskKind.MEMBER):
         identity = disk.identity
@@ -118,7 +118,7 @@ def _check_owner(wanted: Wanted, found: Survey) -> None:
             )
 
 
-def _founding_class(wanted: Wanted, found: Survey, deadline: float) -> bytes:
+def _founding_class(wanted: StartOptions, found: Survey, deadline: float) -> bytes:
     """Check the class that `start` was given, unless the group may have been upgraded to another one. Return it.
 
     If only some nodes have kept the founding class, and it is another one, return that. Raises BadConfiguration.
@@ -131,13 +131,13 @@ def _founding_class(wanted: Wanted, found: Survey, deadline: float) -> bytes:
     for place, disk in disks:
         if disk.identity and disk.identity.founding and disk.identity.founding.kept:
             task = ray.remote(num_cpus=0)(founding_machine).options(**place.options())
-            machine: bytes | None = ray.get(task.remote(disk.directory), timeout=left(deadline))
+            machine: bytes | None = ray.get(task.remote(disk.directory), timeout=seconds_left(deadline))
             if machine is not None:
                 return machine
     raise NoQuorum(f"the class of {wanted.name!r} was kept by a node that is away by now: start it again")
 
 
-def _new_homes(wanted: Wanted, found: Survey) -> Homes:
+def _new_homes(wanted: StartOptions, found: Survey) -> Homes:
     """Place the nodes of a group that is to be founded. An earlier attempt may have been interrupted."""
     if is_in_job(wanted.data_dir):
         raise BadConfiguration(
@@ -162,7 +162,7 @@ def _new_homes(wanted: Wanted, found: Survey) -> Homes:
     return Homes(Origin.NEW, wanted.machine, starting, {}, _unfinished(found, founders))
 
 
-def _check_founders(wanted: Wanted, begun: Mapping[NodeId, Identity]) -> None:
+def _check_founders(wanted: StartOptions, begun: Mapping[NodeId, Identity]) -> None:
     if wanted.nodes % 2 == 0:
         raise bad_size(wanted.nodes)
     _check_one_group(begun)
@@ -175,7 +175,7 @@ def _check_founders(wanted: Wanted, begun: Mapping[NodeId, Identity]) -> None:
             )
 
 
-def _old_homes(wanted: Wanted, machine: bytes, found: Survey) -> Homes:
+def _old_homes(wanted: StartOptions, founding: bytes, found: Survey) -> Homes:
     """Place the nodes of a group that was founded before: each one where its disk is."""
     identities = found.identities()
     founders = {voter for identity in identities.values() for voter in identity.voters}
@@ -191,12 +191,12 @@ def _old_homes(wanted: Wanted, machine: bytes, found: Survey) -> Homes:
         tenant = found.tenant(directory, place)
         if directory != expected:
             directories[node] = directory
-        if not any(machine.is_at(place) for machine in found.machines):
+        if not any(founding.is_at(place) for founding in found.machines):
             absent[node] = f"its machine {place} is away"
         elif tenant not in (None, node):
             absent[node] = f"its disk is gone: {directory} contains that of node {tenant}"
             del places[node]
-    return Homes(Origin.RESUMED, machine, places, absent, _unfinished(found, nodes), directories, found.aside)
+    return Homes(Origin.RESUMED, founding, places, absent, _unfinished(found, nodes), directories, found.aside)
 
 
 def _unfinished(found: Survey, nodes: Collection[NodeId]) -> dict[NodeId, str]:
@@ -214,7 +214,7 @@ def _check_one_group(identities: Mapping[NodeId, Identity]) -> None:
         )
 
 
-def _warn_of_ground(wanted: Wanted, grounds: Mapping[Place, Ground]) -> None:
+def _warn_of_ground(wanted: StartOptions, grounds: Mapping[Place, Ground]) -> None:
     known = {"", IN_CONTAINER} if is_own_ray() else {""}  # who starts a Ray for one program is trying something
     for reason in sorted({ground.passing for ground in grounds.values()} - known):
         warn_once(

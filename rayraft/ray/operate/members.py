@@ -15,7 +15,7 @@ from rayraft.errors import MembershipRefused, NoQuorum, NotEnoughMachines
 from rayraft.machine.requests import Status
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
-from rayraft.ray.operate.actors import create_actor, end_actor, gather, left
+from rayraft.ray.operate.actors import create_actor, end_actor, gather, seconds_left
 from rayraft.ray.operate.group import CLOSE_BEHIND, GroupActors, until
 from rayraft.ray.operate.limits import in_its_own_time
 from rayraft.ray.placement import Place, plan
@@ -139,7 +139,7 @@ class Members:
         if new is None:
             new = self.begin_replacement(node, home=home, replaces=node, ordered=True, timeout_s=timeout_s)
         try:
-            self.hand_over(node, new, left(deadline))
+            self.hand_over(node, new, seconds_left(deadline))
         except MembershipRefused as error:
             configuration = self.configuration()
             if node in configuration.members() or not configuration.has_member(new):
@@ -234,7 +234,7 @@ class Members:
         """Make ``to`` the leader."""
         self._require_member(to)
         deadline = time.monotonic() + timeout_s
-        while self._cluster.leader(left(deadline, 0.1)) != to:
+        while self._cluster.leader(seconds_left(deadline, 0.1)) != to:
             self._order(TransferLeadership(to), deadline)
 
     def prefer(self, nodes: Sequence[NodeId], timeout_s: float) -> None:
@@ -274,7 +274,7 @@ class Members:
         pattern = gather({report.node_id: cluster.actor(report.node_id).spec.remote()}, 30.0)[report.node_id]
         if not isinstance(pattern, NodeSpec):
             raise NoQuorum(f"node {report.node_id}, the leader of {cluster.name!r}, does not answer: {pattern}")
-        place, used = self._find_place(pattern, status.configuration, home, min(left(deadline), SURVEY_SECONDS))
+        place, used = self._find_place(pattern, status.configuration, home, min(seconds_left(deadline), SURVEY_SECONDS))
         highest = max(status.configuration.highest_id, *status.configuration.members(), *cluster.nodes)
         # Some higher ids were used by nodes that never became members: their disks may turn up again.
         for node in (node for node in itertools.count(highest + 1) if node not in used):
@@ -285,7 +285,7 @@ class Members:
         cluster.admit(node, actor)
         joining = Joining(spec, report.identity.cluster_id)
         try:
-            joined = gather({node: actor.join.remote(report.identity.cluster_id)}, left(deadline))[node]
+            joined = gather({node: actor.join.remote(report.identity.cluster_id)}, seconds_left(deadline))[node]
             if isinstance(joined, Exception):
                 raise MembershipRefused(f"node {node} did not start on machine {place} in time: {joined}") from joined
             if joined.state is not NodeState.RUNNING:
@@ -373,7 +373,7 @@ class Members:
         """
         data = encode_order(order)
         for _ in until(deadline):
-            leader = self._cluster.leader(left(deadline, 0.1))
+            leader = self._cluster.leader(seconds_left(deadline, 0.1))
             reply = self._ask(leader, data, deadline)
             if isinstance(reply, bytes) and reply[0] == Status.OK:
                 return
@@ -390,7 +390,7 @@ class Members:
         """Return the leader's answer to ``order``. If it hangs, wait only until another node leads."""
         answer = self._cluster.actor(leader).order.remote(order)
         while True:
-            reply: bytes | Exception = gather({leader: answer}, min(left(deadline), HANG_SECONDS))[leader]
+            reply: bytes | Exception = gather({leader: answer}, min(seconds_left(deadline), HANG_SECONDS))[leader]
             if not isinstance(reply, TimeoutError) or time.monotonic() > deadline:
                 return reply
             with contextlib.suppress(NoQuorum):

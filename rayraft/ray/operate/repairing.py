@@ -16,7 +16,7 @@ from rayraft.machine.marks import marked_methods
 from rayraft.machine.requests import Status
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
-from rayraft.ray.operate.actors import gather, left
+from rayraft.ray.operate.actors import gather, seconds_left
 from rayraft.ray.operate.group import GroupActors, Reports, newest_leader, newest_log, running, serving_leader, until
 from rayraft.ray.operate.upgrades import with_new_attributes
 from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
@@ -49,7 +49,7 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float) -> Stuck | None:
     deadline = time.monotonic() + timeout_s
     while True:
         try:
-            cluster.leader(min(LOOK_SECONDS, left(deadline, 0.1)))
+            cluster.leader(min(LOOK_SECONDS, seconds_left(deadline, 0.1)))
             return None
         except NoQuorum:
             reports = cluster.reports()
@@ -109,7 +109,7 @@ def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool = Fal
     standstill = _standstill(cluster, without_absent, deadline)
     packed = with_new_attributes(cluster, cls, standstill.members[0], deadline)
     calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in standstill.members}
-    versions = gather(calls, left(deadline))
+    versions = gather(calls, seconds_left(deadline))
     for node, answer in sorted(versions.items()):
         if isinstance(answer, Exception):
             reason = getattr(answer, "cause", None) or answer
@@ -175,7 +175,7 @@ def _repair(cluster: GroupActors, stuck: Stuck, repair: Repair, deadline: float)
         raise NoQuorum(f"no leader of {cluster.name!r} took the order in time: is a majority of its nodes up?")
     _wait_until_past(cluster, stuck, deadline)
     # So that a node which restarts does not apply the command again. Do not wait for a node that takes too long.
-    cluster.take_snapshot(left(deadline) / len(cluster.nodes))
+    cluster.take_snapshot(seconds_left(deadline) / len(cluster.nodes))
 
 
 def _ask_leader(cluster: GroupActors, order: Order, deadline: float) -> bool:
@@ -183,7 +183,7 @@ def _ask_leader(cluster: GroupActors, order: Order, deadline: float) -> bool:
     leading = newest_leader(cluster.reports())
     if leading is None:
         return False
-    leader, wait = leading.leader, min(ORDER_SECONDS, left(deadline))
+    leader, wait = leading.leader, min(ORDER_SECONDS, seconds_left(deadline))
     answer = gather({leader: cluster.actor(leader).order.remote(encode_order(order))}, wait)[leader]
     return isinstance(answer, bytes) and answer[0] in (Status.OK, Status.REFUSED)
 

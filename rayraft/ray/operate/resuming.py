@@ -18,13 +18,13 @@ from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.cluster import Cluster, Found, Origin
 from rayraft.ray.installed import check_installed
 from rayraft.ray.names import Key, actor_name, held_by_others, host_name
-from rayraft.ray.notices import tell
-from rayraft.ray.operate.actors import create_actor, create_host, end_actor, gather, left, side_by_side
+from rayraft.ray.notices import announce
+from rayraft.ray.operate.actors import create_actor, create_host, end_actor, gather, seconds_left, side_by_side
 from rayraft.ray.operate.group import newest_log, running
 from rayraft.ray.operate.homes import Homes, find_homes, in_use, listed, look_at_disks
 from rayraft.ray.operate.members import Members
 from rayraft.ray.operate.repairing import wait_for_leader
-from rayraft.ray.operate.start_options import Wanted
+from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.placement import Place
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import Survey
@@ -41,7 +41,7 @@ class Begun:
     cluster: Cluster
 
 
-def begin(groups: Sequence[Wanted], deadline: float, disks: Sequence[Survey] = ()) -> dict[str, Begun]:
+def begin(groups: Sequence[StartOptions], deadline: float, disks: Sequence[Survey] = ()) -> dict[str, Begun]:
     """Create the nodes' actors of groups that do not run. Return nothing if another program starts one of them, too.
 
     ``disks`` is what the machines have stored of each group, if that is known already. Raises as `look_at_disks` and
@@ -73,7 +73,7 @@ def begin(groups: Sequence[Wanted], deadline: float, disks: Sequence[Survey] = (
     }
 
 
-def _specs_of(wanted: Wanted, homes: Homes) -> list[NodeSpec]:
+def _specs_of(wanted: StartOptions, homes: Homes) -> list[NodeSpec]:
     """Return what each node of a group is started with."""
     specs = [wanted.spec(node, home) for node, home in homes.places.items()]
     return [
@@ -108,7 +108,7 @@ def end_begun(groups: Iterable[Begun]) -> None:
     side_by_side(end_actor, [group.cluster.actor(node) for group in groups for node in group.cluster.nodes])
 
 
-def finish(wanted: Wanted, begun: Begun, deadline: float) -> Cluster:
+def finish(wanted: StartOptions, begun: Begun, deadline: float) -> Cluster:
     """Found the group, or resume it if it was founded before. If that fails, end its actors."""
     cluster, homes = begun.cluster, begun.homes
     try:
@@ -121,7 +121,7 @@ def finish(wanted: Wanted, begun: Begun, deadline: float) -> Cluster:
         here = [cluster.actor(node) for node in reports]
         told = [here[0].campaign.remote(), *(actor.note_places.remote(homes.places) for actor in here)]
         gather(dict(enumerate(told)), 5.0)  # any of these may fail
-        stuck = wait_for_leader(cluster, left(deadline))
+        stuck = wait_for_leader(cluster, seconds_left(deadline))
         if is_old and stuck is None:
             _dismiss_strangers(cluster, homes.absent)
     except BaseException:
@@ -132,7 +132,7 @@ def finish(wanted: Wanted, begun: Begun, deadline: float) -> Cluster:
     origin = Origin.RESUMED if is_old else Origin.NEW
     cluster.found = Found(origin, places, lost, homes.unfinished, wanted.data_dir, str(stuck or ""))
     if not lost:  # else a warning reports everything
-        tell(f"{wanted.name!r}: {cluster.found}")
+        announce(f"{wanted.name!r}: {cluster.found}")
     return cluster
 
 
@@ -141,7 +141,7 @@ def _is_sealed(report: NodeReport) -> bool:
 
 
 def _found(
-    cluster: Cluster, wanted: Wanted, homes: Homes, reports: Mapping[NodeId, NodeReport], deadline: float
+    cluster: Cluster, wanted: StartOptions, homes: Homes, reports: Mapping[NodeId, NodeReport], deadline: float
 ) -> dict[NodeId, str]:
     """Found the group: no node is sealed before all have their identities, and equal objects. Returns nothing."""
     voters = tuple(range(1, wanted.nodes + 1))
@@ -166,7 +166,7 @@ def _found(
 
 
 def _resume(
-    cluster: Cluster, wanted: Wanted, homes: Homes, reports: Mapping[NodeId, NodeReport], deadline: float
+    cluster: Cluster, wanted: StartOptions, homes: Homes, reports: Mapping[NodeId, NodeReport], deadline: float
 ) -> dict[NodeId, str]:
     """Resume the group. Returns the voters that do not start, and why.
 
@@ -204,7 +204,7 @@ def _on_every_node(
 ) -> dict[NodeId, NodeReport]:
     """Carry out one step of founding a group on all ``nodes``. Repeating a step changes nothing."""
     calls = {node: getattr(cluster.actor(node), step).remote(*arguments) for node in nodes}
-    answers = gather(calls, left(deadline))
+    answers = gather(calls, seconds_left(deadline))
     failed = {node: str(answer) for node, answer in answers.items() if isinstance(answer, Exception)}
     if failed:
         raise NoQuorum(
@@ -290,7 +290,7 @@ def _raise_wrong(group: str, reports: Iterable[NodeReport]) -> None:
 def _first_reports(cluster: Cluster, homes: Homes, deadline: float) -> dict[NodeId, NodeReport]:
     """Wait until all new actors have started, except on machines that are away, and return what they report."""
     here = [node for node in cluster.nodes if node not in homes.absent]
-    answers = gather({node: cluster.actor(node).report.remote() for node in here}, left(deadline))
+    answers = gather({node: cluster.actor(node).report.remote() for node in here}, seconds_left(deadline))
     failed = {node: str(answer) for node, answer in answers.items() if isinstance(answer, Exception)}
     if failed:
         check_installed(home for node, home in homes.places.items() if isinstance(answers.get(node), ActorDiedError))

@@ -15,7 +15,7 @@ from rayraft.errors import MembershipRefused, NoQuorum, RayraftError
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.names import find_nodes, list_groups
-from rayraft.ray.operate.actors import gather, left
+from rayraft.ray.operate.actors import gather, seconds_left
 from rayraft.ray.operate.group import CLOSE_BEHIND, GroupActors, Reports, running, until
 from rayraft.ray.operate.limits import in_its_own_time
 from rayraft.ray.operate.members import Members
@@ -53,7 +53,7 @@ def scale(cluster: GroupActors, nodes: int, timeout_s: float, on_progress: Progr
     configuration, reports = members.configuration(), cluster.reports()
     if configuration.witnesses:
         raise MembershipRefused("a group with witnesses cannot be scaled: use add_node, remove_node and set_members")
-    stay = _who_stays(configuration, reports, nodes, cluster.leader(left(deadline)))
+    stay = _who_stays(configuration, reports, nodes, cluster.leader(seconds_left(deadline)))
     healthy = [node for node in stay if is_healthy(reports.get(node))]
     coming = nodes - len(stay)
     if len(healthy) + coming < majority(nodes):
@@ -67,12 +67,12 @@ def scale(cluster: GroupActors, nodes: int, timeout_s: float, on_progress: Progr
     try:
         while len(learners) + len(added) < coming:
             on_progress(f"starting node {len(stay) + len(learners) + len(added) + 1} of {nodes}")
-            added.append(members.add(learner=True, timeout_s=left(deadline)))
+            added.append(members.add(learner=True, timeout_s=seconds_left(deadline)))
         wanted = sorted([*stay, *learners, *added])
         if set(wanted) != set(configuration.voters) or configuration.is_joint:
             on_progress(_what(configuration, wanted))
             _require_voters(members, configuration)
-            members.set(wanted, kept, left(deadline))
+            members.set(wanted, kept, seconds_left(deadline))
     except BaseException:
         with suppress(Exception):
             members.take_back(added)
@@ -150,7 +150,7 @@ def restart_nodes(
     renewed = set() if renewed is None else renewed
     cluster.reports()  # raises WrongVersion
     with _nobody_preferred(members, deadline):
-        leader, done = cluster.leader(left(deadline)), set[NodeId]()
+        leader, done = cluster.leader(seconds_left(deadline)), set[NodeId]()
         while True:
             todo = [node for node in members.configuration().members() if node not in done and node in cluster.nodes]
             if not todo:
@@ -167,7 +167,7 @@ def restart_nodes(
                 _restart(cluster, members, node, reports.get(node), deadline)
                 renewed.add(host)
             done.add(node)
-            leader = cluster.leader(left(deadline))
+            leader = cluster.leader(seconds_left(deadline))
 
 
 def _next(todo: list[NodeId], leader: NodeId, reports: Reports) -> NodeId:
@@ -180,14 +180,14 @@ def _nobody_preferred(members: Members, deadline: float) -> Iterator[None]:
     """Prefer no leader for a while: a preferred one would lead again before it could be restarted."""
     preferred = list(members.configuration().preferred)
     if preferred:
-        members.prefer([], left(deadline))
+        members.prefer([], seconds_left(deadline))
     try:
         yield
     except BaseException:
         with suppress(RayraftError):
             _prefer_again(members, preferred, 30.0)
         raise
-    _prefer_again(members, preferred, max(30.0, left(deadline)))
+    _prefer_again(members, preferred, max(30.0, seconds_left(deadline)))
 
 
 @in_its_own_time()
@@ -243,7 +243,7 @@ def _is_current(report: NodeReport | Exception | None, commit: int) -> bool:
 
 def _hand_over(cluster: GroupActors, members: Members, node: NodeId, deadline: float, on_progress: Progress) -> None:
     """Have another node lead if ``node`` does, and another one can."""
-    if cluster.leader(left(deadline)) != node:
+    if cluster.leader(seconds_left(deadline)) != node:
         return
     reports, configuration = cluster.reports(), members.configuration()
     heirs = {
@@ -257,7 +257,7 @@ def _hand_over(cluster: GroupActors, members: Members, node: NodeId, deadline: f
     if heirs:
         heir = max(heirs, key=lambda other: (heirs[other], -other))
         on_progress(f"node {node} hands over to node {heir}")
-        members.transfer(heir, left(deadline))
+        members.transfer(heir, seconds_left(deadline))
 
 
 def _restart(
@@ -273,7 +273,7 @@ def _restart(
     old = before.pid if isinstance(before, NodeReport) else 0
     goal, failing_since = 0, float("inf")
     for _ in until(deadline):
-        report = gather({node: actor.report.remote()}, min(5.0, left(deadline)))[node]
+        report = gather({node: actor.report.remote()}, min(5.0, seconds_left(deadline)))[node]
         if isinstance(report, ActorDiedError):  # the actor has ended for good
             actor = _next_actor(cluster, members, node)
             if actor is None:
@@ -286,7 +286,7 @@ def _restart(
                     f"node {node} of {cluster.name!r} cannot start, so no further node is restarted: {report.error}"
                 )
             if not goal and is_healthy(report):
-                _, leader = cluster.leader_report(left(deadline))
+                _, leader = cluster.leader_report(seconds_left(deadline))
                 goal = leader.commit
             if goal and report.replica is not None and report.replica.applied >= goal:
                 return

@@ -32,7 +32,7 @@ Plant: TypeAlias = Callable[[Cluster, float], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class StartOptions:
     """The checked arguments of `start`, from which the `NodeSpec` of each node is made."""
 
     name: str
@@ -53,7 +53,7 @@ class Wanted:
     pattern: NodeSpec | None = None  # a node of another group of the same object
 
     @classmethod
-    def like(cls, pattern: NodeSpec, name: str, data_dir: str, configuration: Configuration) -> Wanted:
+    def like(cls, pattern: NodeSpec, name: str, data_dir: str, configuration: Configuration) -> StartOptions:
         """Return what is wanted of another group of the same object."""
         machine, *_ = load_machine(pattern.machine)
         return cls(
@@ -90,7 +90,7 @@ class Wanted:
 
 
 def check_arguments(
-    machine: type,
+    cls: type,
     name: str,
     nodes: int,
     witnesses: int,
@@ -105,12 +105,12 @@ def check_arguments(
     start_timeout_s: float,
     upgrade: bool | None = None,
     plant: Plant | None = None,
-) -> Wanted:
+) -> StartOptions:
     """Check all that can be checked without asking a machine. Raises BadConfiguration."""
     settings = settings or Settings()
     if not isinstance(settings, Settings):
         raise BadConfiguration(f"settings must be made by rayraft.Settings(...), not {settings!r}")
-    methods = {method: mark.is_command for method, mark in marked_methods(machine).items()}
+    methods = {method: mark.is_command for method, mark in marked_methods(cls).items()}
     check_group_name(name)
     directory = _directory(data_dir)
     if not isinstance(nodes, int) or nodes not in range(1, MAX_NODES + 1):
@@ -126,18 +126,18 @@ def check_arguments(
             f"witnesses must be 0 to {nodes // 2} of {nodes} nodes, not {witnesses!r}: a majority has to store the data"
         )
     settings.replica_config(1)
-    return Wanted(
+    return StartOptions(
         name=name,
         nodes=nodes,
         witnesses=witnesses,
         data_dir=str(directory),
         # With the text of the user's modules: the group keeps it, and applies its log by that.
-        machine=keep_sources(_packed(machine, args, kwargs or {}), machine, tuple(args), dict(kwargs or {})),
+        machine=keep_sources(_packed(cls, args, kwargs or {}), cls, tuple(args), dict(kwargs or {})),
         methods=methods,
-        founding=describe(machine),
+        founding=describe(cls),
         settings=settings,
         placement=placement_of(placement, allow_colocated=allow_colocated),
-        cls=machine,
+        cls=cls,
         supervise=supervise,
         upgrade=upgrade,
         timeout_s=timeout_s,
@@ -155,7 +155,7 @@ def _directory(data_dir: object) -> Path:
     return Path(data_dir).expanduser().resolve()
 
 
-def _packed(machine: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+def _packed(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
     """Return the pickled (class, args, kwargs) for the nodes. Raises BadConfiguration."""
     if not isinstance(args, Sequence) or isinstance(args, (str, bytes)) or not isinstance(kwargs, Mapping):
         raise BadConfiguration(
@@ -163,11 +163,11 @@ def _packed(machine: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> by
             "args=(value,)"
         )
     try:
-        data: bytes = cloudpickle.dumps((machine, tuple(args), dict(kwargs)))
+        data: bytes = cloudpickle.dumps((cls, tuple(args), dict(kwargs)))
     except Exception as error:
         parts = {"args": args, "kwargs": kwargs}
         at_fault = (name for name in parts if not pickles(parts[name]))
-        what = next(at_fault, "") or stays_behind(machine) or f"{machine.__name__}, or what it uses,"
+        what = next(at_fault, "") or stays_behind(cls) or f"{cls.__name__}, or what it uses,"
         raise BadConfiguration(
             f"{what} cannot be pickled, so it cannot be sent to the nodes ({error}): create what cannot be pickled in "
             "__init__, which runs on the nodes"

@@ -22,20 +22,20 @@ from rayraft.machine.objects import UPGRADE
 from rayraft.raft.types import NodeId
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.notices import warn_once
-from rayraft.ray.operate.actors import gather, left
+from rayraft.ray.operate.actors import gather, seconds_left
 from rayraft.ray.operate.group import GroupActors
 
 log = logging.getLogger("rayraft")
 ASK_SECONDS = 10.0
 
 
-def differences(cluster: GroupActors, node: NodeId, cls: type, machine: bytes) -> list[str]:
+def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) -> list[str]:
     """Return the names of the parts of ``cls`` that differ from what ``node`` runs.
 
-    ``machine`` is what `start` would send. Returns nothing if they cannot be compared: the nodes may run an older
+    ``founding`` is what `start` would send. Returns nothing if they cannot be compared: the nodes may run an older
     rayraft.
     """
-    kept = kept_with(machine)
+    kept = kept_with(founding)
     sources = unpack_sources(kept.sources) if kept is not None else {}
     answer = _ask(cluster, node, "code", list(sources), timeout_s=ASK_SECONDS)
     if isinstance(answer, Exception):
@@ -52,7 +52,7 @@ def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool, timeout_s:
     if told := faults_told(cls):
         warn_once(told, told)
     deadline = time.monotonic() + timeout_s
-    leader = cluster.leader(left(deadline, 0.1))
+    leader = cluster.leader(seconds_left(deadline, 0.1))
     packed = with_new_attributes(cluster, cls, leader, deadline)
     _check_moved(cluster, cls, packed, leader, deadline)
     return upgrade_to(cluster, packed, full_name(cls), without_absent=without_absent, deadline=deadline)
@@ -63,12 +63,12 @@ def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent
     replaces = _rehearse(cluster, name, packed, without_absent, deadline)
     client = Client(RayEndpoints(cluster.name, {node: cluster.actor(node) for node in cluster.nodes}), ClientConfig())
     try:
-        remaining = left(deadline)
+        remaining = seconds_left(deadline)
         version: int = client.command(encode_call(UPGRADE, (replaces, packed), {}), remaining).result(remaining)
     finally:
         client.close()
     # So that a node which restarts does not need the old class. Do not wait for a node that takes too long.
-    cluster.take_snapshot(left(deadline) / len(cluster.nodes))
+    cluster.take_snapshot(seconds_left(deadline) / len(cluster.nodes))
     return version
 
 
@@ -86,7 +86,7 @@ def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId, deadline:
     They are chosen once, here, so that all nodes get the same. Raises UpgradeFailed.
     """
     packed = pack_class(cls)
-    found = _ask(cluster, node, "new_attributes", packed, timeout_s=left(deadline))
+    found = _ask(cluster, node, "new_attributes", packed, timeout_s=seconds_left(deadline))
     if isinstance(found, Exception):
         return packed  # the rehearsal reports what is wrong
     if found.others:
@@ -105,7 +105,7 @@ def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId, deadline:
 
 def _check_moved(cluster: GroupActors, cls: type, packed: bytes, node: NodeId, deadline: float) -> None:
     """Raise UpgradeFailed if there are stored objects of a class that this program does not have."""
-    found = _ask(cluster, node, "left_behind", packed, timeout_s=left(deadline))
+    found = _ask(cluster, node, "left_behind", packed, timeout_s=seconds_left(deadline))
     missing = [] if isinstance(found, Exception) else [name for name in found if not is_here(name)]
     if missing:
         raise UpgradeFailed(
@@ -116,11 +116,11 @@ def _check_moved(cluster: GroupActors, cls: type, packed: bytes, node: NodeId, d
 
 def _rehearse(cluster: GroupActors, name: str, packed: bytes, without_absent: bool, deadline: float) -> int:
     """Have every member load the class and migrate a copy of its state. Returns the leader's version of the class."""
-    report, status = cluster.leader_report(left(deadline, 0.1))
+    report, status = cluster.leader_report(seconds_left(deadline, 0.1))
     leader, configuration = report.node_id, status.configuration
     members = [node for node in configuration.members() if node not in configuration.witnesses]
     calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members if node in cluster.nodes}
-    answers = gather(calls, left(deadline))
+    answers = gather(calls, seconds_left(deadline))
     wrong: dict[int, Exception] = {node: NoQuorum("it has no actor") for node in members if node not in calls}
     wrong |= {node: answer for node, answer in answers.items() if isinstance(answer, Exception)}
     refusals = {node: error for node, error in wrong.items() if isinstance(error, (UpgradeFailed, ClassNotLoadable))}

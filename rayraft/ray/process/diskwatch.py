@@ -66,14 +66,14 @@ class DiskWatch:
     def _run(self) -> None:
         while not self._loop.wait(LOOK_SECONDS):
             try:
-                self.look()
+                self.check_disk()
             except (DamagedLog, LostDisk) as error:
                 self._loop.fail(error)
                 return
             except (RayraftError, OSError) as error:  # the node has ended, or its disk hangs: its next write says so
                 del error
 
-    def look(self) -> None:
+    def check_disk(self) -> None:
         """Check everything once.
 
         Raises LostDisk, DamagedLog; OSError and DiskFailed where the disk cannot be checked now.

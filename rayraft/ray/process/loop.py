@@ -30,7 +30,7 @@ from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NO_NODE, AnyMessage, Configuration, NodeId
 from rayraft.ray.offers import Offer, make_offer, speaker
 from rayraft.ray.process.processes import Processes
-from rayraft.ray.process.runtime import Around
+from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.process.transport import FOREVER, RayTransport, Slot
 from rayraft.ray.process.watchers import Watchers
 from rayraft.ray.spec import NodeSpec
@@ -101,10 +101,10 @@ class RaftLoop:
         create: bool,
         on_failure: Callable[[Exception], None],
         on_removed: Callable[[], None],
-        around: Around,
+        runtime: Runtime,
     ) -> None:
         self._on_removed = on_removed
-        self._around = around
+        self._runtime = runtime
         self._group, self._node, self._machine = spec.group, spec.node_id, spec.machine
         self._inbox: deque[QueuedCall] = deque()
         self._stopped_by: Exception = RayraftError("")  # why it has stopped, once it has
@@ -116,7 +116,7 @@ class RaftLoop:
         self._ends = False  # the same, for the node's own thread
         self._hub = Hub(self._on_frames, self._on_link_end, self._on_link)
         self.offer = self._listen(spec)
-        self._transport = RayTransport(spec.node_id, self, self.offer, can_call=around.can_call)
+        self._transport = RayTransport(spec.node_id, self, self.offer, can_call=runtime.can_call)
         self._watched: NodeId = NO_NODE  # the leader whose presence call is open
         self._presence_epoch = 0
         directory = Path(spec.directory)
@@ -158,7 +158,7 @@ class RaftLoop:
         self._thread = threading.Thread(target=self._main, name="rayraft-node", daemon=True)
 
     def _listen(self, spec: NodeSpec) -> Offer | None:
-        made = make_offer(self._around.address(), spec.link_ports) if spec.links else None
+        made = make_offer(self._runtime.address(), spec.link_ports) if spec.links else None
         if made is None:
             return None
         offer, listener = made
@@ -247,13 +247,13 @@ class RaftLoop:
 
         Returns whether it has stopped.
         """
-        return self.stopped.wait(seconds * (IDLE if self._replica.raft.rests else 1))
+        return self.stopped.wait(seconds * (IDLE if self._replica.raft.quiesced else 1))
 
     @property
     def mark(self) -> tuple[int, ...] | None:
         """What changes with all that happens to an idle node; None if it is not idle. It may be read in any thread."""
         raft = self._replica.raft
-        return (raft.term, raft.leader, raft.log.last_index(), raft.log.applied) if raft.rests else None
+        return (raft.term, raft.leader, raft.log.last_index(), raft.log.applied) if raft.quiesced else None
 
     def stop(self) -> None:
         self._post(QueuedCall(lambda: self._end("the node was stopped")))
@@ -381,12 +381,12 @@ class RaftLoop:
         ):
             self._announce_view()
         if raft.now >= self._transport.due:
-            self._transport.tend(raft.now)
+            self._transport.find_missing_peers(raft.now)
         if raft.leader != self._watched:
             self._watch_presence(raft.leader)
         if raft.leading is not None:
             if raft.now >= self.processes.next_look:
-                self.processes.tend(raft.now)
+                self.processes.probe_missing(raft.now)
             return  # a leader that was removed first hands over
         if self.processes.missed:
             self.processes.missed.clear()
@@ -407,16 +407,16 @@ class RaftLoop:
         self._configuration = raft.configuration
         members = raft.configuration.members()
         self.view = View(raft.term, raft.leader, tuple(members))
-        self._watchers.tell(self.view)
+        self._watchers.publish(self.view)
         self._transport.meet(set(members) - {raft.id}, raft.now)
 
     # --- what `RayTransport` reports, from other threads --------------------------------------------------------------
 
     def find(self, node: NodeId) -> Any:
-        return self._around.find(self._group, node)
+        return self._runtime.find(self._group, node)
 
     def greet(self, actor: Any) -> Offer | None:
-        return self._around.greet(actor, self._node, self.offer)
+        return self._runtime.greet(actor, self._node, self.offer)
 
     def linked(self, node: NodeId, sock: Any, version: int) -> None:
         self._post(QueuedCall(lambda: self._hub.add(sock, node, version), lambda _: sock.close()))
@@ -436,7 +436,7 @@ class RaftLoop:
         others = [node for node in self._replica.raft.configuration.members() if node != self._node]
 
         def ask() -> None:
-            answers = self._around.which_ended(self._group, others, processes)
+            answers = self._runtime.which_ended(self._group, others, processes)
             self._post(QueuedCall(lambda: self.processes.answered(answers, raft_time())))
 
         threading.Thread(target=ask, name="rayraft-ends", daemon=True).start()
@@ -467,7 +467,7 @@ class RaftLoop:
         """Hold a call open on the leader's process: Ray breaks it within milliseconds when the process dies."""
         self._presence_epoch += 1
         self._watched = leader
-        is_out_of_reach = not self._around.can_call or self._transport.is_linked(leader)
+        is_out_of_reach = not self._runtime.can_call or self._transport.is_linked(leader)
         if leader in (NO_NODE, self._replica.raft.id) or is_out_of_reach:
             return
         handle = self._transport.handle(leader)

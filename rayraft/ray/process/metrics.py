@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from rayraft.errors import RayraftError
 from rayraft.raft.types import NO_NODE, NodeId
-from rayraft.ray.process.runtime import Around
+from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import NodeSpec
 from rayraft.replica import Replica
 from rayraft.replica.durations import BOUNDS, Durations
@@ -67,10 +67,10 @@ class Metrics:
     2. A duration is a counter for each bucket, with the bound as ``le``: Ray's histograms take a call for each value.
     """
 
-    def __init__(self, spec: NodeSpec, loop: RaftLoop, around: Around) -> None:
+    def __init__(self, spec: NodeSpec, loop: RaftLoop, runtime: Runtime) -> None:
         self._loop = loop
-        self._reported = around.reported
-        Gauge, Counter = around.gauge, around.counter
+        self._reported = runtime.reported
+        Gauge, Counter = runtime.gauge, runtime.counter
         self._directory = spec.directory
         self._tags = {"group": spec.group, "node": str(spec.node_id)}
         self._gauges = {name: Gauge(name, text, TAGS) for name, text in GAUGES.items()}
@@ -150,10 +150,10 @@ class Metrics:
 class WaitingMetrics:
     """Reports that a node waits for its disk, which has no room or has failed: it has no loop, and knows no leader."""
 
-    def __init__(self, spec: NodeSpec, around: Around) -> None:
-        self._reported = around.reported
+    def __init__(self, spec: NodeSpec, runtime: Runtime) -> None:
+        self._reported = runtime.reported
         self._directory, self._tags = spec.directory, {"group": spec.group, "node": str(spec.node_id)}
-        self._gauges = {name: around.gauge(name, GAUGES[name], TAGS) for name in (HAS_LEADER, DISK_ROOM)}
+        self._gauges = {name: runtime.gauge(name, GAUGES[name], TAGS) for name in (HAS_LEADER, DISK_ROOM)}
         self._over = threading.Event()
 
     def __enter__(self) -> None:

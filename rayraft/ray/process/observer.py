@@ -47,9 +47,9 @@ class Observer:
     def _run(self) -> None:
         while not self._loop.wait(LOOK_SECONDS):
             with contextlib.suppress(RayraftError):  # the node has ended, or its disk hangs
-                self.look()
+                self.record_changes()
 
-    def look(self) -> None:
+    def record_changes(self) -> None:
         while self._loop.leaders:
             found = self._loop.leaders.popleft()
             if found.why:

@@ -36,7 +36,7 @@ class Processes:
     """The processes that are connected to this node. Only the node's thread uses this.
 
     1. A process has ended if its own machine says so: this one, or another one that was asked.
-    2. If nobody can say whether it lives, it is given up when it was silent for long enough (`Living`).
+    2. If nobody can say whether it lives, it is given up when it was silent for long enough (`Liveness`).
     """
 
     def __init__(self, replica: Replica, ask: Callable[[Collection[str]], None]) -> None:
@@ -44,7 +44,7 @@ class Processes:
         self._replica, self._ask = replica, ask
         self._names: dict[Connection, str] = {}
         self.missed: dict[str, Missed] = {}  # empty while this node does not lead
-        self.next_look = 0.0  # when a leader is to call `tend`
+        self.next_look = 0.0  # when a leader is to call `probe_missing`
 
     def connected(self, link: Connection, name: str) -> None:
         self._names[link] = name
@@ -56,7 +56,7 @@ class Processes:
             self.missed.pop(name, None)
             self.next_look = 0.0
 
-    def tend(self, now: float) -> None:
+    def probe_missing(self, now: float) -> None:
         """Look whether processes without a connection have ended. Only a leader needs that."""
         begun = time.monotonic()
         connected = set(self._names.values())

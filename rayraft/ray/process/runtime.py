@@ -18,7 +18,7 @@ GREET_SECONDS = 10.0  # for the answer to a greeting: the process may be startin
 Instrument = Callable[[str, str, tuple[str, ...]], Any]  # makes a metric of its name, its description and its tags
 
 
-class Around(Protocol):
+class Runtime(Protocol):
     """The surroundings of one node. Its methods may be called in any thread, and wait."""
 
     can_call: bool  # whether this process can call other nodes' actors; else it reaches them over links only
@@ -45,7 +45,7 @@ class Around(Protocol):
         """Note that all metrics of one report were set."""
         ...
 
-    def tell(self, vitals: Vitals | None) -> None:
+    def report_vitals(self, vitals: Vitals | None) -> None:
         """Note how the node is, which is repeated now and then. None: it has ended, or does not run."""
         ...
 
@@ -73,5 +73,5 @@ class InRay:
     def reported(self) -> None:
         """Ray collects them by itself."""
 
-    def tell(self, vitals: Vitals | None) -> None:
+    def report_vitals(self, vitals: Vitals | None) -> None:
         """Who wants to know it asks the node."""

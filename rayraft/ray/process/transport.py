@@ -177,7 +177,7 @@ class RayTransport:
         with contextlib.suppress(OSError):
             sock, _ = offer.accept()
             FrameWriter(sock).put(Kind.DEADMAN, self._node, b"")
-            switch.keep(node, sock)
+            switch.adopt(node, sock)
 
     def watch_end(self, node: NodeId, link: Connection) -> None:
         """Note that ``link`` ends as soon as the process of ``node`` does."""
@@ -203,7 +203,7 @@ class RayTransport:
         strangers = self._members - self._peers.keys()
         self.due = min(self.due, now if strangers else now + FIRST_PAUSE)
 
-    def tend(self, now: float) -> None:
+    def find_missing_peers(self, now: float) -> None:
         """Look for missing peers, if it is time."""
         if now >= self.due:
             self.due = FOREVER
@@ -289,7 +289,7 @@ class RayTransport:
         call = self._next_call
         peer.opened[call] = now
         reference = peer.handle.deliver.remote(*split(encode_messages(messages)))
-        PendingCall(reference, lambda answer, _: self._on_reply(node, peer, call, answer)).leave()
+        PendingCall(reference, lambda answer, _: self._on_reply(node, peer, call, answer)).detach()
 
     def _on_reply(self, node: NodeId, peer: Peer, call: int, answer: Any) -> None:
         """Take the answer to a remote call, in a thread of Ray's."""

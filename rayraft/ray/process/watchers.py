@@ -39,7 +39,7 @@ class Watchers:
         else:
             self.waiting.append(watcher)
 
-    def tell(self, view: View) -> None:
+    def publish(self, view: View) -> None:
         """Answer all clients to whom ``view`` is news."""
         told = [watcher for watcher in self.waiting if watcher.is_told(view)]
         if told:

@@ -15,7 +15,7 @@ INTERRUPTED_SECONDS = 15.0  # without a move, after which nobody is taken to be 
 EVEN_SECONDS = 60.0  # for which new machines must stay before nodes move to them
 
 
-class Keeper:
+class Balancer:
     """Finishes what was interrupted, ends groups without keys, and moves nodes to new machines.
 
     1. It does one of these at a time. Doing it twice, or beside an operator, does no harm.
@@ -42,13 +42,13 @@ class Keeper:
         while not self._over.wait(pause):
             pause = LOOK_SECONDS
             try:
-                if self.look(time.monotonic()):
+                if self.reconcile(time.monotonic()):
                     pause = CALM_SECONDS
                 self.error = ""
             except Exception as error:  # a group does not serve, or Ray's head is away: look again
                 self.error = f"{type(error).__name__}: {error}"
 
-    def look(self, now: float) -> bool:
+    def reconcile(self, now: float) -> bool:
         """Do what there is to do. Return whether the next look can wait, because nothing is left."""
         cluster = ShardedCluster(self._name)
         table = cluster.table()

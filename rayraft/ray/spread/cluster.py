@@ -22,7 +22,7 @@ from rayraft.machine.table import Table
 from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster, Found, Passed, end_supervisor, find_cluster
 from rayraft.ray.names import SHARD_DIRECTORY, find_nodes, list_groups, number_of, shard_name, shards_in
-from rayraft.ray.operate.actors import gather, left, side_by_side
+from rayraft.ray.operate.actors import gather, seconds_left, side_by_side
 from rayraft.ray.operate.group import running
 from rayraft.ray.operate.members import places_of
 from rayraft.ray.operate.rolling import ignore, restart_nodes
@@ -90,15 +90,15 @@ def end_empty_groups(name: str) -> None:
                 group.shutdown()
 
 
-def check_routes(machine: type, shards: int) -> dict[str, Route]:
+def check_routes(cls: type, shards: int) -> dict[str, Route]:
     """Return where the calls of each method go. Raises BadConfiguration if the class cannot be spread."""
     check_number(shards)
-    marks = marked_methods(machine)
+    marks = marked_methods(cls)
     routes = {name: route_of(mark) for name, mark in marks.items()}
     if missing := sorted(name for name, route in routes.items() if route is None):
         kind = "command" if marks[missing[0]].is_command else "query"
         raise BadConfiguration(
-            f"{machine.__name__} cannot be spread over groups: {', '.join(missing)} must say which of them to call. "
+            f"{cls.__name__} cannot be spread over groups: {', '.join(missing)} must say which of them to call. "
             f'Write @rayraft.{kind}(key="...") with the argument that decides, or merge=sum to ask every group'
         )
     return {name: route for name, route in routes.items() if route is not None}
@@ -270,14 +270,14 @@ class ShardedCluster:
         homes = {number: _homes(group) for number, group in self.groups.items()}
         moved = 0
         for number, node, place in evening_out(homes, self.machines()):
-            self._groups[number].replace_node(node, machine=place.value, timeout_s=left(deadline))
+            self._groups[number].replace_node(node, machine=place.value, timeout_s=seconds_left(deadline))
             moved += 1
         self._lead_apart(deadline)
         return moved
 
     def _lead_apart(self, deadline: float) -> None:
         groups = self.groups
-        lead_apart(groups, {number: _homes(group) for number, group in groups.items()}, left(deadline))
+        lead_apart(groups, {number: _homes(group) for number, group in groups.items()}, seconds_left(deadline))
 
     def machines(self) -> list[Place]:
         """Return the machines that are up and where nodes may live."""

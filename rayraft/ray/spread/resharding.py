@@ -16,10 +16,10 @@ from rayraft.machine.table import Table
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import SHARD_DIRECTORY, find_nodes, list_groups, shard_name
-from rayraft.ray.operate.actors import gather, left, side_by_side
+from rayraft.ray.operate.actors import gather, seconds_left, side_by_side
 from rayraft.ray.operate.group import newest_of
 from rayraft.ray.operate.resuming import begin, end_begun, finish
-from rayraft.ray.operate.start_options import Wanted
+from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.operate.upgrades import upgrade_to
 from rayraft.ray.spec import NodeSpec
 from rayraft.spread.resharding import Order, Pause, Start, reshard, stored
@@ -64,14 +64,14 @@ class Resharding:
                     error = raised
         finally:
             for client in self._clients.values():
-                client.leave()
+                client.end_session_and_close()
 
     def _order(self, order: Order) -> Any:
         client = self._clients.get(order.group)
         if client is None:
             name = shard_name(self._name, order.group)
             client = self._clients[order.group] = Client(RayEndpoints(name, find_nodes(name)), ClientConfig())
-        timeout_s = min(left(self._deadline), ORDER_SECONDS)
+        timeout_s = min(seconds_left(self._deadline), ORDER_SECONDS)
         return client.command(encode_call(order.method, order.args, {}), timeout_s, waits=True).result(timeout_s)
 
     def _check(self) -> None:
@@ -102,14 +102,14 @@ class Resharding:
         if not missing:
             return
         first = self._group(0)
-        report, status = first.leader_report(left(self._deadline))
+        report, status = first.leader_report(seconds_left(self._deadline))
         leader = first.actor(report.node_id)
-        answers = gather({0: leader.spec.remote(), 1: leader.upgraded_class.remote()}, left(self._deadline))
+        answers = gather({0: leader.spec.remote(), 1: leader.upgraded_class.remote()}, seconds_left(self._deadline))
         spec, packed = answers[0], answers[1]
         if not isinstance(spec, NodeSpec) or not isinstance(packed, bytes):
             raise NoQuorum(f"the leader of {first.name!r} does not answer")
         wanted = [
-            Wanted.like(
+            StartOptions.like(
                 spec, name, str(Path(spec.data_dir).with_name(f"{SHARD_DIRECTORY}{number}")), status.configuration
             )
             for number, name in missing.items()
@@ -118,7 +118,7 @@ class Resharding:
         if not begun:
             raise NoQuorum(f"somebody else starts {wanted[0].name!r} at this moment: reshard again")
 
-        def found(new: Wanted) -> None:
+        def found(new: StartOptions) -> None:
             group = finish(new, begun.pop(new.name), self._deadline)
             if packed and not newest_of(group.reports()).version:
                 upgrade_to(group, packed, report.machine, without_absent=False, deadline=self._deadline)

@@ -68,13 +68,13 @@ class ThroughHost:
 
     def reported(self) -> None:
         rows, self._rows[:] = self._rows[:], []
-        self._line.tell("measure", rows)
+        self._line.notify("measure", rows)
 
-    def tell(self, vitals: Vitals | None) -> None:
+    def report_vitals(self, vitals: Vitals | None) -> None:
         told, at = self._told
         if vitals != told or time.monotonic() - at >= TELL_SECONDS:
             self._told = vitals, time.monotonic()
-            self._line.tell("know", vitals)
+            self._line.notify("know", vitals)
 
 
 def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:

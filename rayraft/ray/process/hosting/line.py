@@ -47,7 +47,7 @@ class PipeEnd:
             self._fail_all()
         return done
 
-    def tell(self, method: str, *arguments: Any) -> None:
+    def notify(self, method: str, *arguments: Any) -> None:
         """Call without waiting for an answer."""
         self._send((_NO_ANSWER, method, arguments))
 
