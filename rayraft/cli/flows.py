@@ -38,7 +38,9 @@ def events_of_runs(name: str) -> list[Happened]:
     except RayraftError:
         return []
     return [
-        Happened(state["since"], [], f"the run {run} has failed {at_step(state)}: {who_or_why(state)}", True)
+        Happened(
+            state["since"], [], f"the run {run} has failed {at_step(state)}".strip() + f": {who_or_why(state)}", True
+        )
         for run, state in found.items()
         if state["state"] == "failed"
     ]
@@ -82,7 +84,8 @@ def list_runs(
     rows = table("", "run", "state", "for", "steps done", "now at", "worker or error")
     for run, state in found.items():
         lasts = format_duration(max(0.0, time.time() - state["since"]))
-        cells = (run, _state(state), lasts, str(state["steps"]), at_step(state), who_or_why(state))
+        done = "all" if state["state"] == "done" else str(state["steps"])
+        cells = (run, _state(state), lasts, done, at_step(state), who_or_why(state))
         rows.add_row(*map(escape, cells))
     for column in rows.columns:
         column.overflow = "fold"
@@ -105,6 +108,8 @@ def at_step(state: dict[str, Any]) -> str:
     """Return the steps under way, or else the last one that was done."""
     if state["doing"]:
         return ", ".join(state["doing"])
+    if state.get("failed_at"):
+        return f"at {state['failed_at']}"
     return f"after {state['last']}" if state["last"] and state["state"] != "done" else ""
 
 

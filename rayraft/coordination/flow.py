@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cache, partial
+from types import ModuleType
 from typing import Any, Final
 
 import cloudpickle
@@ -219,15 +220,13 @@ class Flow(Structure):
         return forgotten
 
     def _packed(self, *, must: bool) -> bytes:
-        """Return the function with its arguments and all that it uses of the user's package."""
+        """Return the function with its arguments and all that it uses of the user's modules."""
         if self._function is None:
             return b""
         name = getattr(self._function[0], "__qualname__", repr(self._function[0]))
         try:
-            with _pickling, _by_value(self._function[0]):
-                return fitting(
-                    self._coordinator, f"{name}, with its arguments and what it uses,", pickled(self._function)
-                )
+            data = _pickled_with_modules(self._function)
+            return fitting(self._coordinator, f"{name}, with its arguments and what it uses,", data)
         except Exception as error:
             if must:
                 raise BadCall(
@@ -236,11 +235,28 @@ class Flow(Structure):
             return CODELESS
 
 
+def _pickled_with_modules(call: tuple[Any, ...]) -> bytes:
+    """Pickle a call with the user's modules, which other machines may lack; else with the function's package alone."""
+    own = [name for name in [*sys.modules] if _travels(name)]
+    with _pickling:
+        with suppress(Exception), _by_value(own):  # one of them has a lock or a connection
+            return pickled(call)
+        package = (getattr(call[0], "__module__", None) or MAIN).partition(".")[0]
+        with _by_value([name for name in own if name.partition(".")[0] == package]):
+            return pickled(call)
+
+
+@cache
+def _travels(name: str) -> bool:
+    module = sys.modules.get(name)
+    return (
+        type(module) is ModuleType and module.__name__ == name != MAIN and "__file__" in vars(module) and is_own(name)
+    )
+
+
 @contextmanager
-def _by_value(function: Any) -> Iterator[None]:
-    """While the context is open, pickles have the modules of the function's package: other machines may lack them."""
-    top = (getattr(function, "__module__", None) or MAIN).partition(".")[0]
-    names = [name for name in [*sys.modules] if name.partition(".")[0] == top] if top != MAIN and is_own(top) else []
+def _by_value(names: list[str]) -> Iterator[None]:
+    """While the context is open, pickles have what they need of these modules, not only its name."""
     ours = [sys.modules[name] for name in names if name not in cloudpickle.list_registry_pickle_by_value()]
     for module in ours:
         cloudpickle.register_pickle_by_value(module)

@@ -303,7 +303,7 @@ class TakenRun(Holding):
             causes += [cause for cause in more if isinstance(cause, BaseException) and cause not in causes]
         found: list[str] = []
         claimed = [*self._claimed]
-        for number, (raised, key) in self._errors.items():
+        for number, (raised, key) in sorted(self._errors.items(), key=lambda item: item[1][0] not in causes):
             path, count = self._met.get(number, ("", len(claimed)))
             later = (claimed[at] for at in range(count, len(claimed)) if _is_related(claimed[at], path))
             if raised in causes or not any(later):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import concurrent
 import contextlib
 import hashlib
 import os
@@ -23,6 +25,8 @@ SPILL_BYTES: Final = 100 << 10  # from which a result goes to a file, where its 
 MAX_ERROR_BYTES: Final = 1 << 20
 _FILE: Final = b"F"  # no pickle begins so; the SHA-256 of the file and its path follow
 _PATH: Final = len(_FILE) + hashlib.sha256().digest_size
+_FOLDERS: Final = Path(__file__).parents[1], *asyncio.__path__, *concurrent.__path__
+_PLUMBING: Final = tuple(f'  File "{folder}/' for folder in _FOLDERS)
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
@@ -135,5 +139,6 @@ def rebuild_error(cls: type[BaseException], args: tuple[Any, ...], attributes: d
 
 
 def traceback_of(error: BaseException) -> str:
-    """Return the end of the traceback."""
-    return "".join(traceback.format_exception(error))[-SHOWN:]
+    """Return the end of the traceback, without the calls that only lead to the user's code: they would fill it."""
+    parts = traceback.format_exception(error)
+    return "".join(part for part in parts if not part.startswith(_PLUMBING))[-SHOWN:]

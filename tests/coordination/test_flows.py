@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import json
+import sys
 import threading
 import time
 import urllib.error
@@ -481,6 +483,8 @@ def test_to_ask_for_an_error_does_not_repeat_its_step(processes: Processes, kept
         with pytest.raises(Refused) as raised:
             asks.result()
         assert "in refuse" in str(raised.value.__cause__)
+        assert "waiting.py" not in str(raised.value.__cause__)
+    assert run.status()["failed_at"] == "refuse()"
     assert log == [500]
     assert coord.look("flow/runs")["kept"], "a group that is started again has workers for a retry"
 
@@ -761,6 +765,18 @@ def test_workers_go_on_with_the_function_that_was_kept(processes: Processes, kep
     serve(other)
     assert run.result() == 6
     assert flow.serve(other, 0.0) is None
+
+
+def test_modules_beside_the_program_travel_with_it(processes: Processes, kept: None, tmp_path: Path) -> None:
+    (tmp_path / "beside_a_run.py").write_text("def double(number): return 2 * number")
+    _, coord = processes.new()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(tmp_path)
+        beside = importlib.import_module("beside_a_run")
+        run = Flow(coord, "main", lambda: beside.double(2)).start()
+    del sys.modules["beside_a_run"]
+    serve(coord)
+    assert run.result() == 4
 
 
 def test_one_sees_which_step_takes_long(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -352,6 +352,7 @@ class Flows(Setbacks):
             "steps": len(run.steps),
             "last": next(reversed(run.steps.values()))[0] if run.steps else "",
             "doing": run.doing,
+            "failed_at": next((run.steps[key][0] for key in run.again[0] if key in run.steps and run.outcome), ""),
             "process": process_of(run.ticket) if run.ticket else process,
             "failures": times,
             "error": error,
