@@ -188,7 +188,7 @@ class Flow(Structure):
 
     @both
     def cancel(self) -> Steps[bool]:
-        """Have nobody go on with it. Return False if it was over. Its worker stops at the next step."""
+        """Have nobody go on with it. Return False if it was done or cancelled. Its worker stops at the next step."""
         return bool((yield Calling(self._coordinator.drop, RUNS, [self.name])))
 
     @both

@@ -179,7 +179,7 @@ class Model(RuleBasedStateMachine):
             if changed:
                 self.try_again(name)
         elif what == "drop":
-            assert run(self.machine, "drop", RUNS, [name]) == (name in self.steps and name not in self.over)
+            assert run(self.machine, "drop", RUNS, [name]) == (state not in ("", "done", "cancelled"))
             self.over |= {name} & self.steps.keys()
         elif what == "send":
             assert run(self.machine, "send_to_run", name, b"hello") == (name in self.steps and name not in self.over)

@@ -57,7 +57,7 @@ def test_a_run_that_failed_is_shown_and_goes_on(coord: rayraft.Handle) -> None:
     with pytest.raises(OSError, match="red"):
         run.result()
     shown = flows("list", "coord", "night").output
-    for part in ("nightly/1", "failed", "after publish('monday')", "OSError: [red] is no colour"):
+    for part in ("nightly/1", "failed", "at publish('monday')", "OSError: [red] is no colour"):
         assert part in shown
     done = flows("steps", "coord", "nightly/1").output.splitlines()
     assert [line.split("  ")[-1].strip() for line in done] == ["load('monday')", "has raised an exception"]

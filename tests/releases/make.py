@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tarfile
 import time
+import urllib.error
 from collections.abc import Iterable
 from datetime import datetime, timezone
 from decimal import Decimal
@@ -415,6 +416,8 @@ def coordination() -> None:
 
 
 def runs() -> None:
+    from rayraft.coordination.outcomes import pack_error  # older commits have no runs
+
     @rayraft.step(retries=1)
     def load(day: str) -> str:
         return f"{day} {rayraft.this_step().attempt}"
@@ -431,6 +434,9 @@ def runs() -> None:
             group("join_run", "flow/runs", ticket, name, 1e9, code)
             group("record_step", ticket, ":1", "load('monday')", b"a mark", True, pickle.dumps("monday 1"))
             group("join_run", "flow/runs", f"m/2/b#{turn}{number}", name, 1e9)
+        group("adopt_run", "flow/runs", f"m/3/c#{turn}", f"m/1/a#{turn}5", 1e9)
+        error = pack_error(urllib.error.HTTPError("here", 404, "Not Found", {}, None))
+        group("record_step", f"m/3/c#{turn}", ":2", "fetch()", b"a mark", False, error)
         group("end_run", f"m/1/a#{turn}0", True, pickle.dumps("all"))
         group("end_run", f"m/1/a#{turn}1", False, pickle.dumps(OSError("it broke")), "OSError: it broke", [":1"])
         group("pause_run", f"m/1/a#{turn}2", 2e9, False, 1e9)

@@ -311,9 +311,9 @@ class Flows(Setbacks):
         return len(found)
 
     def drop(self, name: Any, desk: Desk) -> bool:
-        """Cancel a run. Who works on it is told."""
+        """Cancel a run, also one that has failed. Who works on it is told."""
         run = self.runs.get(name)
-        if run is None or run.outcome is not None:
+        if run is None or self.state(name) in (DONE, CANCELLED):
             return False
         if run.ticket:
             desk.tell(run.ticket, None)
@@ -333,8 +333,6 @@ class Flows(Setbacks):
             run.steps, run.again = dict(islice(run.steps.items(), steps)), ((), True)
             return True
         self.drop(name, desk)
-        self._stop_rest(name)
-        self.failures.pop(name, None)
         del self.runs[name]
         return True
 

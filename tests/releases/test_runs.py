@@ -1,0 +1,36 @@
+"""A run that is under way goes on with a later rayraft: that finds its steps and files as they were stored."""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+from pathlib import Path
+from typing import Any
+
+import rayraft
+from rayraft.machine.coordination.runs import RUNS
+from tests.coordination.support import solo
+
+
+@rayraft.step
+def load(*args: Any, **kwargs: Any) -> None:
+    raise AssertionError("it was done before")
+
+
+def test_stored_steps_are_known_again(tmp_path: Path) -> None:
+    (file := tmp_path / "a.result").write_bytes(content := pickle.dumps("from a file", 5))
+    stored = [
+        (":1", "4470a3cb1ce42267", pickle.dumps("plain", 5)),
+        (":2", "8d79d817beefe068", b"F" + hashlib.sha256(content).digest() + bytes(file)),
+    ]
+
+    def main() -> Any:
+        first = load.remote("monday", [1, 2.5, None], of={"a": b"b"})
+        return first.result(), load(first)
+
+    with solo() as group, group.connect() as coord:
+        coord.join_run(RUNS, "m/1/a#1", "main", 0.0, b"code")
+        for key, mark, data in stored:
+            assert coord.record_step("m/1/a#1", key, "load()", bytes.fromhex(mark), True, data)
+        coord.leave("m/1/a#1")
+        assert rayraft.Flow(coord, "main", main).result() == ("plain", "from a file")
