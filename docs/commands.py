@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from textwrap import fill
 from typing import Any
 
-from rayraft.cli.common import all_commands
+from rayraft.cli import all_commands
 
 HEAD = """# Commands
 

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft import cli
-from rayraft.cli.common import all_commands
+from rayraft.cli import all_commands
 from rayraft.errors import DamagedLog, NoQuorum, NoSuchGroup
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Plan

@@ -1,8 +1,39 @@
 """The command line `rayraft`. Each module adds its commands to the application when it is imported."""
 
+import importlib  # noqa: I001
+from typing import Any
+
+import typer
+from typer.core import TyperGroup
+
 # In the order of --help.
-from rayraft.cli import groups, top, ui, events, coordination, jobs, flows, operations  # noqa: F401, I001
-from rayraft.cli import backup, repair, monitoring  # noqa: F401
+from rayraft.cli import groups, top, ui, events, coordination, jobs, flows, operations  # noqa: F401
+from rayraft.cli import backup, repair, monitoring, common  # noqa: F401
 from rayraft.cli.common import app
 
-__all__ = ["app"]
+__all__ = ["all_commands", "app"]
+
+
+class Commands(TyperGroup):
+    """Loads the lab only for its own commands."""
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        if cmd_name not in self.commands:
+            self.list_commands(ctx)
+        return self.commands.get(cmd_name)
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        importlib.import_module("rayraft.cli.lab")
+        more = typer.main.get_group(common.lab).commands
+        self.commands = {"demo": more["demo"], **self.commands, **more}
+        return [*self.commands]
+
+
+def all_commands() -> TyperGroup:
+    """Return the command `rayraft` with all that are below it."""
+    group = typer.main.get_group(app)
+    group.list_commands(typer.Context(group))
+    return group
+
+
+app.info.cls = Commands

@@ -17,7 +17,6 @@ from typing import Annotated, Any, Final, TypeVar, cast
 import typer
 from rich.console import Console
 from rich.markup import escape
-from typer.core import TyperGroup
 
 import rayraft
 from rayraft.errors import BadConfiguration, RayraftError
@@ -35,24 +34,8 @@ MEASURE: Final = "Measure and test rayraft itself"
 EXIT_CODES: Final = "0 when done, 1 when it failed, 2 for a wrong argument or option."
 
 
-class Commands(TyperGroup):
-    """Loads the lab only for its own commands."""
-
-    def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        if cmd_name not in self.commands:
-            self.list_commands(ctx)
-        return self.commands.get(cmd_name)
-
-    def list_commands(self, ctx: Any) -> list[str]:
-        importlib.import_module("rayraft.cli.lab")
-        more = typer.main.get_group(lab).commands
-        self.commands = {"demo": more["demo"], **self.commands, **more}
-        return [*self.commands]
-
-
-lab = typer.Typer(rich_markup_mode="rich")
+lab = typer.Typer(rich_markup_mode="rich")  # the commands of `rayraft.cli.lab`
 app = typer.Typer(
-    cls=Commands,
     name="rayraft",
     no_args_is_help=True,
     rich_markup_mode="rich",
@@ -61,13 +44,6 @@ app = typer.Typer(
 )
 err = Console(stderr=True)
 out = Console(highlight=False)
-
-
-def all_commands() -> TyperGroup:
-    """Return the command `rayraft` with all that are below it."""
-    group = typer.main.get_group(app)
-    group.list_commands(typer.Context(group))
-    return group
 
 
 def command(

@@ -7,15 +7,13 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import CancelledError
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cache, partial
 from types import ModuleType
 from typing import Any, Final
-
-import cloudpickle
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import Calling, Steps, both
@@ -39,13 +37,13 @@ from rayraft.coordination.structure import Structure, check_delay, earlier, seco
 from rayraft.errors import BadCall, FlowStopped, LockLost
 from rayraft.machine.arguments import pickled
 from rayraft.machine.code.modules import MAIN, is_own
+from rayraft.machine.code.travelling import by_value
 from rayraft.machine.coordination.flows import CANCELLED, DEATHS, DONE
 from rayraft.machine.coordination.runs import RUNS
 
 CODELESS: Final = b"-"  # stands for a function that only its own process can run
 _AGAIN: Final = object()  # the run is not over, and this process has it no longer
 _staffed: weakref.WeakSet[Handle] = weakref.WeakSet()  # for whose groups this process has asked Ray for workers
-_pickling = threading.RLock()  # cloudpickle has one list of the modules that travel by value
 
 
 class Flow(Structure):
@@ -238,12 +236,11 @@ class Flow(Structure):
 def _pickled_with_modules(call: tuple[Any, ...]) -> bytes:
     """Pickle a call with the user's modules, which other machines may lack; else with the function's package alone."""
     own = [name for name in [*sys.modules] if _travels(name)]
-    with _pickling:
-        with suppress(Exception), _by_value(own):  # one of them has a lock or a connection
-            return pickled(call)
-        package = (getattr(call[0], "__module__", None) or MAIN).partition(".")[0]
-        with _by_value([name for name in own if name.partition(".")[0] == package]):
-            return pickled(call)
+    with suppress(Exception), by_value(own):  # one of them has a lock or a connection
+        return pickled(call)
+    package = (getattr(call[0], "__module__", None) or MAIN).partition(".")[0]
+    with by_value(name for name in own if name.partition(".")[0] == package):
+        return pickled(call)
 
 
 @cache
@@ -252,19 +249,6 @@ def _travels(name: str) -> bool:
     return (
         type(module) is ModuleType and module.__name__ == name != MAIN and "__file__" in vars(module) and is_own(name)
     )
-
-
-@contextmanager
-def _by_value(names: list[str]) -> Iterator[None]:
-    """While the context is open, pickles have what they need of these modules, not only its name."""
-    ours = [sys.modules[name] for name in names if name not in cloudpickle.list_registry_pickle_by_value()]
-    for module in ours:
-        cloudpickle.register_pickle_by_value(module)
-    try:
-        yield
-    finally:
-        for module in ours:
-            cloudpickle.unregister_pickle_by_value(module)
 
 
 # --- to work on a run -------------------------------------------------------------------------------------------------

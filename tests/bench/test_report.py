@@ -106,7 +106,7 @@ def everything(speed: float) -> dict[str, Results]:
         "kills": kills(0.1),
         "memory": of_samples(256, 10, [Sample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]),
         "peers": of_entrants(256, entrants, versions, {"Other": "is absent"}, commands=["etcd --name m0"]),
-        "coordination": replace(locks, rows=[*locks.rows, *of_steps([0.001], [0.001], [0.05], 0.5)]),
+        "coordination": replace(locks, rows=[*locks.rows, *of_steps([0.001], [0.001], [0.05], 0.5, 1.5)]),
     }
 
 

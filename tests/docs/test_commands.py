@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from rayraft.cli import app
-from rayraft.cli.common import all_commands
+from rayraft.cli import all_commands, app
 from tests.docs.pages import PAGES, ROOT, blocks, commands, prose
 
 GROUP = all_commands()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import rayraft
-from rayraft.cli.common import all_commands
+from rayraft.cli import all_commands
 from tests.docs.pages import ROOT
 
 

@@ -78,12 +78,13 @@ def describe() -> dict[str, Any]:
     public = {name: getattr(rayraft, name) for name in sorted(rayraft.__all__)}
     classes = {name: item for name, item in public.items() if inspect.isclass(item)}
     store = rayraft.KeyValue()
+    commands = dict(of_commands(typer.main.get_command(app), "rayraft"))  # first: this loads the lab, for `find`
     return {
         "functions": {name: signature(item, name) for name, item in public.items() if name not in classes},
         "classes": {name: of_class(name, item) for name, item in classes.items()},
         "returned": {name: sorted(set(wanted.split()) & members(find(name))) for name, wanted in RETURNED.items()},
         "values": {name: [member.name for member in find(name)] for name in VALUES},
-        "commands": dict(of_commands(typer.main.get_command(app), "rayraft")),
+        "commands": commands,
         "KeyValue": {str(call): outcome_of(lambda call=call: getattr(store, call[0])(*call[1:])) for call in KEYVALUE},
     }
 

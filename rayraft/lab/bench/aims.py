@@ -156,6 +156,7 @@ def aims(plan: Plan) -> list[Aim]:
         Aim("a step of a run / put", 1.5, False, times, "coordination.step_of_put.p50", one_by_one),
         Aim("a run's worker is killed, until the next one has done a step", 0.1, False, seconds,
             "coordination.step_after_kill.p50", GROUP),
+        Aim("the same where Ray has to start a worker", 2, False, seconds, "coordination.step_after_restart", GROUP),
         Aim("a run of 10,000 steps is started again, until the next step", 1, False, seconds, "coordination.again",
             GROUP),
     ]  # fmt: skip

@@ -16,8 +16,8 @@ import io
 import struct
 import sys
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from types import ModuleType
@@ -40,6 +40,7 @@ from rayraft.machine.code.modules import (
     unpack_sources,
     world_of,
 )
+from rayraft.machine.code.travelling import by_value
 from rayraft.machine.code.unpicklable import stays_behind
 from rayraft.machine.marks import marked_methods
 from rayraft.versions import pickled_as
@@ -190,23 +191,11 @@ def _is_all_there(modules: Iterable[str], sources: Sources) -> bool:
     return True
 
 
-@contextmanager
-def _by_value(cls: type) -> Iterator[None]:
+def _by_value(cls: type) -> AbstractContextManager[None]:
     """While the context is open, the modules of ``cls``, and of its bases in the same package, are pickled by value."""
     package = cls.__module__.partition(".")[0]
     modules = {base.__module__ for base in cls.__mro__ if base.__module__.partition(".")[0] == package}
-    modules -= {"__main__", *cloudpickle.list_registry_pickle_by_value()}
-    ours = [sys.modules[name] for name in sorted(modules) if name in sys.modules and package != "rayraft"]
-    for module in ours:
-        cloudpickle.register_pickle_by_value(module)
-    try:
-        yield
-    finally:
-        for module in ours:
-            cloudpickle.unregister_pickle_by_value(module)
-
-
-# --- loading ----------------------------------------------------------------------------------------------------------
+    return by_value(sorted(modules) if package != "rayraft" else ())
 
 
 def unpack_class(packed: bytes) -> PackedClass:

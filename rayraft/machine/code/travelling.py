@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import copyreg
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import cached_property, lru_cache
 from typing import Any
 
@@ -40,3 +42,21 @@ def _reduce_cached(cached: Any) -> str | tuple[Any, ...]:
 
 
 copyreg.pickle(type(lru_cache(_reduce_cached)), _reduce_cached)
+
+
+_registering = threading.RLock()  # cloudpickle has one list of the modules that travel by value
+
+
+@contextmanager
+def by_value(modules: Iterable[str]) -> Iterator[None]:
+    """While the context is open, pickles have what they need of these modules, not only its name."""
+    with _registering:
+        already = {"__main__", *cloudpickle.list_registry_pickle_by_value()}
+        ours = [sys.modules[name] for name in modules if name in sys.modules and name not in already]
+        for module in ours:
+            cloudpickle.register_pickle_by_value(module)
+        try:
+            yield
+        finally:
+            for module in ours:
+                cloudpickle.unregister_pickle_by_value(module)

@@ -83,14 +83,13 @@ def measure(coord: Handle, kv: Handle, value: bytes, kills: int, stage: Stage) -
     with stage.phase(f"Letting {SLEEPERS:,} runs sleep"):
         threads, entries = _let_sleep(coord)
     return [
-        *of_steps(steps, puts, gaps, again),
-        Row("all workers are killed until a new one has done a step", {"p50": seconds("step_after_restart", restart)}),
+        *of_steps(steps, puts, gaps, again, restart),
         Row(f"{SLEEPERS:,} runs that sleep: threads", {"p50": amount(threads)}),
         Row(f"the same: entries of the log in {QUIET_SECONDS:g} s", {"p50": amount(entries)}),
     ]
 
 
-def of_steps(steps: list[float], puts: list[float], gaps: list[float], again: float) -> list[Row]:
+def of_steps(steps: list[float], puts: list[float], gaps: list[float], again: float, restart: float) -> list[Row]:
     """Return the rows for the seconds of steps and of puts in turns, after kills, and until a long run goes on."""
     ratio = cost("step_of_put.p50", median(step / put for step, put in zip(steps, puts, strict=True)))
     dead = {"p50": seconds("step_after_kill.p50", median(gaps)), "max": seconds("", max(gaps))}
@@ -98,6 +97,7 @@ def of_steps(steps: list[float], puts: list[float], gaps: list[float], again: fl
         Row("a step of a run", {"p50": seconds("step.p50", median(steps))}),
         Row("a step of a run / put", {"p50": ratio}),
         Row(f"a run's worker is killed until the next one has done a step ({len(gaps)} times)", dead),
+        Row("all workers are killed until a new one has done a step", {"p50": seconds("step_after_restart", restart)}),
         Row(f"a run with {STEPS:,} steps is started again, until the next step", {"p50": seconds("again", again)}),
     ]
 
