@@ -78,3 +78,7 @@ def test_the_runs_are_worth_something(quick: Totals) -> None:
     assert quick.sums["acknowledged"] > 80 * QUICK
     assert quick.sums["reads"] > 40 * QUICK
     assert quick.sums["snapshots_installed"] > QUICK
+
+
+def test_a_removed_node_may_crash_while_it_refuses_its_callers() -> None:
+    assert simulate(18237, seconds=10.0).acknowledged > 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, BinaryIO
@@ -413,7 +414,8 @@ class Node:
     def _leave(self) -> None:
         """Stop for good, because the node has learned that it was removed."""
         assert self.replica is not None
-        self.replica.refuse_all(reply(Status.FAILED, b"removed"))
+        with suppress(Crash):  # it ends in any case
+            self.replica.refuse_all(reply(Status.FAILED, b"removed"))
         self.left, self.replica = True, None
         self.world.story.headline(self.now(), "node {} learns that it was removed, and stops", self.id)
         self.world.invariants.stopped(self.id)
