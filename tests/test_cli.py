@@ -355,7 +355,7 @@ def test_the_demo(tmp_path: Path) -> None:
         str(tmp_path / "data"),
     ]
     printed = rayraft_command("demo", *options)
-    for words in ("SIGKILL to process", "leads", "acknowledged commands lost", "all equal", "writes"):
+    for words in (") killed", "leads", "acknowledged commands lost", "all equal", "writes"):
         assert words in printed
     assert "A worker died" not in printed  # Ray's own page about the kill
     assert "nothing that was acknowledged was lost" in printed
