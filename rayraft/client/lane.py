@@ -6,6 +6,8 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from msgspec import Struct
+
 from rayraft.client.config import ClientConfig
 from rayraft.client.gathering import FOREVER, Gathering
 from rayraft.client.reads import Reads
@@ -18,8 +20,7 @@ from rayraft.raft.types import NO_NODE, NodeId
 LEARNS_FROM = 4  # about how many of the last answers count for the size that is expected of the next one
 
 
-@dataclass(slots=True)
-class Sent:
+class Sent(Struct, eq=False):
     """A request that was sent: to whom, when to repeat it, and its outcome."""
 
     number: int

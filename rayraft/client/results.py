@@ -9,10 +9,12 @@ import time
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, NoReturn
 
+from msgspec import Struct, field
+
 from rayraft.client.endpoints import Pending
 from rayraft.client.gathering import FOREVER
 from rayraft.client.hints import HOW_TO_WAIT, ShowsHowToWait, no_such_attribute
-from rayraft.client.interrupts import LOOK_SECONDS, wait_for
+from rayraft.client.interrupts import wait_for
 from rayraft.client.trace import CommandTrace
 from rayraft.client.trouble import Trouble, own
 from rayraft.errors import BadCall, CommandTimeout
@@ -23,22 +25,17 @@ WITHDRAWN = b""  # takes the place of a call that was withdrawn before it was se
 SLACK = 0.005  # seconds by which a timeout may come late, so that coroutines can share its timer
 
 
-class Reply:
+class Reply(Struct, eq=False):
     """The results of one request, shared by its packets. The first caller who asks for them decodes them."""
 
-    __slots__ = ("_decoded", "_encoded", "_lock")
-
-    def __init__(self, encoded_results: bytes) -> None:
-        self._encoded = encoded_results
-        self._decoded: list[Any] | None = None
-        self._lock = threading.Lock()
+    _encoded: bytes
+    _decoded: list[Any] | None = None
+    _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @classmethod
     def of(cls, results: list[Any]) -> Reply:
         """Make a reply of results that are decoded already."""
-        made = cls(b"")
-        made._decoded = results
-        return made
+        return cls(b"", results)
 
     def results(self) -> list[Any]:
         if self._decoded is None:
@@ -75,7 +72,7 @@ class SharedTimer:
             self._handle.cancel()
 
 
-class Packet:
+class Packet(Struct, eq=False):
     """Calls that are sent together. Their callers wait for its end.
 
     1. Calls are added or withdrawn only until `seal`; then their number and order are fixed.
@@ -86,61 +83,32 @@ class Packet:
     5. ``deadline`` is set by `close`. By then every call in the packet has run out of time.
     """
 
-    __slots__ = (
-        "_arrivals",
-        "_decoded",
-        "_error",
-        "_lock",
-        "_reply",
-        "_start",
-        "_to_wake",
-        "_waiters",
-        "call",
-        "calls",
-        "collecting",
-        "deadline",
-        "done",
-        "hopeless_at",
-        "must_arrive",
-        "order",
-        "patience",
-        "sealed",
-        "sent_calls",
-        "size",
-        "then",
-        "timer",
-        "traced",
-        "trouble",
-        "whole",
-    )
-
-    def __init__(self, trouble: Trouble | None = None) -> None:
-        self.calls: list[bytes] = []  # also those that were withdrawn, whose places the others keep
-        self.sent_calls = 0  # the number of the others
-        self.size = 0
-        self.sealed = False
-        self.trouble = trouble  # explains why there is no answer
-        self.patience = 0.0  # the longest timeout of its calls, in seconds
-        self.deadline = FOREVER
-        self.hopeless_at = FOREVER  # when to stop waiting for a group that was shut down
-        self.collecting = False  # True for a batch until its block ends without an error; nothing is sent before
-        self.done = False  # a plain attribute, because it is read for every call
-        self.traced: tuple[CommandTrace, ...] = ()  # of those of its calls that are traced
-        self.order: tuple[int, ...] = ()  # among packets that had to be sent to other groups
-        self.whole = False  # its calls take effect in one step, or not at all
-        self.must_arrive = False  # the client stays open for it, whatever the deadline
-        self.then: Callable[[], None] | None = None  # is called at the end
-        self.timer: SharedTimer | None = None  # of the coroutines that began to wait last
-        self.call: Pending | None = None  # the call under way, if the first caller to wait receives its answer
-        self._lock = threading.Lock()
-        self._waiters: list[threading.Lock] = []  # one for each waiting thread, released to wake it
-        self._to_wake: list[threading.Lock] = []  # at the end: the waiters still to be woken, the next one last
-        self._reply: Reply | None = None
-        self._start = 0
-        self._decoded: list[Any] | None = None
-        self._error: BaseException | None = None
-        # The callers in one event loop are woken together, because each wake-up costs a system call.
-        self._arrivals: dict[asyncio.AbstractEventLoop, list[asyncio.Future[bool]]] = {}
+    trouble: Trouble | None = None  # explains why there is no answer
+    calls: list[bytes] = []  # also those that were withdrawn, whose places the others keep
+    sent_calls: int = 0  # the number of the others
+    size: int = 0
+    sealed: bool = False
+    patience: float = 0.0  # the longest timeout of its calls, in seconds
+    deadline: float = FOREVER
+    hopeless_at: float = FOREVER  # when to stop waiting for a group that was shut down
+    collecting: bool = False  # True for a batch until its block ends without an error; nothing is sent before
+    done: bool = False
+    traced: tuple[CommandTrace, ...] = ()  # of those of its calls that are traced
+    order: tuple[int, ...] = ()  # among packets that had to be sent to other groups
+    whole: bool = False  # its calls take effect in one step, or not at all
+    must_arrive: bool = False  # the client stays open for it, whatever the deadline
+    then: Callable[[], None] | None = None  # is called at the end
+    timer: SharedTimer | None = None  # of the coroutines that began to wait last
+    call: Pending | None = None  # the call under way, if the first caller to wait receives its answer
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+    _waiters: list[threading.Lock] = []  # one for each waiting thread, released to wake it
+    _to_wake: list[threading.Lock] = []  # at the end: the waiters still to be woken, the next one last
+    _reply: Reply | None = None
+    _start: int = 0
+    _decoded: list[Any] | None = None
+    _error: BaseException | None = None
+    # The callers in one event loop are woken together, because each wake-up costs a system call.
+    _arrivals: dict[asyncio.AbstractEventLoop, list[asyncio.Future[bool]]] = {}
 
     def add(self, call: bytes, timeout_s: float | None = None) -> Result:
         calls = self.calls
@@ -269,8 +237,7 @@ class Packet:
                 call, self.call = self.call, None
             if call is not None:
                 call.wait(max(0.0, deadline - time.monotonic()))
-            soon = max(0.0, min(deadline - time.monotonic(), LOOK_SECONDS))
-            in_turn = waiter.acquire(timeout=soon) or wait_for(
+            in_turn = waiter.acquire(False) or wait_for(
                 lambda seconds: waiter.acquire(timeout=seconds), deadline - time.monotonic()
             )
             if not in_turn:

@@ -22,8 +22,8 @@ BACKLOG = 256  # connections that the system keeps until they are accepted
 # While something arrives at least every `BUSY_SECONDS` on average, the thread polls for `LOOK_SECONDS` before sleeping.
 # A processor takes longer to wake up than most answers take, above all that of a virtual machine, which serves others
 # meanwhile.
-_WRITABLE = select.EPOLLOUT
 LOOK_SECONDS, BUSY_SECONDS, LONGEST_GAP = 0.0003, 0.002, 0.01
+_WRITABLE = select.EPOLLOUT
 
 
 def listen(host: str, ports: range = range(1)) -> socket.socket:
@@ -148,8 +148,11 @@ class Hub:
             self._ear.recv(4096)
         self._rung = False  # only after reading, so that the next ring is sent
 
-    def poll(self, timeout_s: float) -> None:
-        """Wait until something arrives, at most ``timeout_s`` seconds, and hand over everything that has."""
+    def poll(self, timeout_s: float, spins: bool = True) -> None:
+        """Wait until something arrives, at most ``timeout_s`` seconds, and hand over everything that has.
+
+        Without ``spins`` it sleeps at once, even if much has arrived lately.
+        """
         if self._dropped:
             timeout_s = 0.0
         if self._greetings or self._accepts_from:
@@ -157,7 +160,7 @@ class Hub:
         look = self._epoll.poll
         found = look(0)
         if not found and timeout_s > 0:
-            if self._gap < BUSY_SECONDS:
+            if spins and self._gap < BUSY_SECONDS:
                 until = time.perf_counter() + min(timeout_s, LOOK_SECONDS)
                 while not found and time.perf_counter() < until:
                     os.sched_yield()  # let processes with work go first

@@ -7,15 +7,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from numbers import Real
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rayraft.errors import BadCall
 from rayraft.machine.calls import encode_call
 from rayraft.machine.feed import encode_value
+from rayraft.machine.services import Services
 from rayraft.machine.timers import AtEnd, Timer
-
-if TYPE_CHECKING:
-    from rayraft.machine.services import Services
 
 
 class Moment:
@@ -135,7 +133,7 @@ def new_token() -> int:
     disks. Outside of a group, as in a test of the plain class, it is the time in nanoseconds.
     """
     services = _services("new_token")
-    return time.time_ns() if services is None else services.token()
+    return time.time_ns() if services is None else services.token(MOMENT.founded)
 
 
 def _check_method(method: Callable[..., Any], call: str) -> None:

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 from rayraft.errors import StaleFence
 from rayraft.machine.feed import Feed
-from rayraft.machine.moment import MOMENT
 from rayraft.machine.shards import Shard
 from rayraft.machine.timers import Timers, WithTimers
 
@@ -49,13 +48,13 @@ class Services:
         while len(self._fences) > MAX_FENCES:
             del self._fences[next(iter(self._fences))]
 
-    def token(self) -> int:
-        """Return the next token.
+    def token(self, founded: int) -> int:
+        """Return the next token of a group that was ``founded`` at this time of day.
 
         Tokens that were lost with a part of the log must not be given out again. So they begin anew with each group, at
         a number that the groups before it cannot have reached.
         """
-        self._last_token = max(self._last_token + 1, MOMENT.founded * TOKENS_A_SECOND)
+        self._last_token = max(self._last_token + 1, founded * TOKENS_A_SECOND)
         return self._last_token
 
     def pass_fence(self, name: str, token: int) -> None:

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 import ray
 from ray.exceptions import GetTimeoutError
 
-Take: TypeAlias = "Callable[[Any, bool], None]"  # gets the answer or error, and whether its thread waited for it
+Take: TypeAlias = Callable[[Any], None]  # gets the answer or the error
 
 # After so long a thread of Ray's takes the answer: one that waits in Ray learns of nothing else meanwhile.
 WAIT_SECONDS = 0.02
@@ -35,17 +35,17 @@ class PendingCall:
         try:
             future = self._reference.future()
         except Exception as error:  # Ray is shutting down
-            take(error, False)
+            take(error)
             return
         if is_ray_client():  # its thread must stay free: ``take`` may wait for something that comes through it
             future.add_done_callback(lambda ended: _answers.hand_over(take, ended))
         else:
-            future.add_done_callback(lambda ended: take(_outcome(ended), False))
+            future.add_done_callback(lambda ended: take(_outcome(ended)))
 
     def wait(self, timeout_s: float = WAIT_SECONDS) -> None:
         """Take the answer in this thread if it comes within ``timeout_s`` and `WAIT_SECONDS`; else as `detach`."""
         if not ray.is_initialized():  # waiting would quietly start a new Ray cluster
-            self._take(ConnectionError("Ray was shut down in this process"), True)
+            self._take(ConnectionError("Ray was shut down in this process"))
             return
         try:
             answer = ray.get(self._reference, timeout=min(timeout_s, WAIT_SECONDS))
@@ -57,7 +57,7 @@ class PendingCall:
         except BaseException:  # Ctrl-C: another thread may wait for the answer, too
             self.detach()
             raise
-        self._take(answer, True)
+        self._take(answer)
 
 
 def is_ray_client() -> bool:
@@ -84,7 +84,7 @@ class AnswerThread:
     def _run(self) -> None:
         while True:
             take, ended = self._ended.get()
-            take(_outcome(ended), False)
+            take(_outcome(ended))
 
 
 _answers = AnswerThread()

@@ -412,7 +412,7 @@ def test_the_end_of_a_load_is_not_put_off_until_a_set_is_full(store: Store, witn
     store.put.function = put
     run.start()
     writer.write()
-    assert count == len(writer.recorder.times) == 5 < CLOSED_SET
+    assert count == len(writer.book().times) == 5 < CLOSED_SET
     assert witness.verify(store).intact
 
 

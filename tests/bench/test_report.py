@@ -16,6 +16,7 @@ from rayraft.client.trace import STEPS, Trace
 from rayraft.lab.bench import floor
 from rayraft.lab.bench.aims import AIM, aims, summary
 from rayraft.lab.bench.figures import Figure, Latency, Unit
+from rayraft.lab.bench.notebook import NotebookReport
 from rayraft.lab.bench.page import compared, page_of, sentences, write_report
 from rayraft.lab.bench.peers import Shape
 from rayraft.lab.bench.report import Report, settings_of
@@ -204,7 +205,7 @@ def test_a_notebook_shows_tables_and_pictures(report: Report, installed: bool, m
     else:
         monkeypatch.setitem(sys.modules, "matplotlib", None)
     report.repeats = [{name: repeat[name] for name in ("single", "kills")} for repeat in report.repeats]
-    shown = report._repr_html_()
+    shown = NotebookReport(report.surroundings, report.settings, report.repeats)._repr_html_()
     assert shown.count("<table>") == 2
     assert shown.count("<img") == (3 if installed else 0)
     assert ("pip install" in shown) is not installed

@@ -29,7 +29,7 @@ def keys_of(puts: Puts) -> list[int]:
 def ended(puts: Puts, answers: int, *failed: int, at: float = 0.0) -> Recorder:
     """Note that so many of the puts were answered, and which of these with an error."""
     recorder, errors = Recorder(), {place: CommandTimeout("no answer") for place in failed}
-    puts.ended(recorder, [at] * answers, [at + 1.0] * answers, errors)
+    puts.ended([at] * answers, [at + 1.0] * answers, errors).book(recorder)
     return recorder
 
 
@@ -39,6 +39,7 @@ def test_values_are_those_of_the_witness() -> None:
         assert puts.names == [key_name(key) for key in keys_of(puts)]
         assert puts.values == [witness.value(key, puts.version) for key in keys_of(puts)]
         assert {version_of(value) for value in puts.values} == {puts.version}
+        ended(puts, 5)
         assert {witness.issued(key) for key in keys_of(puts)} == {puts.version}
 
 
@@ -79,7 +80,10 @@ def test_the_order_is_the_seeds(seed: int) -> None:
 def test_what_is_not_taken_before_the_end_was_never_issued(turns: int) -> None:
     witness = Witness(16)
     over = iter([False] * turns + [True]).__next__
-    taken = [key for puts in Rounds(witness, KEYS, 5, seed=7).take(None, over) for key in keys_of(puts)]
+    taken = []
+    for puts in Rounds(witness, KEYS, 5, seed=7).take(None, over):
+        ended(puts, 5)
+        taken += keys_of(puts)
     assert len(taken) == 5 * turns
     assert {key for key in KEYS if witness.issued(key) != ABSENT} == set(taken)
 

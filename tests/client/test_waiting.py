@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.client import interrupts, results
+from rayraft.client import interrupts
 from rayraft.client.interrupts import wait_for
 from rayraft.client.waiting import Arrival
 from tests.client.support import PATIENCE, Story, story, story_in_session
@@ -81,8 +81,7 @@ def test_the_flag_ends_the_waiting(check: Callable[..., None]) -> None:
 
 @pytest.mark.parametrize("check", CHECKS)
 def test_the_checks_notice_a_thread_that_sleeps_on(check: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (interrupts, results):
-        monkeypatch.setattr(module, "LOOK_SECONDS", LONG)
+    monkeypatch.setattr(interrupts, "LOOK_SECONDS", LONG)
     with pytest.raises(AssertionError):
         check(0.1)
 

@@ -144,7 +144,7 @@ class Left:
         self._future, self._take = future, take
 
     def detach(self) -> None:
-        self._future.add_done_callback(lambda future: self._take(future.exception() or future.result(), False))
+        self._future.add_done_callback(lambda future: self._take(future.exception() or future.result()))
 
 
 class Caller:

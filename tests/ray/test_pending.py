@@ -61,19 +61,19 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> Ray:
 
 
 class Calls:
-    """Pending calls, and what came of them: (name, answer, whether a waiting caller took it)."""
+    """Pending calls, and what came of them: (name, answer)."""
 
     def __init__(self) -> None:
-        self.taken: list[tuple[str, Any, bool]] = []
+        self.taken: list[tuple[str, Any]] = []
 
     def __call__(self, name: str, reference: Reference) -> PendingCall:
-        return PendingCall(reference, lambda answer, here: self.taken.append((name, answer, here)))
+        return PendingCall(reference, lambda answer: self.taken.append((name, answer)))
 
 
 def test_who_waits_takes_the_answer(ray: Ray) -> None:
     calls, reference = Calls(), Reference(b"yes")
     calls("a", reference).wait(0.5)
-    assert calls.taken == [("a", b"yes", True)]
+    assert calls.taken == [("a", b"yes")]
     assert not reference.futures, "Ray has nobody to tell"
     assert ray.timeouts == [WAIT_SECONDS]
 
@@ -83,8 +83,8 @@ def test_a_ray_that_was_shut_down_is_not_asked(ray: Ray) -> None:
     ray.runs = False
     calls, reference = Calls(), Reference(b"yes")
     calls("a", reference).wait()
-    [(name, answer, here)] = calls.taken
-    assert (name, type(answer), here) == ("a", ConnectionError, True)
+    [(name, answer)] = calls.taken
+    assert (name, type(answer)) == ("a", ConnectionError)
     assert not ray.timeouts
     assert not reference.futures
 
@@ -100,7 +100,7 @@ def test_what_takes_longer_is_handed_over_by_ray(ray: Ray) -> None:
     assert calls.taken == []
     (future,) = reference.futures
     future.set_result(b"late")
-    assert calls.taken == [("a", b"late", False)]
+    assert calls.taken == [("a", b"late")]
 
 
 def test_an_error_is_handed_over_like_an_answer() -> None:
@@ -109,7 +109,7 @@ def test_an_error_is_handed_over_like_an_answer() -> None:
     reference = Reference()
     calls("b", reference).detach()
     reference.futures[0].set_exception(error)
-    assert calls.taken == [("a", error, True), ("b", error, False)]
+    assert calls.taken == [("a", error), ("b", error)]
 
 
 def test_a_ray_that_is_shutting_down_can_not_be_left_anything() -> None:
@@ -121,7 +121,7 @@ def test_a_ray_that_is_shutting_down_can_not_be_left_anything() -> None:
     reference = Reference()
     reference.future = future  # type: ignore[method-assign]
     calls("a", reference).detach()
-    assert calls.taken == [("a", error, False)]
+    assert calls.taken == [("a", error)]
 
 
 def test_an_interrupt_is_not_taken_for_an_answer() -> None:
@@ -129,18 +129,18 @@ def test_an_interrupt_is_not_taken_for_an_answer() -> None:
     with pytest.raises(KeyboardInterrupt):
         calls("a", reference).wait()
     reference.futures[0].set_result(b"yes")
-    assert calls.taken == [("a", b"yes", False)]
+    assert calls.taken == [("a", b"yes")]
 
 
 def test_by_ray_client_no_answer_is_taken_in_the_thread_that_brings_it(ray: Ray) -> None:
     """That thread would wait for the client's lock, whose holder may be waiting for this thread."""
     ray.is_client = True
-    taken: SimpleQueue[tuple[Any, bool, threading.Thread]] = SimpleQueue()
+    taken: SimpleQueue[tuple[Any, threading.Thread]] = SimpleQueue()
     lock = threading.Lock()
 
-    def take(answer: Any, here: bool) -> None:
+    def take(answer: Any) -> None:
         with lock:
-            taken.put((answer, here, threading.current_thread()))
+            taken.put((answer, threading.current_thread()))
 
     references = [Reference(), Reference()]
     for reference in references:
@@ -148,7 +148,7 @@ def test_by_ray_client_no_answer_is_taken_in_the_thread_that_brings_it(ray: Ray)
     with lock:  # held by somebody who asks Ray for something
         references[0].futures[0].set_result(b"first")
         references[1].futures[0].set_exception(ConnectionError("lost"))
-    answer, here, thread = taken.get(timeout=30)
-    assert (answer, here) == (b"first", False)
+    answer, thread = taken.get(timeout=30)
+    assert answer == b"first"
     assert thread is not threading.current_thread()
     assert isinstance(taken.get(timeout=30)[0], ConnectionError)

@@ -9,17 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from rich.table import Table
 
 from rayraft.console import table
 from rayraft.lab.bench import floor
 from rayraft.lab.bench.figures import Unit
+from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections.plan import PUT_BYTES, Kept, Plan
-
-if TYPE_CHECKING:
-    from rayraft.lab.bench.report import Report
 
 # The sections that the aims need; together they take some five minutes on two cores. In this order as many as possible
 # share a group.

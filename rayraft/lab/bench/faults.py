@@ -18,6 +18,7 @@ from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport, NodeState
 
 POLL_SECONDS: Final = 0.01
+UNDISTURBED_SECONDS: Final = 0.1  # after the election: to ask for reports would hold up the new leader's first answer
 SETTLE_SECONDS: Final = 60.0
 
 
@@ -66,6 +67,7 @@ def follow(cluster: Cluster, kill: Kill, on_change: Callable[[], None] = lambda:
     if kill.watches:
         ray.wait(kill.watches, num_returns=1, timeout=deadline - clock())
     elected_at = clock()
+    time.sleep(UNDISTURBED_SECONDS)
     while clock() < deadline and kill.back_at is None:
         reports = {node: report for node in cluster.nodes if (report := _ask(cluster, node)) is not None}
         replicas = {

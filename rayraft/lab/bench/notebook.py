@@ -11,6 +11,7 @@ from rich.console import Console
 from rich.text import Text
 
 from rayraft.errors import BadConfiguration
+from rayraft.lab.bench.page import fragment
 from rayraft.lab.bench.progress import Phase, Stage
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
@@ -41,7 +42,7 @@ def measure(
                 f"not {each!r}"
             )
     plan.check(name for name in chosen if name in SECTIONS)
-    report, stage = Report.of(plan), NotebookStage() if Console().is_jupyter else Stage(Console(stderr=True))
+    report, stage = NotebookReport.of(plan), NotebookStage() if Console().is_jupyter else Stage(Console(stderr=True))
     with bench_session(address, stage):
         try:
             run(plan, chosen, Console(quiet=True), repeats, report, stage)
@@ -49,6 +50,13 @@ def measure(
             if not report.repeats:
                 raise  # else the results say that they are not all
     return report
+
+
+class NotebookReport(Report):
+    """Shows tables and pictures if it is the last line of a cell."""
+
+    def _repr_html_(self) -> str:
+        return fragment(self)
 
 
 class NotebookStage(Stage):

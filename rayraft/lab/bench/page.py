@@ -11,17 +11,15 @@ from html import escape
 from importlib.resources import files
 from pathlib import Path
 from string import Template
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rayraft.lab.bench import floor
 from rayraft.lab.bench.aims import aims, summary
 from rayraft.lab.bench.figures import Series, share
 from rayraft.lab.bench.pictures import Picture, pictures
+from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.results import Results, Row, as_html
 from rayraft.lab.bench.sections.plan import Plan
-
-if TYPE_CHECKING:
-    from rayraft.lab.bench.report import Report
 
 MOST_SENTENCES: Final = 4  # besides the one that says what was measured
 # Options that the command of one section does not need, and whether they have a value.

@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 from rayraft.client.trace import STEPS
 from rayraft.console import format_duration
 from rayraft.lab.bench.figures import Figure, Unit
+from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.results import Results, Row
 from rayraft.machine.steps import OF_FOLLOWER
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure as Drawing
-
-    from rayraft.lab.bench.report import Report
 
 INK: Final = "#24292f"
 FAINT: Final = "#d0d7de"

@@ -14,7 +14,6 @@ from rich.markup import escape
 from rich.table import Table
 
 from rayraft.console import format_size, table
-from rayraft.lab.bench import page
 from rayraft.lab.bench.compare import Comparison, compare
 from rayraft.lab.bench.figures import Series, surroundings
 from rayraft.lab.bench.results import Results, as_text
@@ -26,10 +25,7 @@ FORMAT: Final = 2  # version of the JSON
 
 @dataclass(slots=True, repr=False)
 class Report:
-    """All results of one run. Times are in seconds, sizes in bytes.
-
-    As the last line of a notebook's cell it shows tables and pictures, and printed the tables.
-    """
+    """All results of one run. Times are in seconds, sizes in bytes. Printed, it shows the tables."""
 
     surroundings: dict[str, Any]
     settings: dict[str, Any]
@@ -74,9 +70,6 @@ class Report:
 
     def __repr__(self) -> str:
         return as_text(self.print)
-
-    def _repr_html_(self) -> str:
-        return page.fragment(self)
 
     # --- what it is made of -------------------------------------------------------------------------------------------
 

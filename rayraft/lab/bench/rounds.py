@@ -1,8 +1,9 @@
-"""Puts that are prepared before the clock runs, so that the figures contain the client's work and not the bench's."""
+"""Puts that are prepared before the clock runs and booked after it: the figures are not to contain the bench's work."""
 
 from __future__ import annotations
 
 import random
+from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
@@ -24,7 +25,6 @@ class KeySet:
 
     def puts(self, version: int, count: int) -> Puts:
         """Return puts of the first ``count`` keys."""
-        self.witness.issue(self.keys, version)
         begin, ends = VERSION.pack(version), self.ends[version % SHIFTS]
         if count < len(ends):
             return Puts(self, version, self.names[:count], [begin + end for end in ends[:count]])
@@ -40,14 +40,29 @@ class Puts:
     names: list[str]
     values: list[bytes]
 
-    def ended(
-        self, recorder: Recorder, begins: Sequence[float], ends: Sequence[float], failed: Mapping[int, Exception]
-    ) -> None:
-        """Note how the first puts ended, with their times. ``failed`` has the errors by place."""
+    def ended(self, begins: Sequence[float], ends: Sequence[float], failed: Mapping[int, Exception]) -> EndedPuts:
+        """Return how the first puts ended, with their times. ``failed`` has the errors by place."""
+        return EndedPuts(self.of, self.version, array("d", begins), array("d", ends), failed)
+
+
+@dataclass(frozen=True, slots=True)
+class EndedPuts:
+    """What is kept of `Puts` until the load is over."""
+
+    of: KeySet
+    version: int
+    begins: Sequence[float]
+    ends: Sequence[float]
+    failed: Mapping[int, Exception]
+
+    def book(self, recorder: Recorder) -> None:
+        """Tell the witness and ``recorder``. Those of one set must be booked in the order of their versions."""
+        begins, ends, failed, names = self.begins, self.ends, self.failed, self.of.names
         keys, witness, version = self.of.keys[: len(ends)], self.of.witness, self.version
+        witness.issue(keys, version)
         noted = [place for place in self.of.noted if place < len(ends) and place not in failed]
         witness.notes += [
-            Note("load", Kind.WRITE, self.names[place], version, None, begins[place], ends[place]) for place in noted
+            Note("load", Kind.WRITE, names[place], version, None, begins[place], ends[place]) for place in noted
         ]
         for place, error in failed.items():
             recorder.errors[type(error).__name__] += 1
@@ -77,10 +92,7 @@ class Rounds:
         self._version = 1 + max(map(witness.issued, keys))
 
     def take(self, total: int | None, is_over: Callable[[], bool]) -> Iterator[Puts]:
-        """Yield one set after the other until ``is_over``, or ``total`` puts in all; the last set may then be cut.
-
-        All keys of a cut set count as issued: their new versions may be in the store, but need not be.
-        """
+        """Yield one set after the other until ``is_over``, or ``total`` puts in all; the last set may then be cut."""
         while True:
             for found in self._sets:
                 count = len(found.keys) if total is None else min(total, len(found.keys))

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import gc
 import threading
+from array import array
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -14,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from rayraft.errors import ClientClosed
 from rayraft.lab.bench.load import BATCHES, READS, WRITES, Load, LoadResult, Recorder, Style
-from rayraft.lab.bench.rounds import Puts, Rounds
+from rayraft.lab.bench.rounds import EndedPuts, Puts, Rounds
 from rayraft.lab.bench.stats import clock
 from rayraft.lab.bench.witness import Witness
 from rayraft.lab.bench.ycsb import Operation, key_name, operations
@@ -53,7 +54,7 @@ def run_load(
     try:
         while alive := [thread for thread in threads if thread.is_alive()]:
             alive[0].join(TICK_SECONDS)
-            on_tick(clock() - run.origin, sum(len(writer.recorder.times) for writer in writers))
+            on_tick(clock() - run.origin, sum(writer.done for writer in writers))
             run.over = run.over or (until is not None and until.is_set())
     finally:
         run.over = True
@@ -64,7 +65,7 @@ def run_load(
         raise run.error
     seconds, total = clock() - run.origin, Recorder()
     for writer in writers:
-        total.add(writer.recorder)
+        total.add(writer.book())
     return LoadResult(load, run.origin, seconds, total)
 
 
@@ -142,6 +143,8 @@ class Writer:
     def __init__(self, run: Run, index: int) -> None:
         load = run.load
         self.recorder = Recorder()
+        self._ended: list[EndedPuts] = []
+        self._plain_puts = 0  # that have succeeded
         self._run, self._load, self._witness = run, load, run.witness
         self._get, self._put = run.handle.get, run.handle.put
         self._index, self._writers = load.first + index, load.all_writers
@@ -162,6 +165,21 @@ class Writer:
             self._make_each()
         else:
             (self._pipeline_puts if load.is_plain_puts else self._pipeline)()
+
+    @property
+    def done(self) -> int:
+        """How many operations have succeeded so far."""
+        return self._plain_puts or len(self.recorder.times)
+
+    def book(self) -> Recorder:
+        """Return what was reached, when the load is over. Only then the witness learns of plain puts."""
+        for ended in self._ended:
+            ended.book(self.recorder)
+        return self.recorder
+
+    def _keep(self, ended: EndedPuts) -> None:
+        self._ended.append(ended)
+        self._plain_puts += len(ended.ends) - len(ended.failed)
 
     def _failed(self, error: Exception) -> None:
         self.recorder.errors[type(error).__name__] += 1
@@ -204,7 +222,7 @@ class Writer:
                     run.over |= isinstance(error, ClientClosed)  # no more calls are possible
                 if run.over or ends[-1] >= run.deadline:
                     break
-            puts.ended(self.recorder, begins, ends, failed)
+            self._keep(puts.ended(begins, ends, failed))
 
     def _each_operation(self) -> Calls:
         witness, error = self._witness, None
@@ -253,21 +271,26 @@ class Writer:
         try:
             return method.remote(*arguments)
         except Exception as error:
-            self._run.over |= isinstance(error, ClientClosed)
-            refused = Future[Any]()
-            refused.set_exception(error)
-            return refused
+            return self._refused(error)
+
+    def _refused(self, error: Exception) -> Future[Any]:
+        self._run.over |= isinstance(error, ClientClosed)
+        refused = Future[Any]()
+        refused.set_exception(error)
+        return refused
 
     def _pipeline_puts(self) -> None:
         """Send one set of puts after another, and take the answers to the oldest one whenever enough are under way."""
-        flight = deque[tuple[Puts, list[float], list[Any]]]()
+        flight, put = deque[tuple[Puts, list[float], list[Any]]](), self._put.remote
         for puts in self._sets:
             begins, results = list[float](), list[Any]()
             flight.append((puts, begins, results))
             for name, value in zip(puts.names, puts.values, strict=True):
                 begins.append(clock())
-                results.append(self._send(self._put, name, value))
-                if self._run.over:
+                try:
+                    results.append(put(name, value))
+                except Exception as error:
+                    results.append(self._refused(error))
                     break
             if len(flight) * len(puts.names) >= self._load.width:
                 self._take_set(*flight.popleft())
@@ -282,7 +305,7 @@ class Writer:
             except Exception as error:
                 failed[place] = error
             ends.append(clock())
-        puts.ended(self.recorder, begins, ends, failed)
+        self._keep(puts.ended(begins, ends, failed))
 
     def _pipeline(self) -> None:
         """Send one operation after another, and take an answer whenever enough are under way.
@@ -348,4 +371,4 @@ class Writer:
             except Exception as error:
                 failed = dict.fromkeys(range(count), error)
                 self._run.over |= isinstance(error, ClientClosed)
-            puts.ended(self.recorder, [begin] * count, [clock()] * count, failed)
+            self._keep(puts.ended(array("d", [begin]) * count, array("d", [clock()]) * count, failed))

@@ -12,16 +12,16 @@ from typing import Any
 from ray.actor import ActorHandle
 
 from rayraft.client.endpoints import Done, Pending
+from rayraft.client.leader import View
+from rayraft.errors import CommandFailed
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link, LinkLost
-from rayraft.machine.steps import LeaderSteps, cut_off
 from rayraft.ray.context import ray_is_up, shut_down
 from rayraft.ray.offers import Offer
 from rayraft.ray.pending import PendingCall
 from rayraft.ray.wire import split
 
 log = logging.getLogger("rayraft")
-METHODS = {Kind.SUBMIT: "submit", Kind.QUERY: "query"}  # the actor's methods
 FIRST_PAUSE, LONGEST_PAUSE = 0.2, 30.0  # seconds between two attempts to get a link
 
 
@@ -34,58 +34,52 @@ class Caller:
     """Calls one node. Every call is answered once, with an exception where its outcome is not known."""
 
     def __init__(self, handle: ActorHandle, on_link: Callable[[Link], None] = lambda _: None) -> None:
-        self._handle = handle
+        self.handle = handle
         self._on_link = on_link
         self.link: Link | None = None
         self._opening = threading.Lock()
         self._open_at, self._pause = 0.0, FIRST_PAUSE
         self._closed = False
 
-    def call(self, kind: Kind, data: bytes, done: Done) -> Pending:
-        if (call := self.over_link(kind, data, done)) is not None:
-            return call
-        return self.remotely(METHODS[kind], *split(data), done=done)
+    def call(self, kind: Kind, data: bytes, done: Done) -> Pending | None:
+        """Send a call over the link, or else through Ray. Raises ClientClosed if Ray was shut down in this process.
 
-    def remotely(self, method: str, *arguments: Any, done: Done) -> Pending:
-        """Make a remote call. Raises ClientClosed if Ray was shut down in this process."""
+        If Ray is shut down while a thread waits in it, the whole process crashes. So only the main thread, which is the
+        one that shuts Ray down, gets a remote call to wait for.
+        """
+        if (link := self.link) is not None and (sent := link.call(kind, data, done)) is not None:
+            return sent
+        self.open()
         if not ray_is_up():
             raise shut_down()
-        return PendingCall(getattr(self._handle, method).remote(*arguments), lambda answer, _: done(answer))
-
-    def traced(self, request: bytes, done: Done, told: Callable[[LeaderSteps], None]) -> Pending:
-        """Submit commands. ``told`` first gets the steps that led to the answer, if the node tells them."""
-
-        def take(answer: bytes | BaseException) -> None:
-            if isinstance(answer, bytes):
-                steps, answer = cut_off(answer)
-                told(steps)
-            done(answer)
-
-        if (call := self.over_link(Kind.TRACED, request, take)) is not None:
+        call = PendingCall(self._remote(kind, data), lambda answer: done(_checked(answer)))
+        if threading.current_thread() is threading.main_thread():
             return call
-        return self.call(Kind.SUBMIT, request, done)
-
-    def over_link(self, kind: Kind, data: bytes, done: Done) -> Pending | None:
-        """Send the call over the link. Returns None, with nothing sent, as long as there is no link."""
-        if (link := self.link) is not None and (call := link.call(kind, data, done)) is not None:
-            return call
-        self.open()
+        call.detach()
         return None
+
+    def _remote(self, kind: Kind, data: bytes) -> Any:
+        if kind is Kind.WATCH:
+            known = View.decode(data)
+            return self.handle.watch.remote(known.term, known.leader)
+        if kind is Kind.POLL:
+            return self.handle.poll.remote(data)
+        return (self.handle.submit if kind is Kind.SUBMIT else self.handle.query).remote(*split(data))
 
     def open(self) -> None:
         """Begin to make a link in the background, unless that was tried just now. Ray must be up for that."""
-        now, actor = time.monotonic(), getattr(self._handle, "host", self._handle)
+        now, actor = time.monotonic(), getattr(self.handle, "host", self.handle)
         if self._closed or not ray_is_up() or now < self._open_at or not isinstance(actor, ActorHandle):
             return
         if self._opening.acquire(blocking=False):
             try:
                 self._open_at, self._pause = now + self._pause, min(2 * self._pause, LONGEST_PAUSE)
-                PendingCall(self._handle.offer_link.remote(), self._on_offer).detach()
+                PendingCall(self.handle.offer_link.remote(), self._on_offer).detach()
             except BaseException:
                 self._opening.release()
                 raise
 
-    def _on_offer(self, offer: Any, _: bool) -> None:
+    def _on_offer(self, offer: Any) -> None:
         if not isinstance(offer, Offer):  # the node accepts no links, or cannot be reached
             self._opening.release()
             return
@@ -102,7 +96,7 @@ class Caller:
             else:
                 self._on_link(self.link)
         except OSError as error:  # go on with remote calls
-            log.debug("no link to %s: %s", self._handle, error)
+            log.debug("no link to %s: %s", self.handle, error)
         finally:
             self._opening.release()
 
@@ -116,3 +110,9 @@ class Caller:
         if link is not None:
             with contextlib.suppress(Exception):
                 link.end(LinkLost("the client was closed"))
+
+
+def _checked(answer: Any) -> bytes | BaseException:
+    if isinstance(answer, (bytes, BaseException)):
+        return answer
+    return CommandFailed(f"a node answered with {type(answer).__name__}")

@@ -6,21 +6,21 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from rayraft.client.endpoints import Done, Pending
 from rayraft.client.leader import View
-from rayraft.errors import CommandFailed, NoSuchGroup
+from rayraft.errors import NoSuchGroup
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
-from rayraft.machine.steps import LeaderSteps
+from rayraft.machine.steps import LeaderSteps, cut_off
 from rayraft.raft.types import NodeId
 from rayraft.ray.client import lifelines
 from rayraft.ray.client.callers import Caller
 from rayraft.ray.client.ending import wait_at_every_end
 from rayraft.ray.context import ray_is_up
 from rayraft.ray.names import ask_for_address, find_nodes, find_supervisor
-from rayraft.ray.pending import PendingCall
 
 log = logging.getLogger("rayraft")
 REFRESH_SECONDS = 0.5  # between two lookups, however many calls fail
@@ -50,17 +50,15 @@ class RayEndpoints:
 
     def __init__(self, group: str, handles: Mapping[NodeId, Any]) -> None:
         self._group = group
-        self._handles = dict(handles)
         self._nodes = tuple(sorted(handles))
         self._gone: NoSuchGroup | None = None
         for handle in handles.values():
             ask_for_address(handle)
-        self._callers: dict[Any, Caller] = {}  # by handle
-        self._links: dict[NodeId, Link] = {}  # the newest one to each node, perhaps lost
+        self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
         self._open_watches: list[LeaderWait] = []
         self._looking = threading.Lock()
         self._hurry = threading.Event()
-        lifelines.lifelines.cover(group, self._handles)
+        lifelines.lifelines.cover(group, handles)
         wait_at_every_end()
 
     @property
@@ -90,12 +88,12 @@ class RayEndpoints:
             if not ray_is_up():
                 return
             found = self._find()
-            for handle in found.values():  # also those that are known already: their processes may be new
-                ask_for_address(handle)
-            self._handles |= found  # keep those that are gone: calls to them may be under way
-            self._callers = {handle: self._callers[handle] for handle in found.values() if handle in self._callers}
-            links = {node: self._callers[handle].link for node, handle in found.items() if handle in self._callers}
-            self._links = {node: link for node, link in links.items() if link is not None}
+            for node, handle in found.items():  # keep those that are gone: calls to them may be under way
+                ask_for_address(handle)  # also if it is known already: its process may be new
+                if node in self._callers and self._callers[node].handle == handle:
+                    self._callers[node].handle = handle  # of Ray's present session
+                else:
+                    self._callers[node] = self._new_caller(node, handle)
             self._nodes, self._gone = tuple(sorted(found)), None
             lifelines.lifelines.cover(self._group, found)
             wait_at_every_end()  # Ray may be in another session now
@@ -118,66 +116,48 @@ class RayEndpoints:
             raise
 
     def submit(self, node: NodeId, request: bytes, done: Done) -> Pending | None:
-        if (link := self._links.get(node)) and (call := link.call(Kind.SUBMIT, request, done)) is not None:
-            return call  # the usual way, and the shortest
-        return self._ask(node, Kind.SUBMIT, request, done)
+        return self._call(node, Kind.SUBMIT, request, done)
 
     def submit_traced(
         self, node: NodeId, request: bytes, done: Done, told: Callable[[LeaderSteps], None]
     ) -> Pending | None:
-        def make() -> Pending:
-            return self._caller(node).traced(request, lambda answer: done(_checked(answer)), told)
+        def cut_steps_off(answer: bytes | BaseException) -> None:
+            if isinstance(answer, bytes):
+                steps, answer = cut_off(answer)
+                told(steps)
+            done(answer)
 
-        return _for_main_thread(self._guarded(make, done))
+        link = self._callers[node].link  # nodes tell their steps only over a link
+        return (link and link.call(Kind.TRACED, request, cut_steps_off)) or self.submit(node, request, done)
 
     def query(self, node: NodeId, queries: bytes, done: Done) -> Pending | None:
-        if (link := self._links.get(node)) and (call := link.call(Kind.QUERY, queries, done)) is not None:
-            return call
-        return self._ask(node, Kind.QUERY, queries, done)
-
-    def _ask(self, node: NodeId, kind: Kind, data: bytes, done: Done) -> Pending | None:
-        def make() -> Pending:
-            return self._caller(node).call(kind, data, lambda answer: done(_checked(answer)))
-
-        return _for_main_thread(self._guarded(make, done))
-
-    def _caller(self, node: NodeId) -> Caller:
-        handle = self._handles[node]
-        caller = self._callers.get(handle)
-        if caller is None:
-            caller = self._callers[handle] = Caller(handle, lambda link: self._watch_over(node, link))
-        return caller
+        return self._call(node, Kind.QUERY, queries, done)
 
     def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
         watch = LeaderWait(node, View(term, leader).encode(), done, self._open_watches)
         self._open_watches.append(watch)
-
-        def make() -> Pending:
-            caller = self._caller(node)
-            return caller.over_link(Kind.WATCH, watch.known, watch.end) or caller.remotely(
-                "watch", term, leader, done=lambda answer: watch.end(_checked(answer))
-            )
-
-        call = self._guarded(make, watch.end)
-        if call is not None:
+        if call := self._call(node, Kind.WATCH, watch.known, watch.end):
             call.detach()
 
     def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
-        def make() -> Pending:
-            caller = self._caller(node)
-
-            def take(answer: bytes | BaseException) -> None:
-                done(_checked(answer))
-
-            return caller.over_link(Kind.POLL, poll, take) or caller.remotely("poll", poll, done=take)
-
-        call = self._guarded(make, done)
-        if call is not None:
+        if call := self._call(node, Kind.POLL, poll, done):
             call.detach()
+
+    def _call(self, node: NodeId, kind: Kind, data: bytes, done: Done) -> Pending | None:
+        try:
+            return self._callers[node].call(kind, data, done)
+        except Exception as error:  # Ray is shutting down, or is in a new session, where old watches get no answer
+            self.refresh()
+            for watch in self._open_watches[:]:
+                watch.end(error)
+            done(error)
+            return None
+
+    def _new_caller(self, node: NodeId, handle: Any) -> Caller:
+        return Caller(handle, partial(self._watch_over, node))
 
     def _watch_over(self, node: NodeId, link: Link) -> None:
         """Repeat open watches on the new link to ``node``: it brings news sooner than a remote call does."""
-        self._links[node] = link
         for watch in self._open_watches[:]:
             if watch.node == node:
                 link.call(Kind.WATCH, watch.known, watch.end)
@@ -185,35 +165,3 @@ class RayEndpoints:
     def close(self) -> None:
         for caller in list(self._callers.values()):
             caller.close()
-
-    def _guarded(self, make: Callable[[], Pending], done: Done) -> Pending | None:
-        try:
-            return make()
-        except Exception as error:
-            self._left_behind(error)
-            done(error)
-            return None
-
-    def _left_behind(self, error: Exception) -> None:
-        """Give up open watches: Ray is shutting down, or is in a new session, where the old ones get no answer."""
-        self.refresh()
-        for watch in self._open_watches[:]:
-            watch.end(error)
-
-
-def _for_main_thread(call: Pending | None) -> Pending | None:
-    """Return the call only in the main thread; elsewhere have one of Ray's threads take the answer.
-
-    If Ray is shut down while a thread waits in it, the whole process crashes. The main thread is safe: it is the one
-    that shuts Ray down, at the end of the process at the latest.
-    """
-    if isinstance(call, PendingCall) and threading.current_thread() is not threading.main_thread():
-        call.detach()
-        return None
-    return call
-
-
-def _checked(answer: Any) -> bytes | BaseException:
-    if isinstance(answer, (bytes, BaseException)):
-        return answer
-    return CommandFailed(f"a node answered with {type(answer).__name__}")

@@ -276,7 +276,8 @@ class RaftLoop:
                 due = min(replica.next_deadline, transport.due)
                 if self.processes.missed:
                     due = min(due, self.processes.next_look)
-                hub.poll(due - raft_time())
+                # A follower that has just stored an entry leaves the processor to the leader and its client.
+                hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
                 if self._inbox:
                     self._take_inbox()
                 if not self._ends:

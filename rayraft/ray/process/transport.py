@@ -289,7 +289,7 @@ class RayTransport:
         call = self._next_call
         peer.opened[call] = now
         reference = peer.handle.deliver.remote(*split(encode_messages(messages)))
-        PendingCall(reference, lambda answer, _: self._on_reply(node, peer, call, answer)).detach()
+        PendingCall(reference, lambda answer: self._on_reply(node, peer, call, answer)).detach()
 
     def _on_reply(self, node: NodeId, peer: Peer, call: int, answer: Any) -> None:
         """Take the answer to a remote call, in a thread of Ray's."""
