@@ -129,9 +129,11 @@ def encode_call(
     method: str, args: tuple[Any, ...], kwargs: dict[str, Any], sealed: Mapping[int | str, bool] = {}
 ) -> bytes:
     """Encode a call. Raise BadCall when an argument cannot be serialised. ``sealed``: of `SealedArguments`."""
-    is_plain = not kwargs and (
-        PLAIN.issuperset(map(type, args)) or all(is_flat(each) for each in args if type(each) not in PLAIN)
-    )
+    is_plain = not kwargs
+    for each in args:
+        if type(each) not in PLAIN and not is_flat(each):
+            is_plain = False
+            break
     if sealed and not is_plain:
         args = tuple(seal(method, place, argument, sealed) for place, argument in enumerate(args))
         kwargs = {name: seal(method, name, argument, sealed) for name, argument in kwargs.items()}

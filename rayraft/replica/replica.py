@@ -10,8 +10,7 @@ import random
 from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
-from rayraft.errors import CommandFailed, DiskFull, StateDiverged
-from rayraft.machine.calls import PICKLED, encode_refusal
+from rayraft.machine.calls import PICKLED
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import CommandBatch, Status, encode_batch, not_leader, reply
@@ -23,10 +22,8 @@ from rayraft.raft.types import (
     AnyMessage,
     Entry,
     EntryKind,
-    HardState,
     InstallSnapshot,
     InstallSnapshotResponse,
-    NodeId,
     SnapshotMeta,
     SnapshotRequest,
     StateDigest,
@@ -42,23 +39,20 @@ from rayraft.replica.digester import Digester, InlineDigester
 from rayraft.replica.divergence import StateCheck
 from rayraft.replica.due import DueCalls
 from rayraft.replica.durations import Timing
+from rayraft.replica.halting import Halting
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.reading import Reading
-from rayraft.replica.rebuild import Rebuild
+from rayraft.replica.snapshot_exchange import SnapshotExchange
 from rayraft.replica.snapshotter import Snapshotter
 from rayraft.replica.status import Counters, ReplicaStatus, Stuck
 from rayraft.replica.tracing import Tracing
-from rayraft.replica.transfer import SnapshotReceiver, SnapshotSender
+from rayraft.replica.transfer import SnapshotSender
 from rayraft.replica.watchdog import Watchdog
 from rayraft.replica.watching import Watching
 from rayraft.storage.deaths import Deaths
 from rayraft.storage.identity import founded_at
 from rayraft.storage.protocol import LogStore, SnapshotStore
-
-MAX_EVIDENCE = 256 << 20  # bytes of the snapshot, and of the entries after it, that are searched for a bad command
-HEAR_TIMEOUTS = 3  # election timeouts in which a stuck leader learns who else is stuck
-
 
 _DIGEST = EntryKind.DIGEST  # looking up a member of an enum class costs a call in Python 3.11
 
@@ -102,7 +96,7 @@ class Replica:
         """Start from what ``store`` and ``snapshots`` hold.
 
         ``now`` must come from ``clock``, which measures how long the work of a turn takes. ``on_divergence`` gets the
-        evidence from which to find the command that is not deterministic; pass that command to `name_culprit`.
+        evidence from which to find the command that is not deterministic; pass that command to `StateCheck.name`.
         ``deaths`` knows at which entry earlier processes of this node have ended. ``cluster_id`` is that of the node's
         identity.
         """
@@ -131,15 +125,7 @@ class Replica:
         timeout = config.raft.election_timeout
         self._watchdog = Watchdog(slow=config.slow_turn * timeout, window=10 * timeout)
         self._sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
-        self._receiver = SnapshotReceiver(snapshots)
-        self._bare_snapshot: SnapshotMeta | None = None  # the last snapshot that came without data
         self._was_leader = False
-        self.halted: Halted | None = None  # why nothing is answered from this node's state, if nothing is
-        self._rebuild: Rebuild | None = None  # as long as it is halted
-        self._asked_for_state: dict[NodeId, float] = {}  # the nodes that have asked this leader for a state, and when
-        self._led_since = 0.0
-        self._on_divergence = on_divergence
-        self._investigated = 0  # the index of the divergence that was last investigated
         restored = store.snapshot()
         self.state_check = StateCheck(
             self.raft, machine, digester or InlineDigester(), every=config.digest_entries, snapshot_index=restored.index
@@ -147,10 +133,18 @@ class Replica:
         self.compaction = Compaction(
             config, self.raft, machine, store, snapshots, snapshotter, self.state_check, self._sender, self.counters
         )
+        self._halting = Halting(
+            config, self.raft, store, snapshots, self._applying, self.state_check, self.compaction, self._log_time,
+            self.counters, transport.send, self.refuse_all, on_divergence,
+        )  # fmt: skip
+        self._exchange = SnapshotExchange(
+            self.raft, machine, store, snapshots, self._applying, self.compaction, self._halting, self._sender,
+            self.counters, transport.send, self._admission.prune,
+        )  # fmt: skip
         self._takers: dict[type, Callable[[Any], None]] = {
-            InstallSnapshot: self._on_snapshot_chunk,
-            InstallSnapshotResponse: self._on_snapshot_response,
-            SnapshotRequest: self._on_snapshot_request,
+            InstallSnapshot: self._exchange.on_chunk,
+            InstallSnapshotResponse: self._exchange.on_response,
+            SnapshotRequest: self._exchange.on_request,
             StateDigest: self.state_check.on_report,
             StepsRequest: self._tracing.asked,
             StepsReport: self._tracing.reported,
@@ -170,7 +164,8 @@ class Replica:
         compares = self.state_check.computes or raft.apply_limit < UNBOUNDED
         if compares or (compaction.has_work and compaction.busy) or self._sender.active:
             deadline = min(deadline, self._now + 0.02, self._sender.next_chunk)
-        return self._now if self._rebuild is not None and self._rebuild.catching_up else deadline
+        rebuild = self._halting.rebuild
+        return self._now if rebuild is not None and rebuild.catching_up else deadline
 
     def status(self) -> ReplicaStatus:
         raft, counters = self.raft, self.counters
@@ -181,7 +176,7 @@ class Replica:
             role=raft.role.value,
             term=raft.term,
             leader=raft.leader,
-            serves=raft.serves and self.halted is None,
+            serves=raft.serves and self._halting.halted is None,
             first_index=raft.log.first_index(),
             last_index=raft.log.last_index(),
             commit=raft.log.commit,
@@ -195,13 +190,22 @@ class Replica:
             removed=raft.removed,
             saving=self.compaction.saving,
             snapshot_error=self.compaction.error,
-            diverged=self.halted is not None and stuck is None,
+            diverged=self._halting.halted is not None and stuck is None,
             divergence=self.state_check.found,
             checked=self.state_check.checked,
             answering=raft.answering,
             stuck=stuck,
             steps=self._tracing.recent,
         )
+
+    @property
+    def stuck(self) -> Stuck | None:
+        """Return the entry that this node does not apply again, because its process has ended there too often."""
+        return self._applying.stuck
+
+    @property
+    def halted(self) -> Halted | None:
+        return self._halting.halted
 
     def sample_steps(self, every_s: float) -> None:
         """Measure the steps of one request in so many seconds, for the status of this node while it leads."""
@@ -230,7 +234,9 @@ class Replica:
 
     def answer_at_once(self, queries: bytes) -> bytes | None:
         """Return the answer if the lease holds or the state is fresh enough, else None: then `query` must be called."""
-        return None if self.halted is not None else self._reading.at_once(queries, max(self._now, self._clock()))
+        return (
+            None if self._halting.halted is not None else self._reading.at_once(queries, max(self._now, self._clock()))
+        )
 
     def watch(self, poll: bytes, answer: Answer, link: object = None) -> None:
         """Take in an encoded `Poll` of the feed. ``link`` is the connection that it came over, for `forget_link`."""
@@ -238,8 +244,8 @@ class Replica:
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:
             answer(not_leader(self.raft.leader, self.raft.term))
-        elif self.halted is not None:
-            answer(self._refusal())
+        elif self._halting.halted is not None:
+            answer(self._halting.refusal())
         else:
             self._watching.subscribe(poll, answer, link, self._now)
 
@@ -305,37 +311,12 @@ class Replica:
         raft.tick(self._now)
         due_calls.next_look = FOREVER
         if raft.leading is not None and due_calls.timers is not None and due_calls.timers.waiting:
-            may_propose = raft.serves and not (self._holding() or raft.uncommitted_full or self.halted is not None)
+            may_propose = raft.serves and not (
+                self._holding() or raft.uncommitted_full or self._halting.halted is not None
+            )
             due_calls.propose_due(self._now, may_propose=may_propose)
         self._serve()
         self._housekeeping()
-
-    def _housekeeping(self) -> None:
-        """Do what can wait until all answers that are ready were given.
-
-        What has nothing to do is not even called: each call takes about a thousandth of the time of a command.
-        """
-        raft, check, compaction = self.raft, self.state_check, self.compaction
-        compares = check.has_work or raft.log.applied >= check.due_at or self._now >= check.due
-        compares = compares or (compaction.has_work and compaction.unchecked > 0)
-        if compares and self._compare_states():
-            self._serve()
-        if self._administration.orders:
-            self._administration.answer_finished()
-        if (raft.leading is not None) is not self._was_leader:
-            self._follow_role()
-        if compares:
-            check.take_turn()
-            self._tell_digest()
-            check.reschedule()
-        if self._rebuild is not None:
-            self._tend_rebuild()
-        if compaction.has_work or self._sender.active:
-            self._tend_snapshots()
-        if self._watching.next_end <= self._now:
-            self._watching.expire_polls(self._now)
-        if self._clock() - self._now > self._watchdog.slow or self._watchdog.slow_turns:
-            self._watch_over_itself()
 
     def _serve(self) -> None:
         """Do all that requests, queries and messages have brought."""
@@ -343,8 +324,8 @@ class Replica:
         while True:
             if self._requests:
                 self._take_requests()
-            if self._rebuild is not None:
-                reading.refuse_all(self._refusal())
+            if self._halting.halted is not None:
+                reading.refuse_all(self._halting.refusal())
             elif reading.arrived:
                 reading.begin()
             ready = raft.ready()
@@ -357,7 +338,7 @@ class Replica:
         if ready.messages:
             self._send(ready.messages)
         if ready.snapshot is not None:
-            self._install(ready)
+            self._exchange.install(ready)
         if ready.hard_state is not None or ready.entries:
             store.write(ready.hard_state, ready.entries)
         if ready.must_sync:
@@ -388,10 +369,7 @@ class Replica:
 
     def _send(self, messages: list[AnyMessage]) -> None:
         if InstallSnapshot in map(type, messages):
-            for message in messages:
-                if type(message) is InstallSnapshot:
-                    self._begin_transfer(message)
-            messages = [message for message in messages if type(message) is not InstallSnapshot]
+            messages = self._exchange.begin_ordered(messages)
         if messages:
             self._transport.send(messages)
 
@@ -403,7 +381,7 @@ class Replica:
             return
         requests, self._requests = self._requests, []
         leading = self.raft.leading
-        if leading is None or leading.uncommitted.full or self.halted is not None:
+        if leading is None or leading.uncommitted.full or self._halting.halted is not None:
             refusal = self._why_not_now()
             for _, answer in requests:
                 answer(refusal)
@@ -428,7 +406,7 @@ class Replica:
         if self.raft.leading is None:
             self.raft.wake()
             return not_leader(self.raft.leader, self.raft.term)
-        return self._refusal() if self.halted is Halted.STUCK else reply(Status.BUSY)
+        return self._halting.refusal() if self._halting.halted is Halted.STUCK else reply(Status.BUSY)
 
     def _holding(self) -> bool:
         """Return whether requests must wait.
@@ -459,12 +437,12 @@ class Replica:
 
     def _apply(self, entries: list[Entry]) -> None:
         for entry in entries:
-            replies = self._applying.apply(entry) if self.halted is None else []
+            replies = self._applying.apply(entry) if self._halting.halted is None else []
             if isinstance(replies, Halted):
-                self._halt(replies, entry.index)
+                self._halting.halt(replies, entry.index)
                 replies = []
             if entry.kind is _DIGEST:
-                self._on_verdict(self.state_check.on_entry(entry))
+                self._halting.on_verdict(self.state_check.on_entry(entry))
             for key, data in replies:
                 self._admission.answered(key, data)
             self.counters.requests += len(replies)
@@ -473,148 +451,34 @@ class Replica:
         if self._watching.waiting:
             self._watching.publish()
 
-    # --- without a state ----------------------------------------------------------------------------------------------
+    # --- after the answers --------------------------------------------------------------------------------------------
 
-    @property
-    def stuck(self) -> Stuck | None:
-        """Return the entry that this node does not apply again, because its process has ended there too often."""
-        return self._applying.stuck
+    def _housekeeping(self) -> None:
+        """Do what can wait until all answers that are ready were given.
 
-    def _halt(self, why: Halted, index: int) -> None:
-        """Answer nothing any more, and ask for a state of ``index`` or later. The log goes on meanwhile."""
-        self.halted, self.state_check.trusted = why, False
-        self._rebuild = Rebuild(self.raft, self._store, self._snapshots, index)
-        self._log_time.lacks_entries = True
-        self.compaction.diverged()
-        self.refuse_all(self._refusal())
-
-    def _let_an_able_one_lead(self) -> None:
-        """Hand over if only some nodes are stuck: a stuck node keeps asking the leader for a state."""
-        raft, rebuild = self.raft, self._rebuild
-        assert rebuild is not None
-        patience = HEAR_TIMEOUTS * raft.config.election_timeout
-        if raft.now - max(self._led_since, rebuild.since) < patience:
-            return
-        stuck = [node for node, at in self._asked_for_state.items() if raft.now - at < patience]
-        self._make_way(stuck)
-
-    # --- divergence ---------------------------------------------------------------------------------------------------
-
-    def _compare_states(self) -> bool:
-        """Do this node's part in the comparison of states; return whether something was logged."""
-        check = self.state_check
-        against = check.poll()
-        if against is not None or check.found is not None:
-            self._on_verdict(against)
-        if self.halted is None and self.raft.leading is not None:
-            return check.propose(self.compaction.unchecked)
-        return False
-
-    def _tell_digest(self) -> None:
-        report = self.state_check.report()
-        if report is not None:
-            self._transport.send([report])
-
-    def _on_verdict(self, against: int | None) -> None:
-        """Replace the state if ``against`` is the index of a verdict against it, and collect evidence."""
-        if against is not None:
-            self._halt(Halted.DIVERGED, against)
-        found = self.state_check.found
-        if found is None or found.index == self._investigated or self._on_divergence is None:
-            return
-        if against is not None or (not found.by_majority and self.raft.is_leader and not found.culprit):
-            self._investigated = found.index
-            evidence = self._evidence(found.index)
-            if evidence is None:
-                self.name_culprit("the state is too large to search for the command")
-            else:
-                self._on_divergence(evidence)
-
-    def _refusal(self) -> bytes:
-        if self.halted is Halted.STUCK:
-            return reply(Status.FAILED, encode_refusal(CommandFailed(str(self.stuck))))
-        assert self.halted is not None
-        why = self.state_check.found if self.halted is Halted.DIVERGED else self.halted.value
-        return reply(Status.FAILED, encode_refusal(StateDiverged(f"node {self.raft.id} is being rebuilt: {why}")))
-
-    def _evidence(self, index: int) -> Evidence | None:
-        """Return the last checked state and the entries after it up to ``index``, or None if the state is too large.
-
-        Entries beyond `MAX_EVIDENCE` bytes are left out. Both are read at once, because the rebuilding replaces them.
+        What has nothing to do is not even called: each call takes about a thousandth of the time of a command.
         """
-        snapshot, entries, size = self._store.snapshot(), list[Entry](), 0
-        if snapshot.index and self._snapshots.size(snapshot) > MAX_EVIDENCE:
-            return None
-        low = snapshot.index + 1
-        while low <= index and size < MAX_EVIDENCE:
-            entries += self.raft.log.entries(low, self.config.raft.max_apply_bytes, index + 1)
-            size, low = size + sum(entry.size for entry in entries[low - snapshot.index - 1 :]), entries[-1].index + 1
-        return Evidence(self._snapshots.load(snapshot).read() if snapshot.index else b"", entries)
-
-    def name_culprit(self, culprit: str) -> None:
-        """Show in the status which command has caused the divergence."""
-        self.state_check.name(culprit)
-
-    def _tend_rebuild(self) -> None:
-        rebuild = self._rebuild
-        if rebuild is None:
-            return
-        if self.raft.is_leader:
-            if self.halted is Halted.STUCK:
-                self._let_an_able_one_lead()
-            else:
-                self._make_way()
-        if self._applying.may_go_on:
-            self._applying.resume()
-            rebuild.resume()
-        request = rebuild.request()
-        if request is not None:
-            self._transport.send([request])
-        done = rebuild.advance(self._applying, self.config.snapshot_trailing, self.config.raft.max_apply_bytes)
-        if isinstance(done, Halted):
-            self._halt(done, rebuild.next)
-        elif done:
-            self._rebuilt(self.state_check.checked if rebuild.source is None else rebuild.source.index)
-        elif rebuild.catching_up:
-            self.halted = Halted.BEHIND
-
-    def _rebuilt(self, index: int) -> None:
-        """End the rebuilding: the state comes from a checked snapshot of ``index`` and the log after it."""
-        self.state_check.forget(index)
-        self.compaction.replaced(index)
-        self._log_time.lacks_entries = False
-        if self._rebuild is not None:
-            self.counters.rebuilt += not self._rebuild.resumed
-            self.halted = self._rebuild = None
-
-    def _make_way(self, stuck: Collection[NodeId] = ()) -> None:
-        """Hand over to a healthy node, because this leader has no state. Its log is right: until then it may lead."""
-        raft, found = self.raft, self.state_check.found
-        wrong = {*stuck, *(found.nodes if found is not None else ())}
-        recently = raft.now - raft.config.election_timeout
-        healthy = [
-            progress
-            for node, progress in raft.progress.items()
-            if node not in wrong and raft.may_lead(node) and progress.last_response >= recently
-        ]
-        if healthy and not raft.transferring:
-            raft.transfer_leadership(max(healthy, key=lambda progress: (progress.match, -progress.node)).node)
-
-    def _on_snapshot_request(self, message: SnapshotRequest) -> None:
-        """Send a snapshot to a node whose state is wrong, if there is one that is new enough; else have one taken."""
-        raft = self.raft
-        self._asked_for_state[message.src] = raft.now
-        if self.halted is not None or message.src not in raft.progress or self._sender.sends_to(message.src):
-            return
-        if self.compaction.record_for(message.index):
+        raft, check, compaction = self.raft, self.state_check, self.compaction
+        compares = check.has_work or raft.log.applied >= check.due_at or self._now >= check.due
+        compares = compares or (compaction.has_work and compaction.unchecked > 0)
+        if compares and self._halting.compare_states():
+            self._serve()
+        if self._administration.orders:
+            self._administration.answer_finished()
+        if (raft.leading is not None) is not self._was_leader:
+            self._follow_role()
+        if compares:
+            self._halting.send_digest()
+        if self._halting.halted is not None:
+            self._halting.advance_rebuild()
+        if (compaction.has_work or self._sender.active) and self._applying.settled and compaction.compact_if_due():
             self._admission.prune()
-        snapshot = self._store.snapshot()
-        if snapshot.index >= message.index:
-            self._sender.start(InstallSnapshot(raft.term, raft.id, message.src, snapshot))
-        elif raft.log.applied >= message.index > self.compaction.unchecked:  # one that waits may be too old for it
-            self.compaction.order()
-
-    # --- leadership ---------------------------------------------------------------------------------------------------
+        if self._sender.active:
+            self._exchange.send_chunks(self._now)
+        if self._watching.next_end <= self._now:
+            self._watching.expire_polls(self._now)
+        if self._clock() - self._now > self._watchdog.slow or self._watchdog.slow_turns:
+            self._watch_over_itself()
 
     def _follow_role(self) -> None:
         """Refuse everyone who waits when leadership is lost: what was logged may still commit, or be rolled back."""
@@ -624,9 +488,8 @@ class Replica:
             self.refuse_all(not_leader(self.raft.leader, self.raft.term))
             self._sender.stop_all()
         if leads and not self._was_leader:
-            self._led_since = self.raft.now
+            self._halting.began_to_lead()
             self._watchdog.leads(self._clock(), handed_over=self.raft.elections.by_transfer)
-            self._asked_for_state.clear()
         self._was_leader = leads
 
     def _watch_over_itself(self) -> None:
@@ -646,72 +509,6 @@ class Replica:
         requests, self._requests = self._requests, []
         for _, answer in requests:
             answer(data)
-
-    # --- snapshots ----------------------------------------------------------------------------------------------------
-
-    def _tend_snapshots(self) -> None:
-        if self._applying.settled and self.compaction.compact_if_due():
-            self._admission.prune()
-        if self._sender.active:
-            chunks, given_up = self._sender.tick(self._now)
-            self._transport.send(list(chunks))
-            for node in given_up:
-                self.raft.report_snapshot(node, delivered=False)
-
-    def _install(self, ready: Ready) -> None:
-        snapshot, hard_state = ready.snapshot, ready.hard_state
-        assert snapshot is not None
-        assert hard_state is not None
-        bare = snapshot == self._bare_snapshot
-        if bare:
-            self._snapshots.save(snapshot, self.machine.save)  # an empty state, because a restart loads the snapshot
-        # Entries after the snapshot may be committed already, but they are written later: until then the stored commit
-        # index must not include them.
-        self._store.install(snapshot, HardState(hard_state.term, hard_state.vote, snapshot.index))
-        if not bare:
-            self._applying.restore(self._snapshots.load(snapshot), snapshot.index)
-        self._snapshots.discard_except(snapshot)
-        self.compaction.installed()
-        self._rebuilt(snapshot.index)
-        self.counters.snapshots_installed += 1
-
-    def _begin_transfer(self, order: InstallSnapshot) -> None:
-        """Begin to send the snapshot that the core has ordered; its chunks leave at the end of the turn."""
-        progress = self.raft.progress.get(order.dst)
-        if progress is None:  # this node has lost its leadership since the order was given
-            return
-        if progress.witness:  # it only needs to know where the log begins
-            self._transport.send([order])
-            self.raft.report_snapshot(order.dst, delivered=True)
-        elif not self._sender.start(order):
-            self.raft.report_snapshot(order.dst, delivered=False)
-
-    def _on_snapshot_chunk(self, message: InstallSnapshot) -> None:
-        wanted = self._rebuild is not None and self._rebuild.wants(message.snapshot)
-        known = message.snapshot.index <= self.raft.log.commit and not wanted
-        held, whole = message.total, message.snapshot if known else None
-        if whole is None and message.total == 0:  # only witnesses get this, perhaps before they know what they are
-            self._bare_snapshot = whole = message.snapshot
-        if message.term >= self.raft.term and whole is None:
-            try:
-                held, whole = self._receiver.on_chunk(message)
-            except DiskFull as error:  # the snapshot can wait, the log cannot: without an answer it is sent again later
-                self.compaction.error = f"the snapshot at index {message.snapshot.index} cannot be received: {error}"
-                return
-        self.raft.snapshot_chunk_received(message, held)
-        if whole is not None:
-            if wanted and self._rebuild is not None:
-                self._rebuild.source = whole
-            self.raft.step(message)
-
-    def _on_snapshot_response(self, message: InstallSnapshotResponse) -> None:
-        self.raft.step(message)
-        if not self.raft.is_leader:
-            return
-        delivered = self._sender.on_response(message)
-        if delivered is not None:
-            self.counters.snapshots_refused += not delivered
-            self.raft.report_snapshot(message.src, delivered=delivered)
 
     def close(self) -> None:
         """Stop the work that goes on between turns, and release the disk."""

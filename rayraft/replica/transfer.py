@@ -141,22 +141,16 @@ class SnapshotSender:
         return InstallSnapshot(order.term, order.src, order.dst, order.snapshot, outgoing.offset, outgoing.total, data)
 
 
-class SnapshotReceiver:
-    """A follower's side: each chunk is written to its place; anything else changes nothing."""
+def receive_chunk(store: SnapshotStore, message: InstallSnapshot) -> tuple[int, SnapshotMeta | None]:
+    """Store a chunk. Return how many bytes are held now, and the snapshot once it is complete, verified and durable.
 
-    def __init__(self, store: SnapshotStore) -> None:
-        self._store = store
-
-    def on_chunk(self, message: InstallSnapshot) -> tuple[int, SnapshotMeta | None]:
-        """Return how many bytes are held now, and the snapshot once it is complete, verified and durable.
-
-        Raise DiskFull if there is no room for it now.
-        """
-        held = self._store.receive(message.snapshot, message.offset, message.data, message.total)
-        if held < message.total:
-            return held, None
-        try:
-            self._store.finish(message.snapshot)
-        except DamagedSnapshot:  # damaged on its way or at the source: start again
-            return 0, None
-        return message.total, message.snapshot
+    Raise DiskFull if there is no room for it now.
+    """
+    held = store.receive(message.snapshot, message.offset, message.data, message.total)
+    if held < message.total:
+        return held, None
+    try:
+        store.finish(message.snapshot)
+    except DamagedSnapshot:  # damaged on its way or at the source: start again
+        return 0, None
+    return message.total, message.snapshot

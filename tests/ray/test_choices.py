@@ -158,7 +158,9 @@ def ask(nodes: dict[int, Any], method: str, *_: Any) -> dict[int, Any]:
     return gathered
 
 
-def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(
+    monkeypatch: pytest.MonkeyPatch, patience: float = 30.0
+) -> None:
     node = AlwaysSaving()
     found = object.__new__(group.GroupActors)
     found._name = "g"
@@ -169,7 +171,7 @@ def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(monkeyp
     monkeypatch.setattr(group, "serving_leader", lambda reports: SimpleNamespace(leader=1))
     monkeypatch.setattr(group, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(group, "COMPARE_SECONDS", 0.0)
-    found.take_snapshot(timeout_s=5.0)
+    found.take_snapshot(timeout_s=patience)
     assert node.looks == 5, "it looked until it had time no more, or did not wait for what was asked for"
 
 
@@ -241,7 +243,7 @@ def test_who_did_not_save_its_state_is_named_and_why(monkeypatch: pytest.MonkeyP
 def test_waiting_too_long_or_not_at_all_is_noticed(monkeypatch: pytest.MonkeyPatch, rule: Any) -> None:
     monkeypatch.setattr(group, "_is_saving", rule)
     with pytest.raises(AssertionError):
-        check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(monkeypatch)
+        check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(monkeypatch, 0.3)
 
 
 # --- which disks are enough to start with -----------------------------------------------------------------------------

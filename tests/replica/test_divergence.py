@@ -603,7 +603,7 @@ def test_the_command_is_named_from_the_log(method: str, args: tuple[Any, ...]) -
     group = Group(Dice, digest_entries=1000)
     evidence: list[Evidence] = []
     for replica in group.replicas.values():
-        vars(replica)["_on_divergence"] = evidence.append
+        replica._halting._on_divergence = evidence.append
     caller = Caller(group, group.elect())
     for number in range(20):
         caller.run(group.elect(), "keep", number)
@@ -621,7 +621,7 @@ def test_the_command_is_named_from_the_log(method: str, args: tuple[Any, ...]) -
     assert found.call == f"{method}({', '.join(map(repr, args))})"
     assert found.index == at
     leader = group.elect()
-    leader.name_culprit(str(found))
+    leader.state_check.name(str(found))
     assert f"{method}(" in str(leader.status().divergence)
 
 
@@ -630,7 +630,7 @@ def test_where_replaying_gives_the_same_state_no_command_is_accused() -> None:
     write(group, Caller(group, group.elect()), 5)
     wrong = group.followers()[0]
     evidence: list[Evidence] = []
-    vars(wrong)["_on_divergence"] = evidence.append
+    wrong._halting._on_divergence = evidence.append
     corrupt(group, wrong.raft.id)
     compare(group)
     group.until(lambda: evidence)

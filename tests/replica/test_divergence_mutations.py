@@ -12,6 +12,7 @@ from rayraft.raft.types import Entry
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.digester import InlineDigester
 from rayraft.replica.divergence import Comparison, StateCheck, Verdict
+from rayraft.replica.halting import Halting
 from rayraft.replica.reading import Reading
 from rayraft.replica.rebuild import Rebuild
 from rayraft.replica.replica import Replica
@@ -40,7 +41,7 @@ def it_goes_on_answering_what_takes_no_turn(patch: pytest.MonkeyPatch) -> None:
 
 
 def it_goes_on_leading(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Replica, "_make_way", lambda self: None)
+    patch.setattr(Halting, "_make_way", lambda self: None)
 
 
 def it_is_never_rebuilt(patch: pytest.MonkeyPatch) -> None:

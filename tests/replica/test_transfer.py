@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from typing import BinaryIO
 
 import pytest
@@ -10,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rayraft.raft.types import AnyMessage, AppendEntries, InstallSnapshot, InstallSnapshotResponse, SnapshotMeta
-from rayraft.replica.transfer import BURST, GIVE_UP_AFTER, REFUSALS, RESEND_AFTER, SnapshotReceiver, SnapshotSender
+from rayraft.replica.transfer import BURST, GIVE_UP_AFTER, REFUSALS, RESEND_AFTER, SnapshotSender, receive_chunk
 from rayraft.storage.memory import MemorySnapshotStore
 from tests.replica.support import Caller, Group
 
@@ -43,7 +44,7 @@ class Journey:
         self.source = store_with(content)
         self.target = MemorySnapshotStore()
         self.sender = SnapshotSender(self.source, CHUNK)
-        self.receiver = SnapshotReceiver(self.target)
+        self.receiver = partial(receive_chunk, self.target)
         self.now = 0.0
         self.arrived: SnapshotMeta | None = None
         self.wire: list[InstallSnapshot | InstallSnapshotResponse] = []
@@ -59,7 +60,7 @@ class Journey:
 
     def deliver(self, message: InstallSnapshot | InstallSnapshotResponse) -> None:
         if isinstance(message, InstallSnapshot):
-            held, whole = self.receiver.on_chunk(message)
+            held, whole = self.receiver(message)
             self.arrived = self.arrived or whole
             self.wire.append(response(message, held))
         else:
@@ -160,7 +161,7 @@ def test_a_snapshot_that_is_damaged_at_its_source_is_refused_and_not_sent_for_ev
     answers: list[bool | None] = []
     for _ in range(100):
         for chunk in journey.sender.tick(0.0)[0]:
-            held, whole = journey.receiver.on_chunk(chunk)
+            held, whole = journey.receiver(chunk)
             assert whole is None
             answers.append(journey.sender.on_response(response(chunk, held)))
     assert answers[-1] is False
@@ -182,18 +183,18 @@ def test_chunks_of_two_leaders_that_saved_the_same_index_are_not_mixed() -> None
     """Equal states may be pickled into different bytes of different length."""
     for other in (bytes(95), bytes(40), bytes(200)):
         target = MemorySnapshotStore()
-        receiver = SnapshotReceiver(target)
+        receiver = partial(receive_chunk, target)
         first = SnapshotSender(store_with(bytes(range(95))), CHUNK)
         second = SnapshotSender(store_with(other), CHUNK)
         assert first.start(order())
         for _ in range(5):
             ([chunk], _) = first.tick(0.0)
-            first.on_response(response(chunk, receiver.on_chunk(chunk)[0]))
+            first.on_response(response(chunk, receiver(chunk)[0]))
         assert second.start(order(term=3, src=3))
         whole = None
         for _ in range(100):
             for chunk in second.tick(0.0)[0]:
-                held, whole = receiver.on_chunk(chunk)
+                held, whole = receiver(chunk)
                 second.on_response(response(chunk, held))
         assert whole == META
         assert target.load(META).read() == other
@@ -205,7 +206,7 @@ def test_a_chunk_that_comes_after_the_end_changes_nothing() -> None:
     first = journey.wire[0]
     journey.finish()
     assert isinstance(first, InstallSnapshot)
-    assert journey.receiver.on_chunk(first) == (first.total, META)
+    assert journey.receiver(first) == (first.total, META)
 
 
 # --- at a pace --------------------------------------------------------------------------------------------------------
@@ -216,7 +217,7 @@ def check_transfers_keep_to_the_pace_and_take_turns() -> None:
     content, rate, now = bytes(range(200)), 100, 50.0
     sender = SnapshotSender(store_with(content), CHUNK, rate)
     total = store_with(content).size(META)
-    targets = {node: SnapshotReceiver(MemorySnapshotStore()) for node in (2, 3, 4)}
+    targets = {node: partial(receive_chunk, MemorySnapshotStore()) for node in (2, 3, 4)}
     held = dict.fromkeys(targets, 0)
     for node in targets:
         assert sender.start(InstallSnapshot(2, 1, node, META))
@@ -225,7 +226,7 @@ def check_transfers_keep_to_the_pace_and_take_turns() -> None:
         chunks, given_up = sender.tick(now)
         assert given_up == []
         for chunk in chunks:
-            held[chunk.dst], _ = targets[chunk.dst].on_chunk(chunk)
+            held[chunk.dst], _ = targets[chunk.dst](chunk)
             sender.on_response(response(chunk, held[chunk.dst]))
         assert max(held.values()) - min(held.values()) <= CHUNK, "one is served before another"
         assert sum(held.values()) <= rate * (now - 50.0 + BURST) + CHUNK, "too fast"

@@ -40,6 +40,8 @@ from rayraft.replica.admission import Admission, Answer
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.replica import Replica
+from rayraft.replica.snapshot_exchange import SnapshotExchange
+from rayraft.replica.transfer import receive_chunk
 from tests.raft import test_mutations as core
 
 Patch = pytest.MonkeyPatch
@@ -518,15 +520,15 @@ def snapshot_rolls_back(patch: Patch) -> None:
             self.log.applied = min(self.log.applied, snapshot.index)
         self._acknowledge(message.src, self.log.commit)
 
-    def take_any_chunk(self: Replica, message: InstallSnapshot) -> None:
-        if message.term >= self.raft.term:
-            held, whole = self._receiver.on_chunk(message)
-            self.raft.snapshot_chunk_received(message, held)
+    def take_any_chunk(self: SnapshotExchange, message: InstallSnapshot) -> None:
+        if message.term >= self._raft.term:
+            held, whole = receive_chunk(self._snapshots, message)
+            self._raft.snapshot_chunk_received(message, held)
             if whole is not None:
-                self.raft.step(message)
+                self._raft.step(message)
 
     patch.setattr(Raft, "_on_snapshot", mutant)
-    patch.setattr(Replica, "_on_snapshot_chunk", take_any_chunk)
+    patch.setattr(SnapshotExchange, "on_chunk", take_any_chunk)
 
 
 @mutation

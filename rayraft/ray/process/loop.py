@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import random
-import sys
 import threading
 import time
 import traceback
@@ -24,11 +23,12 @@ from rayraft.errors import RayraftError, StorageError
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.hub import Connection, Hub
 from rayraft.machine.calls import encode_refusal
-from rayraft.machine.determinism import Evidence, first_difference
+from rayraft.machine.determinism import Evidence
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NO_NODE, AnyMessage, Configuration, NodeId
 from rayraft.ray.offers import Offer, make_offer, speaker
+from rayraft.ray.process.culprit import find_culprit
 from rayraft.ray.process.processes import Processes
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.process.transport import FOREVER, RayTransport, Slot
@@ -50,12 +50,6 @@ REPLY_SECONDS = 60.0  # after which a waiting call returns without an answer, wh
 RESTART_DELAY = 3.0  # for which a node whose disk failed reports why, before its process ends and Ray starts a new one
 IDLE = 3  # times as long between two looks at a node whose group is idle
 SAMPLE_SECONDS = 0.1  # between two requests whose steps are measured for the status
-NOT_REPRODUCED = (
-    "the commands since the last state that is known to be right were applied twice and gave the same state, so none "
-    "of them caused the difference, unless it reads a file, the network or a global variable. Check whether other code "
-    "changes the object, whether the memory of that machine is faulty, and whether every node has the modules of all "
-    "arguments and enough memory for every command"
-)
 
 
 def _as_exception(error: BaseException) -> Exception:
@@ -105,7 +99,7 @@ class RaftLoop:
     ) -> None:
         self._on_removed = on_removed
         self._runtime = runtime
-        self._group, self._node, self._machine = spec.group, spec.node_id, spec.machine
+        self._spec, self._group, self._node = spec, spec.group, spec.node_id
         self._inbox: deque[QueuedCall] = deque()
         self._stopped_by: Exception = RayraftError("")  # why it has stopped, once it has
         self._on_failure = on_failure
@@ -445,22 +439,10 @@ class RaftLoop:
     # --- states that differ -------------------------------------------------------------------------------------------
 
     def _investigate(self, evidence: Evidence) -> None:
-        """Find the command that made the states differ, in other processes; it is then shown in the status."""
-        print(
-            f"rayraft: node {self._node} of {self._group!r}: {self._replica.state_check.found}",
-            file=sys.stderr,
-            flush=True,
+        check = self._replica.state_check
+        find_culprit(
+            self._spec, str(check.found), evidence, lambda name: self._post(QueuedCall(partial(check.name, name)))
         )
-        threading.Thread(target=self._find_culprit, args=(evidence,), name="rayraft-culprit", daemon=True).start()
-
-    def _find_culprit(self, evidence: Evidence) -> None:
-        try:
-            found = first_difference(self._machine, evidence)
-            culprit = str(found) if found is not None else NOT_REPRODUCED
-        except Exception as error:  # then only the name of the command is missing
-            culprit = f"the search for the command failed: {error}"
-        print(f"rayraft: node {self._node} of {self._group!r}: {culprit}", file=sys.stderr, flush=True)
-        self._post(QueuedCall(lambda: self._replica.name_culprit(culprit)))
 
     # --- the open call on a leader without a link ---------------------------------------------------------------------
 
