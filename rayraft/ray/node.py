@@ -137,7 +137,7 @@ class Node:
         self._watch_lock = threading.Lock()
         self._watch: DiskWatch | None = None
         self._journal: Journal | None = None
-        self._joining = threading.Lock()
+        self._changing = threading.Lock()  # held to join, to open the disk again, to stop and to retire
         _collect_seldom()
         os.umask(PRIVATE_UMASK)
         use_few_heaps()
@@ -235,10 +235,11 @@ class Node:
         with WaitingMetrics(self._spec, self._runtime):
             while self._may_recover():
                 time.sleep(delay)
-                with contextlib.suppress(DiskFailed):
-                    self._make_room()
-                    self._open()
-                    delay = min(2 * delay, MAX_OPEN_DELAY)
+                with self._changing, contextlib.suppress(DiskFailed):
+                    if self._may_recover():  # else it was stopped or removed meanwhile
+                        self._make_room()
+                        self._open()
+                        delay = min(2 * delay, MAX_OPEN_DELAY)
 
     def _make_room(self) -> None:
         """If there is no room to open the log, delete a backup and partial snapshots.
@@ -340,7 +341,7 @@ class Node:
 
         A disk that was used before is refused: its content may stem from another node or another group.
         """
-        with self._joining:
+        with self._changing:
             if self._state is not NodeState.BLANK:
                 used = WrongDirectory(f"{self._spec.directory} was used by a node before: choose an empty directory")
                 self._fail(self._error or used)
@@ -622,7 +623,7 @@ class Node:
 
     def retire(self, cluster_id: str | None = None) -> None:
         """Stop, and mark the disk if it is of that cluster: this node is not a member, and may not know it."""
-        with self._joining:  # a join under way is finished first and then marked; a later one finds the node stopped
+        with self._changing:  # a join under way is finished first and then marked; a later one finds the node stopped
             if self._state is NodeState.BLANK:
                 self._state = NodeState.STOPPED
             if self._identity is None or self._state is NodeState.REMOVED:
@@ -634,9 +635,10 @@ class Node:
 
     def stop(self) -> None:
         """Close the disk properly; then the process may end."""
-        if self._loop is not None:
-            self._loop.stop()
-        self._state = NodeState.STOPPED
+        with self._changing:
+            if self._loop is not None:
+                self._loop.stop()
+            self._state = NodeState.STOPPED
 
     def _running(self) -> RaftLoop:
         if self._loop is None or self._state is not NodeState.RUNNING:

@@ -319,6 +319,18 @@ def test_a_directory_that_can_not_be_read_is_not_called_used(tmp_path: Path) -> 
     assert "Not a directory" in str(report.error)
 
 
+def test_a_node_that_is_stopped_while_it_waits_for_its_disk_stays_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with disks.node_on(disks.Order(directory=str(tmp_path / "node-4"))) as node:
+        assert node.join("c1").state is NodeState.RUNNING
+        node.stop()
+        node._fail(DiskFailed("the disk is away"))
+        monkeypatch.setattr("rayraft.ray.node.time", SimpleNamespace(sleep=lambda _: node.stop()))
+        node._open_again()
+        assert node.report().state is NodeState.STOPPED
+
+
 def test_a_backup_to_a_directory_is_refused_before_anybody_is_asked(tmp_path: Path) -> None:
     for path in (tmp_path, ""):
         with pytest.raises(BadConfiguration, match="is a directory: pass the path"):
