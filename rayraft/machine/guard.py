@@ -2,7 +2,7 @@
 
 A query runs on one node only, and on the object itself, because a copy would cost more than most queries do. Looking up
 a missing key in a `collections.defaultdict` creates the key, and from then on the state of this node differs from the
-others'.
+others'. Such queries are common and look right, so they are answered and not refused.
 """
 
 from __future__ import annotations

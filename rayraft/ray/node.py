@@ -667,7 +667,6 @@ def _collect_seldom() -> None:
     objects that Python and Ray have loaded are excluded for ever. Only a user's object that holds many others makes
     collections worth their while.
     """
-    gc.collect()
     gc.freeze()
     _, *older = gc.get_threshold()
     gc.set_threshold(COLLECT_AFTER, *older)

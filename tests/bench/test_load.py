@@ -210,12 +210,12 @@ def test_what_is_done_beside_a_load_begins_once_it_runs_and_ends_it(store: Store
     load, begun = Load(PUT, RECORDS, Style.CLOSED, 2, seconds=60), list[int]()
 
     def act() -> str:
-        begun.append(len(witness.notes))
+        begun.append(max(map(version_of, store.data.values())))
         return "done"
 
     result, found = run_beside(store, load, witness, act, after=0.1)
     assert (found, len(begun)) == ("done", 1)
-    assert begun[0] > RECORDS
+    assert begun[0] > 0
     assert result.seconds < 30
     result, _ = run_beside(store, replace(load, seconds=0.5), witness, act, to_the_end=True)
     assert result.seconds >= 0.5

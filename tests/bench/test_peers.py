@@ -46,13 +46,9 @@ def test_a_transaction_larger_than_the_keys_is_refused(client: Path, monkeypatch
         nobody.put(Shape(8, 120), 256, 64, 0.01)
 
 
-@pytest.mark.parametrize("alone", [True, False])
-def test_contests(alone: bool) -> None:
-    """The quick bench leaves out the contest for which there is no aim."""
-    names = [*contests(Plan(peers_alone=alone))]
-    always = ["batches of 120", "best batch", "1000 singly", "best singly", "callers"]
-    assert names == ["sequential"] * alone + always + ["sequential reads"] * alone
-    assert not quick(Plan()).peers_alone
+def test_the_quick_bench_has_all_contests() -> None:
+    many = ["batches of 120", "best batch", "1000 singly", "best singly", "callers"]
+    assert [*contests(quick(Plan()))] == ["sequential", *many, "sequential reads"]
 
 
 class Members(BaseHTTPRequestHandler):

@@ -69,7 +69,16 @@ def plain(name: str, value: float, unit: Unit = Unit.SECONDS) -> Results:
 def everything(speed: float) -> dict[str, Results]:
     steps = [Step(load, min(load, 70_000), latency(0.005 * (1 + load / 30_000)), 0, {}) for load in (1e4, 5e4, 9e4)]
     entrants = [
-        Entrant(contest, system, str(shape), [speed * (30_000 if system == "rayraft" else 10_000)], latency(0.02), 0)
+        Entrant(
+            contest,
+            system,
+            str(shape),
+            [speed * (30_000 if system == "rayraft" else 10_000)],
+            latency(0.02),
+            0,
+            [0.02],
+            [0.04],
+        )
         for contest, shapes in contests(Plan()).items()
         for system, shape in shapes.items()
     ]
@@ -272,7 +281,7 @@ def test_replay_is_the_slope(report: Report) -> None:
 def test_aims_are_judged(report: Report) -> None:
     report.repeats = [everything(1.0)]
     judged = {aim.what: (aim.measure(report), aim.met(aim.measure(report) or 0)) for aim in aims(Plan())}
-    assert judged["batches of 120 puts / etcd's"] == (pytest.approx(3.0), True)
+    assert judged["batches of 120 puts / etcd's"] == (pytest.approx(3.0), False)
     assert judged["best batch / etcd's best"] == (pytest.approx(3.0), False)
     assert judged["single puts from one thread / pipe"] == (pytest.approx(0.8), True)
     assert judged["64 threads, each with one put at a time"] == (9_000, False)

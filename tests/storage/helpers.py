@@ -51,7 +51,8 @@ def raw(path: Path) -> Iterator[Rdict]:
 def start(body: str, *arguments: object) -> subprocess.Popen[str]:
     """Run Python source in a new process. It finds ``store``, opened at its first argument."""
     head = (
-        "import os, sys\n"
+        "import importlib.util as u, os, sys\n"
+        "sys.modules['rayraft'] = u.module_from_spec(u.find_spec('rayraft'))\n"  # spares the import of Ray
         "from tests.storage.helpers import *\n"
         "from rayraft.raft.types import HardState, SnapshotMeta\n"
         "path = Path(sys.argv[1])\n"

@@ -36,7 +36,6 @@ def quick(plan: Plan) -> Plan:
         group_sizes=(3, 5, 7),
         group_pipes=False,
         read_kinds=("linearizable", "lease"),
-        peers_alone=False,
         recovery_parts=(0.02, 1.0),
         snapshots=1,
         turns=1,
@@ -62,6 +61,7 @@ SYNCED: Final[Term] = "synced writes", lambda settings: settings["settings"]["fs
 THREE_NODES: Final = _exactly("3 nodes", "nodes", 3)
 PUTS: Final = _exactly(f"{PUT_BYTES}-byte values", "value_size", None, PUT_BYTES)
 CALLERS: Final = _exactly("64 callers", "callers", 64)
+OUTSTANDING: Final = _exactly("10,000 calls under way", "outstanding", 10_000)
 BATCHES: Final[Term] = "8 batches of 2,000", lambda found: (found["in_flight"], found["batch"]) == (8, 2_000)
 RECORDS: Final = _at_least(16_000, "records", "records")  # with fewer the batches are smaller
 GROUP_SIZES: Final[Term] = "groups of 3, 5 and 7 nodes", lambda settings: {3, 5, 7} <= {*settings["group_sizes"]}
@@ -113,13 +113,17 @@ class Aim:
 def aims(plan: Plan) -> list[Aim]:
     times, per_second, seconds = Unit.RATIO, Unit.PER_SECOND, Unit.SECONDS
     batches = f"batches of {plan.peer_batch}"
-    single, callers = (*LOADED, _exactly("10,000 calls under way", "outstanding", 10_000)), (*LOADED, CALLERS)
+    single, callers = (*LOADED, OUTSTANDING), (*LOADED, CALLERS)
     one_by_one = (*GROUP, _at_least(600, "commands", "sequential"))
     best, etcds = (*PEERS, BATCHES), "peers.1000_singly.etcd.rate"
     return [
-        Aim(f"{batches} puts / etcd's", 2, True, times, f"peers.{batches.replace(' ', '_')}.etcd.ours",
+        Aim("sequential put, p50 / etcd's", 0.6, False, times, "peers.sequential.etcd.ours_p50", PEERS, "etcd"),
+        Aim("sequential put, p99 / etcd's", 0.4, False, times, "peers.sequential.etcd.ours_p99", PEERS, "etcd"),
+        Aim("single puts from one thread / etcd's 1000 clients", 12, True, times, "peers.best_singly.etcd.ours",
+            (*PEERS, OUTSTANDING), "etcd"),
+        Aim(f"{batches} puts / etcd's", 4.5, True, times, f"peers.{batches.replace(' ', '_')}.etcd.ours",
             (*PEERS, _exactly("batches of 120", "peer_batch", 120)), "etcd"),
-        Aim("best batch / etcd's best", 4, True, times, "peers.best_of_etcd", best, "etcd"),
+        Aim("best batch / etcd's best", 6, True, times, "peers.best_of_etcd", best, "etcd"),
         Aim("best batch / etcd's 1000 single clients", 15, True, times, f"peers.best_batch.rayraft.rate / {etcds}",
             best, "etcd"),
         Aim("best batch / PySyncObj's best", 12, True, times, "peers.best_of_PySyncObj", best, "PySyncObj"),

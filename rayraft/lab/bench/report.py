@@ -186,6 +186,7 @@ def settings_of(plan: Plan) -> dict[str, Any]:
     return {
         **found,
         "workloads": [workload.name for workload in plan.workloads],
+        "peers_alone": True,  # a name that the JSON has promised
         "data_dir": disks["data_dir"],
         "file_system": file_system(directory),
     }

@@ -195,6 +195,9 @@ class World:
     1. One world at a time is in place in a process: imports and pickles find its modules.
     2. Each world makes a module once, when it is first imported.
     3. Modules that this process has imported already are used as they are, if all of them were made of the same text.
+
+    A process for each version would not do. An upgrade is an entry of the log: all nodes would restart at the same
+    moment, and again at each replay. And a migration that fails must leave the old object as it was.
     """
 
     def __init__(self, sources: Mapping[str, Source]) -> None:

@@ -43,16 +43,14 @@ def contests(plan: Plan) -> dict[str, dict[str, Shape]]:
     packs, wide = Shape(plan.in_flight, plan.peer_batch), Shape(8 * plan.in_flight, plan.peer_batch)
     best, single = Shape(plan.in_flight, plan.many), Shape(1000)
     awaited = Shape(plan.callers, awaited=True)  # rayraft's callers are coroutines
-    alone = {"sequential": dict.fromkeys((OURS, "etcd", "PySyncObj"), Shape(1))}
-    reads = {"sequential reads": dict.fromkeys((OURS, "etcd"), Shape(1, reads=True))}
     return {
-        **(alone if plan.peers_alone else {}),
+        "sequential": dict.fromkeys((OURS, "etcd", "PySyncObj"), Shape(1)),
         f"batches of {plan.peer_batch}": dict.fromkeys((OURS, COMMANDS, "etcd"), packs),
         "best batch": {OURS: best, COMMANDS: Shape(plan.in_flight, plan.batch), "etcd": wide},
         "1000 singly": dict.fromkeys((OURS, "etcd", "PySyncObj"), single),
         "best singly": {OURS: Shape(plan.outstanding), "etcd": single, "PySyncObj": Shape(10_000)},
         "callers": {OURS: awaited, "etcd": Shape(plan.callers)},
-        **(reads if plan.peers_alone else {}),  # reads what was put before
+        "sequential reads": dict.fromkeys((OURS, "etcd"), Shape(1, reads=True)),  # reads what was put before
     }
 
 

@@ -125,7 +125,6 @@ class Plan:
     read_kinds: tuple[str, ...] = ("linearizable", "lease", "follower", "stale")
     snapshots: int = 5
     recovery_parts: tuple[float, ...] = (0.05, 0.25, 0.5, 1.0)  # parts of them since the last snapshot, at each kill
-    peers_alone: bool = True  # whether peers are also measured with one command at a time
     peer_batch: int = 120  # puts in a transaction of etcd, whose default limit is 128
     turns: int = 3  # how often systems are measured in turn, at least; all turns of one take `seconds`
     disks: Disks = field(default_factory=Disks)
