@@ -42,7 +42,7 @@ def test_a_transaction_larger_than_the_keys_is_refused(client: Path, monkeypatch
     monkeypatch.setattr("rayraft.lab.bench.peers._first_line", lambda *_: "none runs")
     monkeypatch.setattr("rayraft.lab.bench.peers.leader_of", min)
     nobody = Etcd(["http://127.0.0.1:9"], client, [])
-    with pytest.raises(RayraftError, match="120 puts need as many keys, not 64"):
+    with pytest.raises(RayraftError, match="120 puts in a transaction need as many keys, not 64"):
         nobody.put(Shape(8, 120), 256, 64, 0.01)
 
 
