@@ -55,7 +55,7 @@ class DemoPlan:
         )
         return [
             Load(workload, self.records, Style.PIPELINED, self.outstanding, seconds=seconds, seed=self.seed)
-            for workload, seconds in reversed(chosen.items())
+            for workload, seconds in chosen.items()
         ]
 
 
