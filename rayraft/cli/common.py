@@ -102,17 +102,6 @@ AsJson = Annotated[bool, flag("--json", help="Print JSON, for programs.")]
 Yes = Annotated[bool, flag("--yes", help="Do not ask for confirmation.")]
 
 
-def connect_coordinator(name: str, query: str, what: str) -> rayraft.Handle:
-    """Return the handle of a coordinator that is new enough to have ``query``, which is about ``what``."""
-    handle = rayraft.connect(name)
-    if query not in handle._group.queries:
-        raise BadConfiguration(
-            f"{name!r} has no {what}: its object is no rayraft.Coordinator, or one of an earlier version, which "
-            f"`rayraft upgrade {name} rayraft:Coordinator` replaces"
-        )
-    return handle
-
-
 def find_class(path: str) -> type:
     """Return the class ``module:Class``; like `python`, look for the module in this directory, too.
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import Address, AsJson, Group, app, command, connect_coordinator, help_of
+from rayraft.cli.common import Address, AsJson, Group, app, command, help_of
 from rayraft.cli.coordination import COORDINATE
 from rayraft.client.handle import Handle
 from rayraft.console import format_duration, make_console, table
@@ -47,7 +47,13 @@ def events_of_runs(name: str) -> list[Happened]:
 
 
 def _connect(name: str) -> Handle:
-    return connect_coordinator(name, "runs", "runs")
+    handle = connect(name)
+    if "runs" not in handle._group.queries:
+        raise BadConfiguration(
+            f"{name!r} has no runs: its object is no rayraft.Coordinator, or one of an earlier version, which `rayraft "
+            f"upgrade {name} rayraft:Coordinator` replaces"
+        )
+    return handle
 
 
 def _known(handle: Handle, run: str) -> Flow:

@@ -9,12 +9,13 @@ from typing import Annotated, Any, Literal
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import Address, AsJson, Group, app, command, connect_coordinator, help_of
+from rayraft.cli.common import Address, AsJson, Group, app, command, help_of
 from rayraft.cli.coordination import COORDINATE
 from rayraft.client.handle import Handle
 from rayraft.console import format_duration, make_console, table
 from rayraft.coordination.tasks import Failure
 from rayraft.errors import BadConfiguration
+from rayraft.ray.connecting import connect
 from rayraft.ray.session import ray_session
 
 KINDS = ("queue", "progress", "flow")
@@ -31,7 +32,13 @@ Place = Annotated[
 
 
 def _connect(name: str) -> Handle:
-    return connect_coordinator(name, "failed", "jobs that can fail")
+    handle = connect(name)
+    if "failed" not in handle._group.queries:
+        raise BadConfiguration(
+            f"{name!r} has no jobs that can fail: its object is no rayraft.Coordinator, or one of an earlier version, "
+            f"which `rayraft upgrade {name} rayraft:Coordinator` replaces"
+        )
+    return handle
 
 
 def _check(place: str) -> str:

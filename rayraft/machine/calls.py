@@ -131,9 +131,7 @@ def encode_call(
     """Encode a call. Raise BadCall when an argument cannot be serialised. ``sealed``: of `SealedArguments`."""
     is_plain = not kwargs
     for each in args:
-        if type(each) not in PLAIN and not is_flat(each):
-            is_plain = False
-            break
+        is_plain = is_plain and (type(each) in PLAIN or is_flat(each))
     if sealed and not is_plain:
         args = tuple(seal(method, place, argument, sealed) for place, argument in enumerate(args))
         kwargs = {name: seal(method, name, argument, sealed) for name, argument in kwargs.items()}

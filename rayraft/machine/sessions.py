@@ -21,7 +21,7 @@ class Session(msgspec.Struct, array_like=True):
     replies: dict[int, bytes] = msgspec.field(default_factory=dict)
     used: int = 0  # the log's time when it was opened, or when its last request was applied
     ttl: int = DEFAULT_TTL_MS
-    confirmed: int = 0  # the client has all replies up to this number
+    confirmed: int = -1  # the client has all replies up to this number; -1 in a table of an older version
     over: bool = False  # a request was refused because its keys are in another group: later ones are, too
 
     @property
@@ -80,7 +80,7 @@ class SessionTable:
 
         It lives for ``ttl`` ms of the log's time after its last use; 0 stands for `DEFAULT_TTL_MS`.
         """
-        opened = self._sessions[session] = Session(used=self.time, ttl=ttl or DEFAULT_TTL_MS)
+        opened = self._sessions[session] = Session(used=self.time, ttl=ttl or DEFAULT_TTL_MS, confirmed=0)
         heappush(self._alarms, (opened.deadline, session))
         while len(self._sessions) > self._max_sessions:
             self.close(next(iter(self._sessions)))
@@ -148,6 +148,9 @@ class SessionTable:
     def load(self, data: bytes) -> None:
         dump = msgspec.msgpack.decode(data, type=Dump)
         self.time, self._sessions = dump.time, dict(dump.sessions)
+        for _, known in dump.sessions:
+            if known.confirmed < 0:
+                known.confirmed = min(known.replies, default=known.applied + 1) - 1
         self._kept = {session: _size(known) for session, known in dump.sessions if known.replies}
         self._kept_bytes = sum(self._kept.values())
         self._shed()

@@ -10,11 +10,7 @@ from rayraft.machine.calls import encode_refusal
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.raft import Raft
-from rayraft.raft.types import (
-    AnyMessage,
-    Entry,
-    NodeId,
-)
+from rayraft.raft.types import AnyMessage, Entry, NodeId
 from rayraft.replica.applying import Applying, Halted
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.config import ReplicaConfig

@@ -100,10 +100,14 @@ def test_the_digest_tells_tables_apart_and_ignores_how_a_reply_was_pickled_and_w
 
 
 OLDER_DIGEST = "00522b08c914741a0efaba67e61be841"
+OLDER_DUMP = "92cd04b09292cf800000000000000794018101c40178cd04b0cd01f4920594068205c402723506c4027236cd04b0ce0036ee80"
 
 
 def check_an_older_log_still_agrees() -> None:
-    """An older version has computed its digests, and a node that replays the log compares them."""
+    """An older version, which did not keep ``confirmed``, has computed its digests.
+
+    A node that replays the log compares them.
+    """
     table = SessionTable()
     table.advance(1000)
     long, brief = 5, 2**63 + 7
@@ -117,7 +121,7 @@ def check_an_older_log_still_agrees() -> None:
     table.record(RequestHeader(long, 5, 4), b"r5")
     table.record(RequestHeader(long, 6, 4), b"r6")
     older = SessionTable()
-    older.load(table.dump())
+    older.load(bytes.fromhex(OLDER_DUMP))
     for each in (table, older):
         each.check()
         assert each.digest().hex() == OLDER_DIGEST

@@ -159,7 +159,7 @@ def ask(nodes: dict[int, Any], method: str, *_: Any) -> dict[int, Any]:
 
 
 def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(
-    monkeypatch: pytest.MonkeyPatch, patience: float = 30.0
+    monkeypatch: pytest.MonkeyPatch, patience: float = 5.0
 ) -> None:
     node = AlwaysSaving()
     found = object.__new__(group.GroupActors)

@@ -291,6 +291,7 @@ class Writer:
                     results.append(put(name, value))
                 except Exception as error:
                     results.append(self._refused(error))
+                if self._run.over:
                     break
             if len(flight) * len(puts.names) >= self._load.width:
                 self._take_set(*flight.popleft())
