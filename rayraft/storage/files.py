@@ -2,8 +2,8 @@
 
 What a node's directory holds after a loss of power:
 
-1. ``identity``, ``class``, ``founding-class``, ``places``, ``left-host`` and whole snapshots are as they were written
-   last, or as before: they are synced under another name first.
+1. ``identity``, ``class``, ``founding-class``, ``places`` and whole snapshots are as they were written last, or as
+   before: they are synced under another name first.
 2. The log has all that was synced (see `tail`), and its guard an older mark or none.
 3. ``events`` may lack lines, or have zeros in their place. ``applying`` may be older (see `deaths`).
 4. Snapshots that are half saved or half received may hold anything. The former are removed, the latter verified.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import shutil
 import signal
 import socket
 import threading
@@ -22,6 +23,7 @@ from rayraft.ray.operate.resuming import hosts_for
 from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.line import LineEnded, PipeEnd
+from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec, Vitals
 from tests.ray.support import wait_until
@@ -63,6 +65,23 @@ def test_a_group_is_well_if_the_hosts_of_all_nodes_say_the_same() -> None:
     assert not Groups((), {("kv#0", 1): (host, vitals)}).is_well("kv#0"), "a member is missing"
     assert not Groups([("kv#0", 2)], {("kv#0", 1): (host, vitals)}).is_well("kv#0"), "nobody knows of node 2"
     assert not Groups((), {("kv#0", 1): (host, None), ("kv#0", 2): (host, None)}).is_well("kv#0")
+
+
+def test_a_tombstone_is_of_one_node_and_one_host_and_stays(tmp_path: Path) -> None:
+    one, eleven = (
+        NodeSpec("kv#1", node, str(tmp_path / f"shard-1/node-{node}"), b"", Settings().replica_config(node))
+        for node in (1, 11)
+    )
+    Path(eleven.directory).mkdir(parents=True)
+    write_tombstone(eleven, "aaaa")
+    with (tmp_path / "ended-nodes").open("ab") as file:
+        file.write(b"cccc kv\0\0\0")  # after a loss of power
+    write_tombstone(eleven, "bbbb")
+    assert [has_tombstone(eleven, host) for host in ("aaaa", "bbbb", "cccc")] == [True, True, False]
+    assert not has_tombstone(one, "aaaa")
+    assert not os.listdir(eleven.directory), "a node can still be founded there"
+    (Path(eleven.directory) / "left-host").write_text("cccc")  # as commit 62b379c does
+    assert has_tombstone(eleven, "cccc")
 
 
 class Ends:
@@ -161,6 +180,22 @@ def test_the_life_of_nodes_with_hosts(ray_cluster: None, tmp_path: Path) -> None
     assert kv.count() == 100
     kv.cluster.shutdown()
     assert not [name for name in actor_names() if name.startswith("hosted")]
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_a_restarted_host_revives_no_node_whatever_became_of_it(ray_cluster: None, tmp_path: Path) -> None:
+    kv: Any = rayraft.start(rayraft.KeyValue, name="ended", shards=3, nodes=1, data_dir=tmp_path, supervise=False)
+    try:
+        for shards in (1, 3, 1):  # a second host starts and ends groups 1 and 2
+            kv.cluster.reshard(shards)
+        shutil.rmtree(tmp_path / "shard-2")
+        before, first = processes(kv)[0, 1], kv.cluster.groups[0]
+        ray.kill(first.actor(1), no_restart=False)
+        wait_until(lambda: getattr(first.reports()[1], "pid", before) != before, 60.0, "the host")
+        assert [name for name in list_groups() if name.startswith("ended#")] == ["ended#0"]
+    finally:
+        kv.cluster.shutdown()
 
 
 @pytest.mark.cluster

@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import ray
@@ -24,14 +23,13 @@ from rayraft.ray.names import Key, node_handle
 from rayraft.ray.offers import Offer
 from rayraft.ray.process.hosting.guest import TELL_SECONDS, be_node
 from rayraft.ray.process.hosting.line import PipeEnd
+from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
 from rayraft.ray.process.priority import take_niceness
 from rayraft.ray.process.runtime import GREET_SECONDS
 from rayraft.ray.spec import NodeSpec, Vitals
-from rayraft.storage.files import write_file
 from rayraft.versions import pickled_as
 
 LONGEST_PATH = 60  # of the directory with the socket of the fork server, whose path may have 107 characters
-LEFT_FILE = "left-host"  # in a node's directory: the last host that has ended it
 THREADS = 8  # for what the nodes ask of Ray
 SHORT_LIFE, LONGEST_PAUSE = 5.0, 30.0  # seconds: a process that ended sooner is started again after a pause
 FRESH_SECONDS = 3 * TELL_SECONDS  # for which a node is taken to be as it was
@@ -57,17 +55,10 @@ class Host:
             take_niceness(specs[0].niceness)
         if len(tempfile.gettempdir()) > LONGEST_PATH:
             tempfile.tempdir = "/tmp"
-        specs = [spec for spec in specs if not self._has_left(spec)]
+        specs = [spec for spec in specs if not has_tombstone(spec, name)]
         address, services = ray.util.get_node_ip_address(), RayServices()
         self._nodes = {(spec.group, spec.node_id): NodeProcess(spec, address, services) for spec in specs}
         threading.Thread(target=_end_with_main_thread, name="rayraft-end", daemon=True).start()
-
-    def _has_left(self, spec: NodeSpec) -> bool:
-        """Return whether `end` has named the node: it may have another actor since."""
-        try:
-            return (Path(spec.directory) / LEFT_FILE).read_text() == self._name
-        except OSError:
-            return False
 
     async def call(self, group: str, node: NodeId, method: str, *arguments: Any) -> Any:
         """Have a node carry out one of its methods (`rayraft.ray.node.Node`)."""
@@ -88,9 +79,8 @@ class Host:
     async def end(self, group: str, node: NodeId) -> int:
         """End a node for good. Returns how many others there are."""
         if (found := self._nodes.pop((group, node), None)) is not None:
+            await asyncio.to_thread(write_tombstone, found.spec, self._name)  # first: this process may die meanwhile
             await asyncio.to_thread(found.end)
-            with contextlib.suppress(OSError):  # without its directory there is nothing that could start again
-                write_file(Path(found.spec.directory) / LEFT_FILE, self._name.encode())
         return len(self._nodes)
 
 
