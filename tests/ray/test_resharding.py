@@ -18,7 +18,7 @@ from rayraft import BadConfiguration, KeyValue
 from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.operate import resuming
 from rayraft.ray.spread import balancer
-from rayraft.ray.spread.cluster import ShardedCluster
+from rayraft.ray.spread.cluster import ShardedCluster, end_empty_groups
 from tests.ray.support import wait_until
 from tests.ray.test_sharding import Bank, options
 from tests.spread.support import side_by_side
@@ -140,3 +140,20 @@ def test_the_supervisor_finishes_what_was_interrupted(options: dict[str, Any], m
     )
     assert kv.count() == len(KEYS)
     assert Path(options["data_dir"], "shard-3").is_dir()
+
+
+@pytest.mark.long
+def test_nodes_that_replay_their_logs_hide_no_group_and_have_none_ended(
+    ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kv: Any = rayraft.start(rayraft.KeyValue, name="replay", shards=1, nodes=1, data_dir=tmp_path, supervise=False)
+    try:
+        for shards in (2, 1):
+            old = ray.get(kv.cluster.groups[0].actor(1).sharding.remote())
+            kv.cluster.reshard(shards)
+            with monkeypatch.context() as patch:
+                patch.setattr("rayraft.ray.spread.cluster.gather", lambda *_, old=old: {1: old})
+                end_empty_groups("replay")
+                assert list(kv.cluster.groups) == list(range(shards))
+    finally:
+        kv.cluster.shutdown()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -11,15 +12,17 @@ from typing import Any, TypeVar
 
 import cloudpickle
 
+from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, NoSuchGroup
+from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.marks import marked_methods, route_of
 from rayraft.machine.moving import TABLE
 from rayraft.machine.routes import MAX_SHARDS, Route
 from rayraft.machine.table import Table
 from rayraft.raft.types import NodeId
+from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.cluster import Cluster, Found, Passed, end_supervisor, find_cluster
 from rayraft.ray.names import SHARD_DIRECTORY, find_nodes, list_groups, number_of, shard_name, shards_in
 from rayraft.ray.operate.actors import gather, seconds_left, side_by_side
@@ -82,8 +85,11 @@ def end_empty_groups(name: str) -> None:
 
     Such a program may have a command under way. It learns at its next call that the keys are elsewhere.
     """
-    table = ShardedCluster(name).table()
-    for number in shards_in(list_groups(), name)[::-1]:
+    cluster, numbers = ShardedCluster(name), shards_in(list_groups(), name)
+    if all(number < cluster.table().groups for number in numbers):
+        return
+    table = cluster._newest_table()  # by an old one, a group with keys would be ended
+    for number in numbers[::-1]:
         if table.settled and number >= table.groups:
             group = Cluster(shard_name(name, number), find_nodes(shard_name(name, number)))
             if not any(status.sessions for status in running(group.reports()).values()):
@@ -140,6 +146,16 @@ def _connect(name: str, number: int, config: ClientConfig) -> Handle:
     return Cluster(group, find_nodes(group)).handle(config, DEFAULT_TIMEOUT_S)
 
 
+def _leaders_table(name: str, founded: int, timeout_s: float) -> Table:
+    """Ask the leader of the first group who has which keys. Raises NoSuchGroup, NoQuorum."""
+    first = shard_name(name, 0)
+    client = Client(RayEndpoints(first, find_nodes(first)), ClientConfig())
+    try:
+        return stored(client.query(encode_call(TABLE, (), {}), timeout_s).result(), founded)
+    finally:
+        client.end_session_and_close()
+
+
 def connect_sharded(name: str, config: ClientConfig, timeout_s: float) -> ShardedHandle:
     """Return a handle of an object that is spread over groups. Raises NoSuchGroup, NoQuorum."""
     cluster = ShardedCluster(name)
@@ -169,11 +185,15 @@ class ShardedCluster:
             known = [answer for answer in answers if not isinstance(answer, Exception) and answer[0]]
             tables = [(stored(part.get("table", b""), part["of"]), part["of"], routes) for part, routes in known]
             if tables:
-                return max(tables, key=lambda found: found[0].version)  # a node may be behind
+                table, founded, routes = max(tables, key=lambda found: found[0].version)
+                if len(table.joined) != len(running):  # all of them may be behind, as while they replay their logs
+                    with contextlib.suppress(RayraftError):
+                        table = _leaders_table(self.name, founded, 5.0)
+                return table, founded, routes
         raise NoQuorum(f"no node of {self.name!r} answers")
 
     def table(self) -> Table:
-        """Return which group has which keys, as far as the first node to answer knows."""
+        """Return which group has which keys, as far as the nodes that answer know."""
         return self._parts[0]
 
     def routes(self) -> dict[str, Route]:
@@ -197,16 +217,15 @@ class ShardedCluster:
 
     @cached_property
     def _groups(self) -> dict[int, Cluster]:
-        for last in (False, False, False, True):
-            names, groups = {number: shard_name(self.name, number) for number in self.numbers}, list_groups()
-            try:
-                return {number: Cluster(name, find_nodes(name, groups)) for number, name in names.items()}
-            except NoSuchGroup:  # one without keys has just ended, and the node that was asked did not know it
-                if last:
-                    raise
-                time.sleep(0.2)
-                vars(self).pop("_parts", None)
-        raise AssertionError("the last attempt returns or raises")
+        try:
+            return self._find_groups()
+        except NoSuchGroup:  # one without keys may just have ended
+            self.look_again()
+            return self._find_groups()
+
+    def _find_groups(self) -> dict[int, Cluster]:
+        names, groups = {number: shard_name(self.name, number) for number in self.numbers}, list_groups()
+        return {number: Cluster(name, find_nodes(name, groups)) for number, name in names.items()}
 
     def __getattr__(self, name: str) -> Any:
         """Have the group do what `Cluster` can do for one, if there is only one."""
@@ -327,14 +346,8 @@ class ShardedCluster:
         return headers
 
     def _newest_table(self) -> Table:
-        """Ask the leader of the first group who has which keys."""
         self.look_again()
-        handle = _connect(self.name, 0, ClientConfig())
-        try:
-            client, _ = handle._access.client(handle._timeout_s)
-            return stored(client.query(encode_call(TABLE, (), {}), handle._timeout_s).result(), self._parts[1])
-        finally:
-            handle.close()
+        return _leaders_table(self.name, self._parts[1], DEFAULT_TIMEOUT_S)
 
     def shutdown(self, timeout_s: float = 30.0) -> None:
         """End all groups. Their data stays, and `rayraft.start` resumes from it."""
