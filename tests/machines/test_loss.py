@@ -33,7 +33,7 @@ def test_machine_of_the_leader_lost_and_back(group: Group) -> None:
     group.wait_until(lambda: 2 in group.now(), "the lost machine's node does not come back")
     back = group.now()[2]
     assert (back.node, back.state) == (old.node, "running")
-    assert back.first <= old.commit, "it resumes from its disk"
+    assert back.last >= old.commit, "it resumes from its disk"
     group.wait_until_whole()
     assert_nothing_lost(group)
 

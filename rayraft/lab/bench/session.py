@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import ray
-from ray.exceptions import RayError
 from rich.console import Console
 
 from rayraft.client.handle import Handle
 from rayraft.console import make_console
-from rayraft.errors import RayraftError
 from rayraft.lab.bench.progress import Stage
 from rayraft.machine.keyvalue import KeyValue
+from rayraft.ray.operate.actors import gather
+from rayraft.ray.placement import Place
 from rayraft.ray.session import ray_session
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
@@ -69,6 +69,18 @@ class Disks:
         finally:
             if not self.keep:
                 shutil.rmtree(path, ignore_errors=True)
+                _delete_elsewhere(str(path))
+
+
+def _delete_elsewhere(path: str) -> None:
+    """Delete a directory on all other machines: a node that is down cannot say where it has lived."""
+    nodes, here = ray.nodes() if ray.is_initialized() else [], os.uname().nodename
+    others = {node["NodeManagerAddress"] for node in nodes if node["Alive"] and node["NodeManagerHostname"] != here}
+    delete = ray.remote(num_cpus=0)(lambda: shutil.rmtree(path, ignore_errors=True))
+    tasks = {address: delete.options(**Place("", address).options()).remote() for address in others}
+    for address, error in gather(tasks, ELSEWHERE_SECONDS).items():
+        if error is not None:
+            logging.getLogger("rayraft").warning("%s may be left on %s: delete it there (%s)", path, address, error)
 
 
 @contextlib.contextmanager
@@ -83,18 +95,7 @@ def store(disks: Disks, *, nodes: int, settings: Settings | None = None, machine
         try:
             yield handle
         finally:
-            elsewhere = [] if disks.keep else _reports_from_elsewhere(handle)
             handle.cluster.shutdown()
-            for report in elsewhere:
-                with contextlib.suppress(RayError, RayraftError):  # that machine may be gone
-                    on_machine_of(report, shutil.rmtree, str(directory), True)
-
-
-def _reports_from_elsewhere(handle: Handle) -> list[NodeReport]:
-    """Return the reports of the nodes on other machines, whose data `Disks.directory` does not delete."""
-    with contextlib.suppress(RayError, RayraftError):
-        return [report for report in reports_of(handle) if report.host != os.uname().nodename]
-    return []
 
 
 def file_system(path: Path) -> str:
