@@ -470,11 +470,11 @@ def spread() -> None:
 
 
 def resharded() -> None:
-    """Keys have gone to a second group and come back."""
+    """Keys have gone to two more groups, which share a host, and come back."""
     group = Shard("spread#0", rayraft.KeyValue, nodes=1, settings=rayraft.Settings(snapshot_trailing=0))
     whole = rayraft.connect("spread")
     whole.options(in_parts=True).put_many({f"key-{number}": number for number in range(20)})
-    whole.cluster.reshard(2)
+    whole.cluster.reshard(3)
     whole.put("key-3", "new")
     whole.cluster.reshard(1)
     group.snapshot()

@@ -16,9 +16,12 @@ from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.modules import use_files
 from rayraft.machine.requests import Status, encode_request
 from rayraft.machine.sessions import Dump
+from rayraft.ray.process.hosting.tombstones import has_tombstone
+from rayraft.ray.settings import Settings
+from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import read_places
 from rayraft.storage.journal import EVENTS_FILE, read_events
-from tests.releases.calls import outcome_of, without_words
+from tests.releases.calls import HERE, outcome_of, without_words
 from tests.releases.support import Disk, Founding, Sample, StoredGroup, plant, replayed, samples, users_code
 from tests.replica.support import Caller
 
@@ -171,3 +174,10 @@ def check_state(group: StoredGroup, found: dict[str, Any]) -> None:
     machine = group.elect().machine.machine
     assert (machine.cls.__name__, machine.version) == (found["class"], found["version"])  # type: ignore[attr-defined]
     assert found["methods"].items() <= machine.methods.items()  # type: ignore[attr-defined]
+
+
+def test_stored_tombstones_are_read(tmp_path: Path) -> None:
+    Sample(HERE / "cc34b9c" / "resharded.tar.xz", {}).unpack(tmp_path)
+    config = Settings().replica_config(1)
+    specs = [NodeSpec(f"spread#{n}", 1, str(tmp_path / f"whole/shard-{n}/node-1"), b"", config) for n in range(3)]
+    assert [has_tombstone(spec, "cfb8ba2e42c31da4") for spec in specs] == [False, True, True]
