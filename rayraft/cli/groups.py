@@ -76,7 +76,7 @@ def status(name: Group, address: Address = None, as_json: AsJson = False) -> Non
             add_node(found, columns, row)
         out.print(found)
     for nodes, line in troubles(rows, reports):
-        out.print(tell_trouble(nodes, line), highlight=False, soft_wrap=True)
+        out.print(format_trouble(nodes, line), highlight=False, soft_wrap=True)
     for line in _supervisor_lines(watch, {row["node"] for row in rows if row["state"] == NodeState.RUNNING.value}):
         out.print(f"supervisor: {escape(line)}", highlight=False, soft_wrap=True)
 
@@ -100,7 +100,7 @@ def _show_spread(
     out.print(found)
     for group, reports in groups.items():
         for nodes_with_it, line in troubles(rows[group], reports):
-            out.print(f"{escape(group)}: {tell_trouble(nodes_with_it, line)}", highlight=False, soft_wrap=True)
+            out.print(f"{escape(group)}: {format_trouble(nodes_with_it, line)}", highlight=False, soft_wrap=True)
     for group in rows:
         if number_of(group) >= wanted:
             out.print(f"{escape(group)} ends when it has no keys left, and no program is connected to it")
@@ -251,7 +251,7 @@ def add_node(found: Table, columns: Sequence[str], row: Mapping[str, Any]) -> No
     found.add_row(*(_cell(column, row[column]) for column in columns), style=style)
 
 
-def tell_trouble(nodes: Sequence[int], line: str) -> str:
+def format_trouble(nodes: Sequence[int], line: str) -> str:
     """Return a problem and the nodes that have it, with rich's markup."""
     names = f"node {nodes[0]}" if len(nodes) == 1 else f"nodes {', '.join(map(str, nodes))}"
     return f"[red]{names}:[/] {escape(line)}"

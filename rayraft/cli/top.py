@@ -13,7 +13,7 @@ from rich.markup import escape
 from rich.text import Text
 
 from rayraft.cli.common import OPERATE, Address, Group, command
-from rayraft.cli.groups import add_node, leader_of, status_rows, tell_trouble, troubles
+from rayraft.cli.groups import add_node, format_trouble, leader_of, status_rows, troubles
 from rayraft.cli.looks import Reports
 from rayraft.console import format_duration, format_rate, format_size, make_console, table
 from rayraft.errors import RayraftError
@@ -115,7 +115,7 @@ def page_of_groups(name: str, before: Mapping[str, Reports], now: Mapping[str, R
         )
         if leader is None:
             leaderless.append(group)
-        wrong += [f"{escape(group)}: {tell_trouble(*trouble)}" for trouble in troubles(rows, look.reports)]
+        wrong += [f"{escape(group)}: {format_trouble(*trouble)}" for trouble in troubles(rows, look.reports)]
     said = f"{len(now)} groups answer {format_rate(commands)} commands and {format_rate(reads)} reads"
     if leaderless:
         said += f"; no leader, so no service: {', '.join(leaderless)}"
@@ -136,7 +136,7 @@ def page(name: str, before: Reports, now: Reports) -> Lines:
     lines: list[Any] = [Text(f"{time.strftime('%H:%M:%S')}  {name}: {_headline(rows, before, now)}")]
     lines += [Text(steps)] if (steps := _steps(now)) else []
     lines.append(found)
-    lines += [Text.from_markup(tell_trouble(nodes, line)) for nodes, line in troubles(rows, now.reports)]
+    lines += [Text.from_markup(format_trouble(nodes, line)) for nodes, line in troubles(rows, now.reports)]
     return Lines(*lines)
 
 

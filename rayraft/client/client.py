@@ -14,7 +14,7 @@ from rayraft.client.gathering import FOREVER, LATER, NOW
 from rayraft.client.hints import too_large
 from rayraft.client.lane import Lane
 from rayraft.client.pipeline import Pipeline
-from rayraft.client.polls import Polls, Take
+from rayraft.client.polls import OnNews, Polls
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace
@@ -114,14 +114,14 @@ class Client:
                 raise
         return result
 
-    def poll(self, poll: Poll, take: Take) -> Callable[[], None]:
-        """Ask the group for events. ``take`` gets the answer, in any thread. Return a function that withdraws the poll.
+    def poll(self, poll: Poll, on_news: OnNews) -> Callable[[], None]:
+        """Ask the group for events. ``on_news`` gets the answer, in any thread.
 
-        Raise ClientClosed.
+        Return a function that withdraws the poll. Raise ClientClosed.
         """
         with self._pipeline.lock:
             self._get_ready()
-            opened = self._polls.add(poll, take)
+            opened = self._polls.add(poll, on_news)
 
         def withdraw() -> None:
             with self._pipeline.lock:
@@ -239,7 +239,7 @@ class Client:
             pipeline.end_session()
             self._error, self.moved = Elsewhere(), True
         for poll in polls:
-            poll.take(Elsewhere())
+            poll.on_news(Elsewhere())
         self._worker.wake()
         return taken
 
@@ -322,7 +322,7 @@ class Client:
                 self.close(error)
                 return None
         for poll in in_vain:
-            poll.take(self._endpoints.gone or ClientClosed("the group was shut down"))
+            poll.on_news(self._endpoints.gone or ClientClosed("the group was shut down"))
         return due
 
     def _ends(self, now: float) -> float:
@@ -408,7 +408,7 @@ class Client:
             else:
                 packet.fail(self._refusal)
         for poll in polls:
-            poll.take(self._refusal)
+            poll.on_news(self._refusal)
         self._worker.wake()
 
     def close(self, error: BaseException | None = None) -> None:
@@ -426,7 +426,7 @@ class Client:
         for packet in packets:
             packet.fail(error)
         for poll in polls:
-            poll.take(error)
+            poll.on_news(error)
         self._worker.wake()
         if not self._keeps_links:
             self._endpoints.close()
@@ -451,11 +451,11 @@ def all_clients() -> list[Client]:
     return list(_clients)
 
 
-def _leave_clients_behind() -> None:
+def _abandon_clients() -> None:
     """Abandon the clients in a forked child, which has none of their threads, and where locks may be held for ever."""
     for client in list(_clients):
         client.abandon()
 
 
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
-os.register_at_fork(after_in_child=_leave_clients_behind)
+os.register_at_fork(after_in_child=_abandon_clients)

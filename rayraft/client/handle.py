@@ -16,7 +16,7 @@ from rayraft.client.hints import no_attribute_to_set, not_a_container, refuse_aw
 from rayraft.client.identity import this_process
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Result
-from rayraft.client.trace import CommandTrace, Take, Trace, taker
+from rayraft.client.trace import CommandTrace, OnTrace, Trace, trace_callback
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call, encode_fenced
@@ -128,9 +128,9 @@ class Access:
             if mailbox is None:
                 held[0].end_session_and_close()
             else:
-                held[0].retire(mailbox.leave_all)
+                held[0].retire(mailbox.release_all)
         elif mailbox is not None:
-            mailbox.leave_all()
+            mailbox.release_all()
 
 
 class Handle:
@@ -153,7 +153,7 @@ class Handle:
         timeout_s: float = DEFAULT_TIMEOUT_S,
         reads: Reads = LINEARIZABLE,
         fence: str = "",
-        trace: Take | None = None,
+        trace: OnTrace | None = None,
     ) -> None:
         self._access = access
         self._group = group
@@ -209,8 +209,8 @@ class Handle:
             read = "stale"
         reads = self._reads if read is None else Reads.of(read, max_staleness_s)
         fence = self._fence if fence is None else _fence_of(fence)
-        take = self._trace if trace is None else taker(trace)
-        return type(self)(self._access, self._group, timeout_s, reads, fence, take)
+        on_trace = self._trace if trace is None else trace_callback(trace)
+        return type(self)(self._access, self._group, timeout_s, reads, fence, on_trace)
 
     def _of_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
         """Return the handle of the group that announces the changes of a key, or of all keys that begin so.
@@ -391,19 +391,19 @@ class Method:
 class TracedCommand(Method):
     """A command that tells where its time goes."""
 
-    __slots__ = ("_take",)
+    __slots__ = ("_on_trace",)
 
-    def __init__(self, handle: Handle, name: str, take: Take) -> None:
+    def __init__(self, handle: Handle, name: str, on_trace: OnTrace) -> None:
         super().__init__(handle, name, is_command=True)
-        self._take = take
+        self._on_trace = on_trace
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
-        return self._begin(CommandTrace(self._name, self._take, waits=False), args, kwargs)
+        return self._begin(CommandTrace(self._name, self._on_trace, waits=False), args, kwargs)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if running_loop() is not None:
             refuse_await(sys._getframe(1), self._name)
-        tracing = CommandTrace(self._name, self._take, waits=True)
+        tracing = CommandTrace(self._name, self._on_trace, waits=True)
         try:
             return self._begin(tracing, args, kwargs).result()
         finally:

@@ -50,6 +50,8 @@ OPENING = -1  # the number in `Lane.sent` of the request that opens the session
 class Pipeline:
     """Carries packets to the group and their answers back. Call its methods with ``lock`` held.
 
+    Only `_on_answer` and `_on_watch` are called without it, in any thread.
+
     1. The requests of a session are numbered 1, 2, 3, … in the order of the calls. Each keeps its bytes and its number
        through every retry, so the machine applies it once.
     2. A request that was sent is repeated until it is answered or `end` is called, even if its callers gave up: the
@@ -93,7 +95,7 @@ class Pipeline:
         self._session = NEW_SESSION
         self._session_used = self._now = clock()  # ``_now`` is when commands were looked through last
         self._renewed = False  # the session replaces a forgotten one, and nothing has been answered in it yet
-        self._next_tend = FOREVER  # when `send_due` is called next, if nobody wakes its thread before
+        self._next_due = FOREVER  # when `send_due` is called next, if nobody wakes its thread before
 
     def add_lane(self, reads: Reads) -> Lane:
         """Return a new lane for queries. Each distinct ``max_staleness_s`` needs one, so drop idle ones if many."""
@@ -113,7 +115,7 @@ class Pipeline:
             packets += [*lane.waiting, lane.filling]
         return packets
 
-    # --- sending ------------------------------------------------------------------------------------------------------
+    # --- the way of a request that is answered ------------------------------------------------------------------------
 
     def pump(self, lane: Lane, awaited: Packet | None = None) -> None:
         """Send every request that `Lane.next_packets` lets go now. The caller will wait for ``awaited`` at once."""
@@ -132,6 +134,13 @@ class Pipeline:
             if lane.reads is None and self._session == NEW_SESSION:
                 break  # the last request was answered at once: the group has forgotten this session
             self._number_and_send(lane, packets, awaited)
+
+    def _has_session(self) -> bool:
+        lane = self.commands
+        idle = 0.0 if self._session == NEW_SESSION or lane.sent else self._now - self._session_used
+        if idle > self._config.session_ttl / 2:  # the group may be about to forget it
+            self._session, lane.last_number = NEW_SESSION, 0
+        return self._session != NEW_SESSION
 
     def _number_and_send(self, lane: Lane, packets: list[Packet], awaited: Packet | None) -> None:
         calls: list[bytes] = []
@@ -159,50 +168,6 @@ class Pipeline:
             lane.waiting.popleft()
         self._send(lane, sent, awaited)
 
-    def repair(self, ended: Sent | None = None) -> None:
-        """Repair everything after Ctrl-C at any place, so that the thread which calls `send_due` can go on.
-
-        This works everything out anew from what is certain: `Lane.sent` and the outcomes of requests. ``ended`` is a
-        request that may be in no lane any more. If Ctrl-C interrupts the repair, it can be repeated.
-        """
-        with self.lock:
-            for lane in self.lanes():
-                for sent in lane.sent.values():
-                    sent.hand_out()
-                under_way = [packet for sent in lane.sent.values() for packet in sent.packets]
-                lane.sent = {number: sent for number, sent in lane.sent.items() if sent.outcome is None}
-                lane.last_number = max(lane.last_number, *lane.sent, 0)
-                lane.waiting = deque(packet for packet in lane.waiting if not packet.done and packet not in under_way)
-                if lane.filling in (*lane.waiting, *under_way):
-                    lane.filling = Packet(self.trouble)
-            if ended is not None:
-                ended.hand_out()
-            self.room.recount(self.packets())
-        self._wake()
-
-    def _has_session(self) -> bool:
-        lane = self.commands
-        idle = 0.0 if self._session == NEW_SESSION or lane.sent else self._now - self._session_used
-        if idle > self._config.session_ttl / 2:  # the group may be about to forget it
-            self._session, lane.last_number = NEW_SESSION, 0
-        return self._session != NEW_SESSION
-
-    def _open_session(self) -> None:
-        if OPENING in self.commands.sent:
-            return
-        nonce = random.SystemRandom().getrandbits(63)
-        opening = encode_opening(nonce, int(self._config.session_ttl * 1000))
-        sent = self.commands.sent[OPENING] = Sent(OPENING, [], opening, self._clock())
-        self._send(self.commands, sent)
-
-    def _choose_node(self, sent: Sent, now: float) -> NodeId:
-        """Return the node that is to answer a query which any node can answer."""
-        if sent.too_stale:
-            leader = self.tracker.target(now)
-            if leader == self.tracker.leader and leader not in sent.too_stale:
-                return leader
-        return self.tracker.anyone(now, but=sent.too_stale)
-
     def _send(self, lane: Lane, sent: Sent, awaited: Packet | None = None) -> None:
         now = time.monotonic()
         sent.attempt += 1
@@ -227,50 +192,9 @@ class Pipeline:
                 call.detach()
         if sent.attempt == attempt and sent.node != NO_NODE:  # else an answer has come already
             sent.due = now + patience
-        if sent.due < self._next_tend:  # the client's thread must wake up in time to repeat the request
-            self._next_tend = sent.due
+        if sent.due < self._next_due:  # the client's thread must wake up in time to repeat the request
+            self._next_due = sent.due
             self._wake()
-
-    def send_due(self, now: float, latest: float) -> float:
-        """Send what is due, and return when to call this again, which is ``latest`` at the latest."""
-        due = latest
-        for lane in self.lanes():
-            for number, sent in sorted(lane.sent.items()):
-                if sent.due <= now and lane.sent.get(number) is sent:  # not answered while the others were sent
-                    if lane.reads is not None and sent.is_given_up(now):
-                        self._fail(lane, sent, self.trouble.timeout(UNANSWERED, NOT_AGAIN, outcome_known=True))
-                        continue
-                    if sent.node != NO_NODE:  # the node did not answer in time, so another one may lead by now
-                        self.trouble.lost(sent.node)
-                        self.tracker.failed(sent.node, now)
-                    self._send(lane, sent)
-            self.pump(lane)
-            due = min(due, lane.gathering.until, *(sent.due for sent in lane.sent.values()))
-        for node in self.tracker.watches_due(now):
-            self.tracker.watch(node, now, self._on_watch)
-        self._next_tend = min(due, self.tracker.next_watch)
-        return self._next_tend
-
-    def end_session(self) -> None:
-        """Tell the group once that the session has ended. If that fails, the group keeps it for its time to live."""
-        if self._session != NEW_SESSION:
-            node = self.tracker.target(time.monotonic())
-            call = self._endpoints.submit(node, encode_ending(self._session), lambda _: None)
-            if call is not None:
-                call.detach()
-            self._session = NEW_SESSION
-
-    def end(self) -> list[Packet]:
-        """Stop sending and repeating. Return the packets that have no answer."""
-        packets = self.packets()
-        for lane in self.lanes():
-            lane.sent.clear()
-            lane.waiting.clear()
-            lane.filling = Packet()
-        self.room.recount(())
-        return packets
-
-    # --- answers: `_on_answer` and `_on_watch` are called in any thread, without the lock -----------------------------
 
     def _on_answer(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> None:
         try:
@@ -324,6 +248,62 @@ class Pipeline:
         if calls > 1 or gathering.has_work:
             gathering.begin(sum(packet.awaited for packet in sent.packets), calls, time.monotonic())
         return bool(lane.waiting or lane.filling.calls or self.wakes_always or gathering.expected)
+
+    # --- repeating, and finding the leader ----------------------------------------------------------------------------
+
+    def send_due(self, now: float, latest: float) -> float:
+        """Send what is due, and return when to call this again, which is ``latest`` at the latest."""
+        due = latest
+        for lane in self.lanes():
+            for number, sent in sorted(lane.sent.items()):
+                if sent.due <= now and lane.sent.get(number) is sent:  # not answered while the others were sent
+                    if lane.reads is not None and sent.is_given_up(now):
+                        self._fail(lane, sent, self.trouble.timeout(UNANSWERED, NOT_AGAIN, outcome_known=True))
+                        continue
+                    if sent.node != NO_NODE:  # the node did not answer in time, so another one may lead by now
+                        self.trouble.lost(sent.node)
+                        self.tracker.failed(sent.node, now)
+                    self._send(lane, sent)
+            self.pump(lane)
+            due = min(due, lane.gathering.until, *(sent.due for sent in lane.sent.values()))
+        for node in self.tracker.watches_due(now):
+            self.tracker.watch(node, now, self._on_watch)
+        self._next_due = min(due, self.tracker.next_watch)
+        return self._next_due
+
+    def _choose_node(self, sent: Sent, now: float) -> NodeId:
+        """Return the node that is to answer a query which any node can answer."""
+        if sent.too_stale:
+            leader = self.tracker.target(now)
+            if leader == self.tracker.leader and leader not in sent.too_stale:
+                return leader
+        return self.tracker.anyone(now, but=sent.too_stale)
+
+    def _back_off(self, sent: Sent) -> None:
+        sent.node = NO_NODE  # no answer is outstanding
+        sent.backoff = min(sent.backoff * 2 or self._config.backoff, self._config.max_backoff)
+        sent.due = time.monotonic() + sent.backoff
+        self._wake()
+
+    def _resend_all(self) -> None:
+        """Have everything that is under way sent to the new leader, in order."""
+        now = time.monotonic()
+        for lane in self.lanes():
+            for sent in lane.sent.values():
+                if sent.node != self.tracker.leader and not lane.from_any_node:
+                    sent.due = now
+        self._wake()
+
+    def _on_watch(self, node: NodeId, answer: bytes | BaseException) -> None:
+        if isinstance(answer, ClientClosed):
+            self._on_closed(answer)
+            return
+        with self.lock:
+            if self.tracker.watched(node, answer, time.monotonic()):
+                self._resend_all()
+        self._wake()
+
+    # --- refusals -----------------------------------------------------------------------------------------------------
 
     def _on_refusal(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> None:
         with self.lock:
@@ -431,26 +411,52 @@ class Pipeline:
         self.room.free(sent.packets)
         sent.hand_out()
 
-    def _back_off(self, sent: Sent) -> None:
-        sent.node = NO_NODE  # no answer is outstanding
-        sent.backoff = min(sent.backoff * 2 or self._config.backoff, self._config.max_backoff)
-        sent.due = time.monotonic() + sent.backoff
-        self._wake()
+    # --- beginning, interruption and end ------------------------------------------------------------------------------
 
-    def _resend_all(self) -> None:
-        """Have everything that is under way sent to the new leader, in order."""
-        now = time.monotonic()
-        for lane in self.lanes():
-            for sent in lane.sent.values():
-                if sent.node != self.tracker.leader and not lane.from_any_node:
-                    sent.due = now
-        self._wake()
-
-    def _on_watch(self, node: NodeId, answer: bytes | BaseException) -> None:
-        if isinstance(answer, ClientClosed):
-            self._on_closed(answer)
+    def _open_session(self) -> None:
+        if OPENING in self.commands.sent:
             return
+        nonce = random.SystemRandom().getrandbits(63)
+        opening = encode_opening(nonce, int(self._config.session_ttl * 1000))
+        sent = self.commands.sent[OPENING] = Sent(OPENING, [], opening, self._clock())
+        self._send(self.commands, sent)
+
+    def repair(self, ended: Sent | None = None) -> None:
+        """Repair everything after Ctrl-C at any place, so that the thread which calls `send_due` can go on.
+
+        This works everything out anew from what is certain: `Lane.sent` and the outcomes of requests. ``ended`` is a
+        request that may be in no lane any more. If Ctrl-C interrupts the repair, it can be repeated.
+        """
         with self.lock:
-            if self.tracker.watched(node, answer, time.monotonic()):
-                self._resend_all()
+            for lane in self.lanes():
+                for sent in lane.sent.values():
+                    sent.hand_out()
+                under_way = [packet for sent in lane.sent.values() for packet in sent.packets]
+                lane.sent = {number: sent for number, sent in lane.sent.items() if sent.outcome is None}
+                lane.last_number = max(lane.last_number, *lane.sent, 0)
+                lane.waiting = deque(packet for packet in lane.waiting if not packet.done and packet not in under_way)
+                if lane.filling in (*lane.waiting, *under_way):
+                    lane.filling = Packet(self.trouble)
+            if ended is not None:
+                ended.hand_out()
+            self.room.recount(self.packets())
         self._wake()
+
+    def end_session(self) -> None:
+        """Tell the group once that the session has ended. If that fails, the group keeps it for its time to live."""
+        if self._session != NEW_SESSION:
+            node = self.tracker.target(time.monotonic())
+            call = self._endpoints.submit(node, encode_ending(self._session), lambda _: None)
+            if call is not None:
+                call.detach()
+            self._session = NEW_SESSION
+
+    def end(self) -> list[Packet]:
+        """Stop sending and repeating. Return the packets that have no answer."""
+        packets = self.packets()
+        for lane in self.lanes():
+            lane.sent.clear()
+            lane.waiting.clear()
+            lane.filling = Packet()
+        self.room.recount(())
+        return packets

@@ -22,7 +22,7 @@ from rayraft.raft.types import NO_NODE, NodeId
 LONGEST = 45.0  # seconds without an answer, after which a poll is sent again: a node answers each one within 30 s
 GONE_SECONDS = 10.0  # after which polls of a group that was shut down fail: it may be started again
 
-Take: TypeAlias = Callable[[News | BaseException], None]
+OnNews: TypeAlias = Callable[[News | BaseException], None]
 
 
 @dataclass(slots=True, eq=False)
@@ -30,7 +30,7 @@ class OpenPoll:
     """A poll without an answer. An answer to an earlier ``attempt`` does not count."""
 
     request: bytes
-    take: Take
+    on_news: OnNews
     node: NodeId = NO_NODE
     attempt: int = 0
     due: float = 0.0  # when to send it (again)
@@ -53,9 +53,9 @@ class Polls:
         self._open: dict[OpenPoll, None] = {}
         self._gone_since = FOREVER
 
-    def add(self, poll: Poll, take: Take) -> OpenPoll:
-        """Send a poll. ``take`` gets its answer, or why there will be none, in any thread and without the lock."""
-        opened = OpenPoll(encode(poll), take)
+    def add(self, poll: Poll, on_news: OnNews) -> OpenPoll:
+        """Send a poll. ``on_news`` gets its answer, or why there will be none, in any thread and without the lock."""
+        opened = OpenPoll(encode(poll), on_news)
         self._open[opened] = None
         self._send(opened)
         self._wake()
@@ -100,7 +100,7 @@ class Polls:
                 return
             del self._open[poll]
             self._tracker.answered(poll.node)
-        poll.take(_news(answer[1:], uptime() - poll.sent) if answer[0] == Status.OK else Elsewhere())
+        poll.on_news(_news(answer[1:], uptime() - poll.sent) if answer[0] == Status.OK else Elsewhere())
 
     def _again(self, poll: OpenPoll, answer: bytes | BaseException) -> None:
         now = time.monotonic()

@@ -60,10 +60,10 @@ class Trace:
         return f"{self.method} {1000 * self.total:.2f} ms{sent}: {steps}"
 
 
-Take: TypeAlias = Callable[[Trace], Any]
+OnTrace: TypeAlias = Callable[[Trace], Any]
 
 
-def taker(trace: Any) -> Take | None:
+def trace_callback(trace: Any) -> OnTrace | None:
     """Return what takes the traces for the option ``trace`` of a handle. Raise BadConfiguration."""
     if trace is True:
         return print
@@ -77,15 +77,15 @@ def taker(trace: Any) -> Take | None:
 class CommandTrace:
     """Measures one command while it is under way.
 
-    1. ``take`` gets the trace once: when the caller has the answer, or when the answer has come if nobody waits for it.
-       A command without an answer gives no trace.
+    1. ``on_trace`` gets the trace once: when the caller has the answer, or when the answer has come if nobody waits
+       for it. A command without an answer gives no trace.
     """
 
-    __slots__ = ("_answered", "_begun", "_encoded", "_leader", "_method", "_sent", "_take", "attempts", "waits")
+    __slots__ = ("_answered", "_begun", "_encoded", "_leader", "_method", "_on_trace", "_sent", "attempts", "waits")
 
-    def __init__(self, method: str, take: Take, *, waits: bool) -> None:
+    def __init__(self, method: str, on_trace: OnTrace, *, waits: bool) -> None:
         """``waits`` means that the caller waits for the answer, and will call `end`."""
-        self._method, self._take, self.waits = method, take, waits
+        self._method, self._on_trace, self.waits = method, on_trace, waits
         self._begun = self._encoded = self._sent = time.perf_counter()
         self._answered = 0.0
         self._leader = LeaderSteps()
@@ -111,7 +111,7 @@ class CommandTrace:
         if not self._answered:
             return
         now, leader = time.perf_counter(), self._leader
-        self._take(
+        self._on_trace(
             Trace(
                 self._method,
                 encoding=self._encoded - self._begun,

@@ -94,11 +94,11 @@ class Limits:
         self._timeout_s = timeout_s
 
     @property
-    def left(self) -> float | None:
+    def seconds_left(self) -> float | None:
         return None if self._timeout_s is None else max(0.0, self._began + self._timeout_s - time.monotonic())
 
     @property
-    def left_to_answer(self) -> float:
+    def seconds_to_answer(self) -> float:
         return max(0.001, self._began + self.answer_s - time.monotonic())
 
 

@@ -126,7 +126,7 @@ class Watch:
         """Wait for the next change and return it. Raises TimeoutError after ``timeout_s`` seconds."""
         limits = Limits(timeout_s, self._handle._timeout_s)
         if self._must_follow:
-            yield Calling(self._handle.options(timeout_s=limits.left_to_answer).follow)
+            yield Calling(self._handle.options(timeout_s=limits.seconds_to_answer).follow)
             with self._taking:
                 if self._must_follow:
                     self._must_follow = False
@@ -139,7 +139,7 @@ class Watch:
                     break
                 news = self._news
             try:
-                found: News = yield news.within(limits.left)
+                found: News = yield news.within(limits.seconds_left)
             except Elsewhere:
                 with self._taking:
                     if news is self._news:

@@ -154,16 +154,16 @@ class Flow(Structure):
         With a ``delay`` it begins so many seconds later, or at that moment.
         """
         check_delay(delay := seconds_until(delay))
-        code, keep_workers = self._packed(must=True), Either(lambda: workshop.keep_workers(self._coordinator.name))
+        code, ensure_workers = self._packed(must=True), Either(lambda: workshop.ensure_workers(self._coordinator.name))
         if self._coordinator not in _staffed:  # before the run: this process may end between the two
-            yield keep_workers
+            yield ensure_workers
             _staffed.add(self._coordinator)
         has_workers = yield Calling(self._coordinator.begin_run, self.name, code, time.time(), delay)
         self._is_fresh = False
         if has_workers is None:
             yield from self._outcome()
         elif not has_workers:
-            yield keep_workers
+            yield ensure_workers
         return self
 
     # --- to look at it, and to change it ------------------------------------------------------------------------------

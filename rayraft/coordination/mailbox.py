@@ -181,22 +181,22 @@ class Mailbox:
                 contender.deliver(None)
         for ticket, each in [*self._held.items()]:
             if getattr(each(), "place", None) == place:
-                self._take_from(ticket)
+                self._revoke(ticket)
 
     def hold(self, holding: Losable) -> None:
         """Have ``holding`` told if it is lost."""
         self._held[holding.ticket] = weakref.ref(holding)
 
-    def _take_from(self, ticket: str) -> None:
+    def _revoke(self, ticket: str) -> None:
         """Give back what the process has under a ticket, and tell the holder, if there is still one."""
         self._lose(ticket)
         self.post("leave", ticket)
 
-    def leave_all(self) -> None:
+    def release_all(self) -> None:
         """Leave every line, and give back what nobody can use any more, because the handle is closed."""
         self._fail(ClientClosed(CLOSED))
         for ticket in [*self._held]:
-            self._take_from(ticket)
+            self._revoke(ticket)
         for ticket in [*self._contenders]:
             self.give_up(ticket)
 
@@ -360,7 +360,7 @@ _helper = _Helper()
 def give_back_all() -> None:
     """Leave every line and give back everything, because this process ends, and nobody else would know that."""
     for mailbox in [*_mailboxes]:
-        mailbox.leave_all()
+        mailbox.release_all()
 
 
 def release_later(mailbox: Mailbox, ticket: str) -> None:
@@ -401,20 +401,20 @@ def request(
     it counts even if it has come late. Raise what the command raises.
     """
     limits = Limits(timeout_s, check_handle(coordinator)._timeout_s)
-    mailbox = Mailbox.of(coordinator, limits.left_to_answer)
+    mailbox = Mailbox.of(coordinator, limits.seconds_to_answer)
     if not mailbox.started.done():
         try:
-            yield mailbox.started.within(limits.left_to_answer)
+            yield mailbox.started.within(limits.seconds_to_answer)
         except TimeoutError:
             raise mailbox.silence(limits.answer_s) from None
-    group = coordinator if timeout_s is None else coordinator.options(timeout_s=limits.left_to_answer)
+    group = coordinator if timeout_s is None else coordinator.options(timeout_s=limits.seconds_to_answer)
     contender = mailbox.enter(name)
     try:
         answer = yield Calling(getattr(group, command), name, contender.ticket, *args, **kwargs)
         if answer is None:
             arrival = mailbox.arrival(contender)
             try:
-                answer = yield arrival.within(limits.left)
+                answer = yield arrival.within(limits.seconds_left)
             except TimeoutError:
                 last_s = min(coordinator._timeout_s, ANSWER_SECONDS if is_final else GOODBYE_SECONDS)
                 group = coordinator.options(timeout_s=last_s)

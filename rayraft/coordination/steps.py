@@ -91,7 +91,7 @@ class Workshop:
         # Runs a step elsewhere. Raises what that raises, or FlowStopped if its process has died.
         self.launch: Callable[[StepFunction[Any, Any], Any, Any, ThisStep], Awaitable[bytes]] = launch_here
         self.references: tuple[type, ...] = ()  # stand for a value that is elsewhere, and are others in each process
-        self.keep_workers: Callable[[str], None] = _no_workers
+        self.ensure_workers: Callable[[str], None] = _no_workers
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._process = 0

@@ -25,7 +25,7 @@ class Structure:
         """Return the handle to read with when all that this process has told the group is done."""
         group, limits = self._coordinator, Limits(None, self._coordinator._timeout_s)
         if (mailbox := group._access.mailbox) is not None and (yield from mailbox.settled(group)):
-            group = group.options(timeout_s=limits.left_to_answer)
+            group = group.options(timeout_s=limits.seconds_to_answer)
         return group
 
     def _summary(self) -> Steps[dict[str, Any]]:

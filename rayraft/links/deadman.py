@@ -35,7 +35,7 @@ class DeadManSwitch:
             socket.send_fds(self._door, [node.to_bytes(8, "little")], [sock.fileno()])
 
     def _run(self) -> None:
-        _leave_files_of_others(self._ear.fileno())
+        _unshare_files(self._ear.fileno())
         kept = defaultdict[bytes, list[int]](list)
         while True:
             node, files, _, _ = socket.recv_fds(self._ear, 8, 1)
@@ -52,7 +52,7 @@ class DeadManSwitch:
         self._door.close()
 
 
-def _leave_files_of_others(but: int) -> None:
+def _unshare_files(but: int) -> None:
     """Give this thread files of its own, the standard ones and ``but``.
 
     Where the system cannot do that, it shares those of the others. Then its connections close with theirs.

@@ -156,7 +156,7 @@ class Hub:
         if self._dropped:
             timeout_s = 0.0
         if self._greetings or self._accepts_from:
-            timeout_s = min(timeout_s, self._tend_listener())
+            timeout_s = min(timeout_s, self._expire_handshakes())
         look = self._epoll.poll
         found = look(0)
         if not found and timeout_s > 0:
@@ -263,7 +263,7 @@ class Hub:
         self._unregister(sock)
         sock.close()
 
-    def _tend_listener(self) -> float:
+    def _expire_handshakes(self) -> float:
         """End handshakes that take too long, and accept again after a pause. Return the seconds to the next check."""
         now = time.monotonic()
         for sock in [sock for sock, (_, until) in self._greetings.items() if until <= now]:

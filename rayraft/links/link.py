@@ -156,7 +156,7 @@ class Link:
             call.answer(self._explain(error))
         self._on_end(error)
 
-    def leave_to_parent(self) -> None:
+    def close_in_child(self) -> None:
         """Close this copy of the connection in a forked child. The parent goes on with its own."""
         self.lost = True
         self._sock.close()
@@ -242,11 +242,11 @@ class LinkThread:
 _links: weakref.WeakSet[Link] = weakref.WeakSet()
 
 
-def _leave_links_to_parent() -> None:
+def _close_links_in_child() -> None:
     """Close the links in a forked child, which does not have the thread, and where locks may be held for ever."""
     LinkThread._of_process, LinkThread._lock = None, threading.Lock()
     for link in list(_links):
-        link.leave_to_parent()
+        link.close_in_child()
 
 
-os.register_at_fork(after_in_child=_leave_links_to_parent)
+os.register_at_fork(after_in_child=_close_links_in_child)

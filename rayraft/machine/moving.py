@@ -15,7 +15,7 @@ import cloudpickle
 
 from rayraft.errors import BadCall
 from rayraft.machine.code.border import Name, load
-from rayraft.machine.parting import check_parts, keys_of, present, put_in, take_out
+from rayraft.machine.parting import check_parts, extract_keys, insert_keys, keys_of, present
 from rayraft.machine.services import Services
 from rayraft.machine.shards import Index, Shard
 from rayraft.machine.table import decode_table
@@ -71,12 +71,12 @@ def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> b
         return _refuse(shard, move, f"a {type(obj).__name__} {reason}")
     if shard.index is None:
         shard.index = Index(keys_of(obj))
-    keys = present(obj, shard.index.take(slots))
-    part = take_out(obj, keys)
+    keys = present(obj, shard.index.pop_slots(slots))
+    part = extract_keys(obj, keys)
     try:
         packed: bytes = cloudpickle.dumps((keys, part, services.fences()))
     except Exception as error:
-        put_in(obj, part)
+        insert_keys(obj, part)
         shard.index = None
         return _refuse(shard, move, f"what a {type(obj).__name__} has of some keys cannot be pickled: {error}")
     shard.give(move, slots, packed)
@@ -99,8 +99,8 @@ def join(services: Services, obj: Any, names: Mapping[Name, type], move: int, sl
     shard = services.shard
     if shard.begin(move):
         keys, part, fences = load(io.BytesIO(packed), names)
-        put_in(obj, part)
+        insert_keys(obj, part)
         services.join_fences(fences)
-        shard.take(move, slots)
+        shard.acquire(move, slots)
         if shard.index is not None:
             shard.index.join(keys)

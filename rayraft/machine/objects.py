@@ -328,7 +328,7 @@ class ObjectMachine:
         new = migrate(self.cls, self.pickled_state(), loaded)
         of_the_class = self._class_state.changed()
         self._adopt(loaded, Upgraded(self.version + 1, packed))
-        self._class_state.take_over(of_the_class)
+        self._class_state.inherit(of_the_class)
         self._object = new
         self._bind()
         return self.version

@@ -60,8 +60,8 @@ def present(obj: Any, keys: Iterable[Any]) -> dict[Any, None]:
     return {key: None for key in keys if any(key in part for part in parts)}
 
 
-def take_out(obj: Any, keys: Iterable[Any]) -> Any:
-    """Remove what the object has of these keys, and return it for `put_in`."""
+def extract_keys(obj: Any, keys: Iterable[Any]) -> Any:
+    """Remove what the object has of these keys, and return it for `insert_keys`."""
     if hasattr(obj, "__rayraft_leave__"):
         return obj.__rayraft_leave__(keys)
     part: dict[str, Any] = {}
@@ -75,8 +75,8 @@ def take_out(obj: Any, keys: Iterable[Any]) -> Any:
     return part
 
 
-def put_in(obj: Any, part: Any) -> None:
-    """Add what `take_out` has returned."""
+def insert_keys(obj: Any, part: Any) -> None:
+    """Add what `extract_keys` has returned."""
     if hasattr(obj, "__rayraft_join__"):
         obj.__rayraft_join__(part)
         return

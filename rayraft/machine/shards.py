@@ -104,7 +104,7 @@ class Shard:
             self.owned[slot] = False
         self.last, self.left = move, Left(move, part)
 
-    def take(self, move: int, slots: Iterable[int]) -> None:
+    def acquire(self, move: int, slots: Iterable[int]) -> None:
         assert self.owned is not None
         for slot in slots:
             self.owned[slot] = True
@@ -153,7 +153,7 @@ class Shard:
                     is_meant = call[1] in (self.last, ONLY_HERE)
                     calls[number] = decode_item(call[2]) if is_meant else [LATE]
                     continue
-            self._look_closer(calls, number, routes, names, keys)
+            self._route_call(calls, number, routes, names, keys)
         return keys
 
     def _check(self, keys: list[Any], held: Container[Any]) -> None:
@@ -174,7 +174,7 @@ class Shard:
             for key in keys:
                 self.index.add(slot_of(key), key)
 
-    def _look_closer(
+    def _route_call(
         self, calls: list[Any], number: int, routes: Mapping[str, Route], names: Mapping[Name, type], keys: list[Any]
     ) -> None:
         """Add the keys of a call that was pickled, or may have several."""
@@ -219,7 +219,7 @@ class Index:
         del self._unsorted[-count:]
         return bool(self._unsorted)
 
-    def take(self, slots: Iterable[int]) -> list[Any]:
+    def pop_slots(self, slots: Iterable[int]) -> list[Any]:
         """Remove the keys of these slots and return them."""
         self.sort(len(self._unsorted) or 1)
         return [key for slot in slots for key in self._slots.pop(slot, ())]

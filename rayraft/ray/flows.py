@@ -119,7 +119,7 @@ def work_apart(group: str, ticket: str) -> None:
 _apart = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(work_apart)
 
 
-def keep_workers(group: str) -> None:
+def ensure_workers(group: str) -> None:
     """Create the workers of a coordinator unless it has them. Ray keeps them, on any machine."""
     with creating:
         for name in worker_names(group):
@@ -135,11 +135,11 @@ def keep_workers(group: str) -> None:
             ).remote(group)
 
 
-def keep_on(coordinator: Handle) -> None:
+def resume_workers(coordinator: Handle) -> None:
     """Keep workers for a group that was started again, if there is something to do for them."""
     if "begin_run" in coordinator._group.commands and (coordinator.look(RUNS) or {}).get("kept"):
-        keep_workers(coordinator.name)
+        ensure_workers(coordinator.name)
 
 
-workshop.launch, workshop.keep_workers = launch, keep_workers
+workshop.launch, workshop.ensure_workers = launch, ensure_workers
 workshop.references = ray.ObjectRef, ray.actor.ActorHandle

@@ -22,11 +22,11 @@ from rayraft.machine.code.classes import (
     PYTHON,
     LoadedClass,
     Upgraded,
-    keep_sources,
-    kept_with,
+    attach_sources,
     load_founding,
     needs_python,
     pack_bytes,
+    sources_attached,
     unpack_class,
     with_kept,
 )
@@ -67,7 +67,7 @@ class NodeMachine(ObjectMachine):
             vars(self).pop("apply", None)
             vars(self).pop("query", None)
         if loaded.names.world is not None:
-            loaded.names.world.take_place()
+            loaded.names.world.install()
 
 
 def load_machine(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
@@ -99,7 +99,7 @@ def make_founding(founding: bytes) -> NodeMachine:
 # --- on the disk ------------------------------------------------------------------------------------------------------
 
 
-def keep_founding(directory: str, founding: bytes) -> bytes:
+def store_founding(directory: str, founding: bytes) -> bytes:
     """Store ``founding`` durably, unless the directory has a founding class already. Returns the one that is stored.
 
     ``founding`` is the pickle of (class, args, kwargs); the text of their modules is added if it lacks that. Raises
@@ -118,10 +118,10 @@ def keep_founding(directory: str, founding: bytes) -> bytes:
 
 
 def with_sources(founding: bytes) -> bytes:
-    if kept_with(founding) is not None:
+    if sources_attached(founding) is not None:
         return founding
     cls, args, kwargs = cloudpickle.loads(founding)
-    return keep_sources(founding, cls, args, kwargs)
+    return attach_sources(founding, cls, args, kwargs)
 
 
 def forget_founding(directory: str) -> None:
@@ -155,7 +155,7 @@ def founding_machine(directory: str) -> bytes | None:
         except (OSError, UpgradeFailed) as error:
             raise StorageError(f"{path} cannot be read: {error}") from error
         machine = found.pickle
-        if kept_with(machine) is None:  # stored by an old version, which kept the class without the text of its modules
+        if sources_attached(machine) is None:  # an old version has stored the class without the text of its modules
             return with_kept(machine, first_keyvalue()) if found.python == PYTHON else None
         return machine
     return None
@@ -168,7 +168,7 @@ def stand_in(kept: bytes, given: bytes) -> tuple[bytes, str]:
     no source to compare, as in a notebook.
     """
     cls, *_ = cloudpickle.loads(given)
-    old, new = kept_with(kept), kept_with(with_sources(given))
+    old, new = sources_attached(kept), sources_attached(with_sources(given))
     assert old is not None
     assert new is not None
     sources, script = unpack_sources(old.sources), unpack_sources(new.sources).get(MAIN)
@@ -185,7 +185,7 @@ def machine_of_old(machine: bytes, identity: Identity) -> tuple[bytes, bool]:
     known to be the founding class.
     """
     machine = with_sources(machine)
-    kept = kept_with(machine)
+    kept = sources_attached(machine)
     assert kept is not None
     machine = with_kept(machine, unpack_sources(kept.sources) | first_keyvalue())
     founding = identity.founding

@@ -48,11 +48,11 @@ from rayraft.ray.founding import (
     expect_upgrades,
     forget_founding,
     founding_machine,
-    keep_founding,
     load_machine,
     machine_of_old,
     make_founding,
     stand_in,
+    store_founding,
 )
 from rayraft.ray.offers import Offer
 from rayraft.ray.placement import Place
@@ -61,10 +61,10 @@ from rayraft.ray.process.diskwatch import DiskWatch, snapshot_damaged
 from rayraft.ray.process.loop import RESTART_DELAY, RaftLoop
 from rayraft.ray.process.metrics import Metrics, WaitingMetrics, resident_bytes
 from rayraft.ray.process.observer import Observer
-from rayraft.ray.process.priority import take_niceness, use_few_heaps
+from rayraft.ray.process.priority import set_niceness, use_few_heaps
 from rayraft.ray.process.runtime import InRay, Runtime
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.survey import leave_link, read_places, write_places
+from rayraft.ray.survey import create_symlink, read_places, write_places
 from rayraft.ray.wire import check_version, join
 from rayraft.replica import Replica, ReplicaStatus
 from rayraft.replica.divergence import Divergence
@@ -142,7 +142,7 @@ class Node:
         os.umask(PRIVATE_UMASK)
         use_few_heaps()
         if spec.niceness is not None:
-            take_niceness(spec.niceness)
+            set_niceness(spec.niceness)
         self._open()
         if self._may_recover():
             threading.Thread(target=self._open_again, name="rayraft-open", daemon=True).start()
@@ -187,7 +187,7 @@ class Node:
         elif machine is None:
             machine, same = machine_of_old(self._spec.machine, identity)
             if same and identity.founding is not None:
-                machine = keep_founding(directory, machine)
+                machine = store_founding(directory, machine)
                 self._identity = note_founding(directory, structs.replace(identity.founding, kept=True))
         upgraded = (Path(directory) / FOUNDING_FILE).exists()
         self._spec = replace(self._spec, machine=machine, keep_class=upgraded)
@@ -217,7 +217,7 @@ class Node:
         self._state = NodeState.RUNNING
         self._backups = BackupSource(self._spec, identity.cluster_id, loop)
         if self._spec.data_dir:
-            leave_link(self._spec.data_dir, self._spec.home, self._spec.node_id, self._spec.directory)
+            create_symlink(self._spec.data_dir, self._spec.home, self._spec.node_id, self._spec.directory)
         loop.start()
         self._watch = DiskWatch(self._spec.directory, loop, self._backups)
         self._watch.start()
@@ -308,7 +308,7 @@ class Node:
                 if self._identity.awaiting:
                     seal(self._spec.directory)  # raises an error that says why not
                 # Before sealing: a sealed disk without a log counts as lost, and one without its class may run another.
-                self._spec = replace(self._spec, machine=keep_founding(self._spec.directory, self._spec.machine))
+                self._spec = replace(self._spec, machine=store_founding(self._spec.directory, self._spec.machine))
                 loop = self._open_log(self._identity, create=True)
                 self._identity = seal(self._spec.directory, self._describe())
                 self._serve(loop, self._identity)
@@ -508,15 +508,15 @@ class Node:
             raise StorageError(f"node {self._spec.node_id} is {self._state.value}, not running")
         stores = self._identity is None or self._spec.node_id not in self._identity.witnesses
 
-        def look(_: Replica) -> tuple[bytes, int]:
+        def between_turns(_: Replica) -> tuple[bytes, int]:
             if stores:  # in this thread: meanwhile imports find the new modules, and no other thread may notice
                 load_class(packed, machine.cls)
             return machine.pickled_state(), machine.version
 
-        state, version = self._running().run(look)
+        state, version = self._running().run(between_turns)
         if stores:
             machine.rehearse(state, packed)
-        keep_founding(self._spec.directory, self._spec.machine)
+        store_founding(self._spec.directory, self._spec.machine)
         expect_upgrades(self._spec.directory)
         self._spec = replace(self._spec, keep_class=True)
         return int(version)
@@ -530,12 +530,12 @@ class Node:
         if machine is None:
             raise StorageError(f"node {self._spec.node_id} is {self._state.value}, not running")
 
-        def look(_: Replica) -> NewAttributes:
+        def between_turns(_: Replica) -> NewAttributes:
             loaded, state = load_class(packed, machine.cls), machine.state()
             with loaded.in_place():
                 return new_attributes(state, loaded, self._spec.machine)
 
-        found: NewAttributes = self._running().run(look)
+        found: NewAttributes = self._running().run(between_turns)
         return found
 
     def left_behind(self, packed: bytes) -> list[str]:

@@ -14,38 +14,38 @@ from typing import Any, TypeAlias
 import ray
 from ray.exceptions import GetTimeoutError
 
-Take: TypeAlias = Callable[[Any], None]  # gets the answer or the error
+OnEnd: TypeAlias = Callable[[Any], None]  # gets the answer or the error
 
 # After so long a thread of Ray's takes the answer: one that waits in Ray learns of nothing else meanwhile.
 WAIT_SECONDS = 0.02
 
 
 class PendingCall:
-    """One remote call. ``take`` gets its answer once, after `wait` or `detach` was called."""
+    """One remote call. ``on_end`` gets its answer once, after `wait` or `detach` was called."""
 
-    __slots__ = ("_reference", "_take")
+    __slots__ = ("_on_end", "_reference")
 
-    def __init__(self, reference: Any, take: Take) -> None:
+    def __init__(self, reference: Any, on_end: OnEnd) -> None:
         self._reference = reference
-        self._take = take
+        self._on_end = on_end
 
     def detach(self) -> None:
         """Have the answer taken in a thread of Ray's when it comes."""
-        take = self._take
+        on_end = self._on_end
         try:
             future = self._reference.future()
         except Exception as error:  # Ray is shutting down
-            take(error)
+            on_end(error)
             return
-        if is_ray_client():  # its thread must stay free: ``take`` may wait for something that comes through it
-            future.add_done_callback(lambda ended: _answers.hand_over(take, ended))
+        if is_ray_client():  # its thread must stay free: ``on_end`` may wait for something that comes through it
+            future.add_done_callback(lambda ended: _answers.hand_over(on_end, ended))
         else:
-            future.add_done_callback(lambda ended: take(_outcome(ended)))
+            future.add_done_callback(lambda ended: on_end(_outcome(ended)))
 
     def wait(self, timeout_s: float = WAIT_SECONDS) -> None:
         """Take the answer in this thread if it comes within ``timeout_s`` and `WAIT_SECONDS`; else as `detach`."""
         if not ray.is_initialized():  # waiting would quietly start a new Ray cluster
-            self._take(ConnectionError("Ray was shut down in this process"))
+            self._on_end(ConnectionError("Ray was shut down in this process"))
             return
         try:
             answer = ray.get(self._reference, timeout=min(timeout_s, WAIT_SECONDS))
@@ -57,7 +57,7 @@ class PendingCall:
         except BaseException:  # Ctrl-C: another thread may wait for the answer, too
             self.detach()
             raise
-        self._take(answer)
+        self._on_end(answer)
 
 
 def is_ray_client() -> bool:
@@ -69,12 +69,12 @@ class AnswerThread:
     """Takes answers for Ray Client, which brings all of them in one thread that must not wait."""
 
     def __init__(self) -> None:
-        self._ended: SimpleQueue[tuple[Take, Any]] = SimpleQueue()
+        self._ended: SimpleQueue[tuple[OnEnd, Any]] = SimpleQueue()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
-    def hand_over(self, take: Take, ended: Any) -> None:
-        self._ended.put((take, ended))
+    def hand_over(self, on_end: OnEnd, ended: Any) -> None:
+        self._ended.put((on_end, ended))
         with self._lock:
             if self._thread is None:
                 thread = threading.Thread(target=self._run, name="rayraft-answers", daemon=True)
@@ -83,8 +83,8 @@ class AnswerThread:
 
     def _run(self) -> None:
         while True:
-            take, ended = self._ended.get()
-            take(_outcome(ended))
+            on_end, ended = self._ended.get()
+            on_end(_outcome(ended))
 
 
 _answers = AnswerThread()

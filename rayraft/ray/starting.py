@@ -14,16 +14,16 @@ import msgspec
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration
 from rayraft.machine.calls import encode_call
-from rayraft.machine.code.class_state import class_state_told
-from rayraft.machine.code.lint import faults_told
+from rayraft.machine.code.class_state import class_state_warning
+from rayraft.machine.code.lint import faults_warning
 from rayraft.machine.moving import SHARD, TABLE
 from rayraft.ray.cluster import Origin, end_supervisor, ensure_ray, is_own_ray
-from rayraft.ray.flows import keep_on
+from rayraft.ray.flows import resume_workers
 from rayraft.ray.names import SHARD_DIRECTORY, list_groups, shard_name, shards_in
 from rayraft.ray.notices import warn_once
 from rayraft.ray.operate.actors import side_by_side
-from rayraft.ray.operate.attaching import attach, take_over
-from rayraft.ray.operate.homes import in_use, is_whole, look_at_disks
+from rayraft.ray.operate.attaching import attach, reconcile_code
+from rayraft.ray.operate.homes import in_use, is_whole, survey_disks
 from rayraft.ray.operate.resuming import Begun, begin, end_begun, finish
 from rayraft.ray.operate.start_options import StartOptions, check_arguments
 from rayraft.ray.placement import PlacementLike
@@ -103,7 +103,7 @@ def start(
 
 def bring_up(wanted: StartOptions, shards: int | None) -> Handle:
     """Do what `start` does, with arguments that are checked."""
-    for told in (class_state_told(wanted.cls), faults_told(wanted.cls)):
+    for told in (class_state_warning(wanted.cls), faults_warning(wanted.cls)):
         if told:
             warn_once(told, told)
     ensure_ray()
@@ -118,7 +118,7 @@ def bring_up(wanted: StartOptions, shards: int | None) -> Handle:
         return _start_group(wanted, _deadline(wanted))
     if shards is None and not there:
         deadline = _deadline(wanted)
-        disks = look_at_disks(wanted, deadline)
+        disks = survey_disks(wanted, deadline)
         if not disks.shards:
             return _start_group(wanted, deadline, begin([wanted], deadline, [disks]).get(wanted.name))
         if wanted.plant is not None:
@@ -145,9 +145,9 @@ def _start_group(wanted: StartOptions, deadline: float, begun: Begun | None = No
     assert found is not None
     log.log(logging.WARNING if found.lost else logging.INFO, "%r: %s", cluster.name, found)
     if found.origin is not Origin.NEW:
-        take_over(cluster, found, wanted, deadline)
+        reconcile_code(cluster, found, wanted, deadline)
     handle = cluster.handle(wanted.settings.client, wanted.timeout_s)
-    keep_on(handle)
+    resume_workers(handle)
     return handle
 
 

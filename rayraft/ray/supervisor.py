@@ -21,7 +21,7 @@ from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, NoQuorum, NoSu
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.draining import leaving
-from rayraft.ray.flows import keep_workers
+from rayraft.ray.flows import ensure_workers
 from rayraft.ray.names import (
     NAMESPACE,
     Groups,
@@ -177,7 +177,7 @@ class GroupSupervisor:
         there = [name in groups.actors for name in worker_names(self._group)]
         self._has_workers |= any(there)
         if self._has_workers and not all(there) and not self._stopped.is_set():
-            keep_workers(self._group)
+            ensure_workers(self._group)
 
     def _is_calm(self) -> bool:
         """Return whether nobody need ask the nodes: all was well lately, and still is as far as their hosts know."""
@@ -285,10 +285,10 @@ class Inspection:
         self._machines = alive_machines(self._pattern.placement.label)
         self._leader = leader.leader if leader is not None else NO_NODE
         self._places = places_of(self._reports.values())
-        self._look_at_disks()
+        self._find_unmarked_disks()
         self.view = self._view(leader is not None, time.monotonic())
         if leader is not None and any(set(self._places) - set(r.places) for r in self._reports.values() if r.replica):
-            self._members.tell_places({})
+            self._members.publish_places({})
 
     def _learn_specs(self) -> None:
         """Ask each node once what it was started with."""
@@ -299,7 +299,7 @@ class Inspection:
         if not specs:
             raise NoQuorum(f"no node of {self._cluster.name!r} answers")
 
-    def _look_at_disks(self) -> None:
+    def _find_unmarked_disks(self) -> None:
         """Find the disks of removed nodes that are not marked as such, whenever a machine has come up."""
         up = frozenset(machine.place for machine in self._machines)
         identity = next((report.identity for report in self._reports.values() if report.identity is not None), None)

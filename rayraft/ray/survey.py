@@ -263,7 +263,7 @@ def examine(data_dir: str, *, insist: bool = False) -> Answer:
 
     Raises PermissionError if ``insist``: what cannot be read is not missing.
     """
-    directories = look(data_dir, insist=insist)
+    directories = read_directories(data_dir, insist=insist)
     used = [found.directory for found in directories if found.identity is not None]
     shards = [int(match[1]) + 1 for name in _names_in(data_dir) if (match := _SHARD.fullmatch(name))]
     beside = _names_in(Path(data_dir).parent) if _SHARD.fullmatch(Path(data_dir).name) else []
@@ -285,7 +285,7 @@ def _names_in(directory: str | Path, *, insist: bool = False) -> list[str]:
         return []
 
 
-def look(data_dir: str, *, insist: bool = False) -> list[NodeDirectory]:
+def read_directories(data_dir: str, *, insist: bool = False) -> list[NodeDirectory]:
     """Return the directories of nodes under ``data_dir`` on this machine, by the identities in them.
 
     If the directory ``node-3`` has the disk of node 4, it belongs to node 4: a new disk may have been mounted in the
@@ -293,7 +293,7 @@ def look(data_dir: str, *, insist: bool = False) -> list[NodeDirectory]:
     node has promised since.
     """
     numbers = sorted(int(name[5:]) for name in _names_in(data_dir, insist=insist) if _NODE.fullmatch(name))
-    return _each_once([_look_at(Path(data_dir) / f"node-{number}", number, insist) for number in numbers])
+    return _each_once([_read_directory(Path(data_dir) / f"node-{number}", number, insist) for number in numbers])
 
 
 def _aside(data_dir: str) -> dict[NodeId, str]:
@@ -305,7 +305,7 @@ def _aside(data_dir: str) -> dict[NodeId, str]:
     return found
 
 
-def _look_at(path: Path, number: int, insist: bool) -> NodeDirectory:
+def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
     identity, unclear, file = None, False, 0
     try:
         identity = read_identity(path)
@@ -342,7 +342,7 @@ def _each_once(found: Sequence[NodeDirectory]) -> list[NodeDirectory]:
     return best
 
 
-def leave_link(data_dir: str, place: Place, node: NodeId, directory: str) -> None:
+def create_symlink(data_dir: str, place: Place, node: NodeId, directory: str) -> None:
     """Link to a disk that lies elsewhere from under ``data_dir``: only there do a cold start and `recover` look."""
     link = Path(directory_of(data_dir, place, node))
     with contextlib.suppress(OSError):  # it exists, or the disk itself is there; or an operator has to create it

@@ -11,7 +11,7 @@ from rayraft.raft.log import RaftLog
 from rayraft.raft.repairs import Repair, decode_repair
 from rayraft.raft.types import Entry, EntryKind
 from rayraft.replica.status import Stuck
-from rayraft.replica.stepwise import apply_call_by_call, call_at, tell_call, upgrade
+from rayraft.replica.stepwise import apply_call_by_call, call_at, format_call, upgrade
 from rayraft.storage.deaths import Deaths
 
 MAX_DEATHS = 3  # of processes at one entry; after the second the fatal call is known
@@ -102,7 +102,7 @@ class Applying:
 
     def _why_stuck(self, entry: Entry) -> Stuck:
         place = self._deaths.place
-        command = "a command (which one is not known)" if place is None else tell_call(call_at(entry, place))
+        command = "a command (which one is not known)" if place is None else format_call(call_at(entry, place))
         return Stuck(entry.index, place, command, self._deaths.count, self._deaths.reached)
 
     def _acquit(self) -> None:

@@ -171,7 +171,7 @@ class StateCheck:
         self._count_from(entry.index)
         if self.trusted:
             self._wait(self._place() * STAGGER)
-            self.take_turn()
+            self.begin_if_its_turn()
         else:
             self._newest.digests[self._raft.id] = None
         return None
@@ -194,7 +194,7 @@ class StateCheck:
     def _release_apply(self) -> None:
         self._newest.turn, self._raft.apply_limit = None, UNBOUNDED
 
-    def take_turn(self) -> None:
+    def begin_if_its_turn(self) -> None:
         """Begin with the digest if it is this node's turn. A node that has just won an election does not wait."""
         turn = self._newest.turn
         if turn is not None and (self._raft.now >= turn or self._raft.is_leader):

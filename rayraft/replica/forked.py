@@ -132,7 +132,7 @@ def fork(work: Callable[[], bytes]) -> Copy:
             _end_with(node)
             _close_all_but(pipe_end)
             _be_quiet()
-            _take_turns(node)
+            _wait_for_other_copies(node)
             os.write(pipe_end, _DONE + work())
         except BaseException as error:
             os.write(pipe_end, _FAILED + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT])
@@ -184,7 +184,7 @@ def _be_quiet() -> None:
     os.nice(NICENESS)
 
 
-def _take_turns(node: int) -> None:
+def _wait_for_other_copies(node: int) -> None:
     """Wait until no other copy works on this machine: many at once leave no processor for commits, nor for syncs."""
     with contextlib.suppress(OSError):  # nothing depends on taking turns
         lock = os.open(tempfile.gettempdir(), os.O_RDONLY)  # every copy finds this; locked until this process ends

@@ -50,6 +50,10 @@ class Halting:
     _led_since: float = 0.0
     _investigated: int = 0  # the index of the divergence that was last investigated
 
+    def check(self) -> None:
+        """Raise AssertionError unless invariant 1 holds. `Replica.check` sees to the second."""
+        assert (self.rebuild is None) == (self.halted is None), f"halted: {self.halted}, rebuild: {self.rebuild} (1)"
+
     # --- comparing states ---------------------------------------------------------------------------------------------
 
     def compare_states(self) -> bool:
@@ -63,7 +67,7 @@ class Halting:
         return False
 
     def send_digest(self) -> None:
-        self._state_check.take_turn()
+        self._state_check.begin_if_its_turn()
         report = self._state_check.report()
         if report is not None:
             self._send([report])

@@ -141,7 +141,7 @@ class Replica:
             self.raft, machine, store, snapshots, self._applying, self.compaction, self._halting, self._sender,
             self.counters, transport.send, self._admission.prune,
         )  # fmt: skip
-        self._takers: dict[type, Callable[[Any], None]] = {
+        self._handlers: dict[type, Callable[[Any], None]] = {
             InstallSnapshot: self._exchange.on_chunk,
             InstallSnapshotResponse: self._exchange.on_response,
             SnapshotRequest: self._exchange.on_request,
@@ -299,7 +299,7 @@ class Replica:
 
     def receive(self, message: AnyMessage) -> None:
         """Take in a message from another node. Most are for the core."""
-        self._takers.get(type(message), self.raft.step)(message)
+        self._handlers.get(type(message), self.raft.step)(message)
 
     # --- the turn -----------------------------------------------------------------------------------------------------
 
@@ -323,7 +323,7 @@ class Replica:
         raft, reading = self.raft, self._reading
         while True:
             if self._requests:
-                self._take_requests()
+                self._propose_requests()
             if self._halting.halted is not None:
                 reading.refuse_all(self._halting.refusal())
             elif reading.arrived:
@@ -375,7 +375,7 @@ class Replica:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def _take_requests(self) -> None:
+    def _propose_requests(self) -> None:
         """Put the requests that have arrived into the log."""
         if self._holding():
             return
@@ -509,6 +509,13 @@ class Replica:
         requests, self._requests = self._requests, []
         for _, answer in requests:
             answer(data)
+
+    def check(self) -> None:
+        """Raise AssertionError unless the invariants of its parts hold. Call it between two turns."""
+        self.raft.check()
+        self.machine.sessions.check()
+        self._halting.check()
+        assert self.halted is None or not (self.open_requests or self.open_polls), "somebody waits at a halted node"
 
     def close(self) -> None:
         """Stop the work that goes on between turns, and release the disk."""

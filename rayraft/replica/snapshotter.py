@@ -131,10 +131,10 @@ class ForkSnapshotter:
         if done:
             self.close()
             return child.meta
-        self._look_at(child)
+        self._end_if_hung(child)
         return None
 
-    def _look_at(self, child: SaveProcess) -> None:
+    def _end_if_hung(self, child: SaveProcess) -> None:
         """End a child that hangs. A large state takes its time, so a child hangs only if it writes nothing more."""
         saved = self._store.half_saved(child.meta, child.copy.pid)
         if saved != child.saved:

@@ -92,7 +92,7 @@ def call_at(entry: Entry, place: Place) -> bytes:
     return request_commands(decode_batch(entry.data).requests[request])[number]
 
 
-def tell_call(call: bytes) -> str:
+def format_call(call: bytes) -> str:
     """Return a call as Python code, without running any code that its arguments may bring along."""
     item = decode_item(call)
     if type(item) is not bytes:
@@ -121,6 +121,6 @@ def _cancel_if_due(machine: StateMachine, call: bytes) -> None:
 
 def _skipped(call: bytes) -> CommandFailed:
     return CommandFailed(
-        f"{tell_call(call)} was skipped by an operator, because it ended the process of every node that applied it: it "
-        "has changed nothing"
+        f"{format_call(call)} was skipped by an operator, because it ended the process of every node that applied it: "
+        "it has changed nothing"
     )

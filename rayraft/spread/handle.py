@@ -421,7 +421,7 @@ class ShardedBatch:
                 batch.__exit__(kind, error, trace)
             except Elsewhere:
                 batch._packet.collecting = False
-                self._handle._router.take_in(None, batch._packet)
+                self._handle._router.reroute(None, batch._packet)
                 batch._wait()
 
     def __getattr__(self, name: str) -> Callable[..., Result]:

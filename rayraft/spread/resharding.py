@@ -38,7 +38,7 @@ class Pause(NamedTuple):
 
 
 Steps: TypeAlias = Generator[Order | Start | Pause, Any, Table]
-Tell: TypeAlias = Callable[[Table], None]
+OnProgress: TypeAlias = Callable[[Table], None]
 
 
 def stored(data: bytes, groups: int) -> Table:
@@ -50,12 +50,12 @@ def reshard(
     founded: int,
     groups: int,
     clock: Callable[[], float],
-    tell: Tell = lambda table: None,
+    on_progress: OnProgress = lambda table: None,
     first_slots: int = FIRST_SLOTS,
 ) -> Steps:
     """Spread the keys evenly over ``groups`` groups. Return the table at the end.
 
-    ``founded`` is how many there were at first. ``tell`` is called after each move, and the first one is of
+    ``founded`` is how many there were at first. ``on_progress`` is called after each move, and the first one is of
     ``first_slots``. Raises BadConfiguration if somebody else wants another number meanwhile, and BadCall if the object
     cannot give keys away now.
     """
@@ -95,7 +95,7 @@ def reshard(
         took = clock() - begun
         factor = 2.0 if len(part) < SMALL_PART else min(2.0, MOVE_SECONDS / max(took, 1e-6))
         slots = max(1, int(slots * factor))
-        tell(table)
+        on_progress(table)
         yield Pause(took)
     for number in range(len(table.joined)):
         yield Order(number, FORGET, (table.last,))

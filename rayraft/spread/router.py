@@ -147,7 +147,7 @@ class Router:
                 outcome_known=True,
             )
 
-    def take_in(self, reads: Reads | None, packet: Packet) -> None:
+    def reroute(self, reads: Reads | None, packet: Packet) -> None:
         """Send a packet for which the client of its group has taken no more calls."""
         packet.close()
         # No later call of this thread may go before it.
@@ -157,7 +157,7 @@ class Router:
         """Send a call as soon as it is known who has its keys."""
         packet = Packet()
         result = packet.add(call, timeout_s)
-        self.take_in(reads, packet)
+        self.reroute(reads, packet)
         return result
 
     # --- who has what -------------------------------------------------------------------------------------------------

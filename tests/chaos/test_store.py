@@ -5,7 +5,7 @@ from __future__ import annotations
 from rayraft.lab.chaos.store import VERSIONS, CountingStore, Store
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE, ObjectMachine
-from rayraft.machine.parting import put_in, take_out
+from rayraft.machine.parting import extract_keys, insert_keys
 from tests.machine.support import ask, restored, run, saved
 
 
@@ -25,7 +25,7 @@ def test_keys_go_to_another_group_with_their_lists_and_counts() -> None:
     for key in ("a", "b"):
         old.append(key, 1)
         old.append(key, 2)
-    put_in(new, take_out(old, ["a"]))
+    insert_keys(new, extract_keys(old, ["a"]))
     assert new.__getstate__() == {"data": {"a": (1, 2)}, "changes": {"a": 2}}
     assert old.__getstate__() == {"data": {"b": (1, 2)}, "changes": {"b": 2}}
 

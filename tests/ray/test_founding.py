@@ -25,12 +25,12 @@ from rayraft.ray.founding import (
     expect_upgrades,
     forget_founding,
     founding_machine,
-    keep_founding,
     make_founding,
     stand_in,
+    store_founding,
     with_sources,
 )
-from rayraft.ray.survey import look
+from rayraft.ray.survey import read_directories
 from rayraft.storage.identity import FoundingClass, create_identity, seal
 from tests.machine.support import run, saved
 from tests.machine.test_upgrade import Purse, Wallet
@@ -39,7 +39,7 @@ HEAD = """
 import sys
 import cloudpickle
 from rayraft.ray import founding
-from rayraft.ray.founding import founding_machine, keep_founding, make_founding
+from rayraft.ray.founding import founding_machine, store_founding, make_founding
 from tests.machine.support import run
 from tests.machine.test_upgrade import Purse
 """
@@ -97,7 +97,7 @@ def files(tmp_path: Path) -> Files:
     return Files(tmp_path)
 
 
-KEEP = "import tally; keep_founding(sys.argv[1], cloudpickle.dumps((tally.Tally, (), {})))"
+KEEP = "import tally; store_founding(sys.argv[1], cloudpickle.dumps((tally.Tally, (), {})))"
 ADD = """
 machine = make_founding(founding_machine(sys.argv[1]))
 print(run(machine, "add", 5), machine.cls.__module__, machine.cls.add.__globals__["__file__"])
@@ -110,19 +110,19 @@ def test_the_founding_class_outlives_its_files(files: Files) -> None:
     files.write(TALLY.replace("FACTOR\n", "0\n"), WORTH.replace("* 1", "* 100").replace("= 1", "= 100"))
     assert files.run(ADD) == f"5 tally {files.directory}/tally.py"
     files.write("raise SystemError", "raise SystemError")
-    again = "keep_founding(sys.argv[1], cloudpickle.dumps((Purse, (), {})))"
+    again = "store_founding(sys.argv[1], cloudpickle.dumps((Purse, (), {})))"
     assert files.run(again + ADD).startswith("5 tally"), "another class does not replace it"
 
 
 def test_a_class_that_is_not_kept_is_noticed(files: Files) -> None:
-    files.run(KEEP.replace("keep_founding", "founding.with_sources = lambda machine: machine; keep_founding"))
+    files.run(KEEP.replace("store_founding", "founding.with_sources = lambda machine: machine; store_founding"))
     files.write(TALLY, WORTH.replace("* 1", "* 100"))
     assert not files.run(ADD).startswith("5 tally")
 
 
 def test_nothing_is_kept_before_the_founding(tmp_path: Path) -> None:
     assert founding_machine(str(tmp_path)) is None
-    keep_founding(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
+    store_founding(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
     assert founding_machine(str(tmp_path)) is not None
     forget_founding(str(tmp_path))
     assert founding_machine(str(tmp_path)) is None
@@ -182,7 +182,7 @@ def test_where_the_log_begins_after_an_upgrade_the_founding_class_does_not_matte
 
 
 def test_a_damaged_founding_class_is_an_error(tmp_path: Path) -> None:
-    keep_founding(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
+    store_founding(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
     content = bytearray((tmp_path / CLASS_FILE).read_bytes())
     content[len(content) // 2] ^= 1
     (tmp_path / CLASS_FILE).write_bytes(content)
@@ -237,11 +237,11 @@ def test_what_lies_on_a_disk_tells_which_class_was_founded_and_whether_that_is_k
     directory = str(tmp_path / "node-1")
     create_identity(directory, group="bank", cluster_id="c0ffee", node_id=1, voters=(1,))
     seal(directory, FOUNDED)
-    (found,) = look(str(tmp_path))
+    (found,) = read_directories(str(tmp_path))
     assert found.identity is not None
     assert (found.identity.founding, found.keeps_class) == (FOUNDED, False)
-    keep_founding(directory, cloudpickle.dumps((Purse, (), {})))
-    assert not look(str(tmp_path))[0].keeps_class, "`start` may not be given another one yet"
+    store_founding(directory, cloudpickle.dumps((Purse, (), {})))
+    assert not read_directories(str(tmp_path))[0].keeps_class, "`start` may not be given another one yet"
     expect_upgrades(directory)
-    assert look(str(tmp_path))[0].keeps_class
+    assert read_directories(str(tmp_path))[0].keeps_class
     assert founding_machine(directory) is not None

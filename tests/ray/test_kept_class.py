@@ -94,7 +94,7 @@ class Alone:
         use_files()  # as in the process that orders the upgrade
         packed = pack_class(cls)
         if world is not None:
-            world.take_place()
+            world.install()
         packed = with_values(packed, self.node.new_attributes(packed).values)
         version: int = self.run(UPGRADE, self.node.prepare_upgrade(packed), packed)
         return version
@@ -153,7 +153,7 @@ def test_a_log_is_applied_by_the_code_that_it_was_written_with(start: Start) -> 
 
 def test_a_class_that_is_not_kept_is_noticed(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_module, "founding_machine", lambda directory: None)
-    monkeypatch.setattr(node_module, "keep_founding", lambda directory, machine: machine)
+    monkeypatch.setattr(node_module, "store_founding", lambda directory, machine: machine)
     start(tally(SCRIPT)).run("add", 5)
     with pytest.raises(AssertionError):
         assert start(tally(EDITED)).run("add", 0) == 5

@@ -143,7 +143,7 @@ def test_what_can_not_be_done_is_refused_and_leaves_nothing_behind(ledger: rayra
     bank.assert_linearizable(at_least=3)
 
 
-@pytest.mark.parametrize("step", ["_change", "tell_places"])
+@pytest.mark.parametrize("step", ["_change", "publish_places"])
 def test_a_node_whose_joining_was_interrupted_leaves_a_marked_disk_and_a_used_id(
     ledger: rayraft.Handle, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:

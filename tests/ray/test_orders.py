@@ -252,9 +252,9 @@ def test_learners_are_not_taken_back_from_a_group_that_is_gone(
         raise NoQuorum(f"no leader within {timeout_s} s")
 
     monkeypatch.setattr(group, "leader", leader)
-    members_of(group).take_back([])
+    members_of(group).remove_learners([])
     with pytest.raises(NoQuorum, match=r"within 5\.0 s"):
-        members_of(group).take_back([4])
+        members_of(group).remove_learners([4])
 
 
 def test_a_scale_leaves_what_another_one_did_meanwhile(group: ScriptedGroup, joins: list[NodeId]) -> None:

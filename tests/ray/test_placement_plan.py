@@ -26,7 +26,7 @@ from rayraft.ray.placement import (
     plan,
     settle,
 )
-from rayraft.ray.survey import look, read_places, write_places
+from rayraft.ray.survey import read_directories, read_places, write_places
 from rayraft.storage.identity import create_identity
 
 
@@ -277,12 +277,12 @@ def test_a_machine_tells_what_it_has(tmp_path: Path) -> None:
     (tmp_path / "node-3").mkdir()
     (tmp_path / "node-3" / "identity").write_bytes(b"rubbish")
     (tmp_path / "node-x").mkdir()
-    one, two, three = look(str(tmp_path))
+    one, two, three = read_directories(str(tmp_path))
     assert one.identity is not None
     assert one.places == {2: at("b")}
     assert (two.identity, two.unclear) == (None, False)
     assert (three.identity, three.unclear) == (None, True)
-    assert look(str(tmp_path / "nowhere")) == []
+    assert read_directories(str(tmp_path / "nowhere")) == []
 
 
 def test_a_record_of_places_that_is_damaged_says_nothing(tmp_path: Path) -> None:

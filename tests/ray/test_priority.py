@@ -14,16 +14,16 @@ import ray
 import rayraft
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.figures import niceness
-from rayraft.ray.process.priority import NICENESS, take_niceness
+from rayraft.ray.process.priority import NICENESS, set_niceness
 
 THREADS = """
 import os, threading
-from rayraft.ray.process.priority import take_niceness
+from rayraft.ray.process.priority import set_niceness
 end = threading.Event()
 threads = [threading.Thread(target=end.wait) for _ in range(3)]
 for thread in threads:
     thread.start()
-print(take_niceness(19))
+print(set_niceness(19))
 later = threading.Thread(target=end.wait)
 later.start()
 print(*[os.getpriority(os.PRIO_PROCESS, int(thread)) for thread in os.listdir("/proc/self/task")])
@@ -61,7 +61,7 @@ def test_where_the_system_does_not_allow_it_nothing_changes(monkeypatch: pytest.
         raise PermissionError
 
     monkeypatch.setattr(os, "setpriority", refuse)
-    assert not take_niceness(-20)
+    assert not set_niceness(-20)
     assert asked == [-20]
 
 
@@ -74,7 +74,7 @@ def test_a_thread_that_ends_meanwhile_is_no_trouble(monkeypatch: pytest.MonkeyPa
             raise ProcessLookupError
 
     monkeypatch.setattr(os, "setpriority", give)
-    assert take_niceness(-5)
+    assert set_niceness(-5)
     assert os.getpid() in given
 
 

@@ -18,7 +18,7 @@ import ray
 
 import rayraft
 from rayraft.ray.spec import NodeReport, NodeState
-from rayraft.ray.survey import look
+from rayraft.ray.survey import read_directories
 from rayraft.storage.identity import create_identity, seal
 from rayraft.storage.rocks import RocksLogStore
 from tests.ray.recorded import Recorded
@@ -165,7 +165,9 @@ class Rolled:
 def test_nodes_whose_first_objects_differ_do_not_found_a_group(start_group: Start, tmp_path: Path) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=r"Rolled\.__init__ is not deterministic"):
         start_group(Rolled, "rolled")
-    sealed = [found.identity.sealed for found in look(str(tmp_path / "rolled")) if found.identity is not None]
+    sealed = [
+        found.identity.sealed for found in read_directories(str(tmp_path / "rolled")) if found.identity is not None
+    ]
     assert sealed == [False] * 3
     start_group(Rolled, "rolled-unasked", settings=rayraft.Settings(digest_entries=0)).change()
 

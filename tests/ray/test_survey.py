@@ -16,11 +16,21 @@ from rayraft.errors import BadConfiguration, DirectoryInUse, NoQuorum, WrongDire
 from rayraft.ray import survey as survey_module
 from rayraft.ray.ground import DirectoryUser, Ground
 from rayraft.ray.operate import homes as homes_module
-from rayraft.ray.operate.homes import Homes, find_homes, look_at_disks
+from rayraft.ray.operate.homes import Homes, find_homes, survey_disks
 from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.placement import MACHINE_LABEL, Machine, Place, Placement
 from rayraft.ray.settings import Settings
-from rayraft.ray.survey import Answer, NodeDirectory, Survey, _retire, examine, leave_link, look, survey, write_places
+from rayraft.ray.survey import (
+    Answer,
+    NodeDirectory,
+    Survey,
+    _retire,
+    create_symlink,
+    examine,
+    read_directories,
+    survey,
+    write_places,
+)
 from rayraft.storage.identity import FoundingClass, Identity, create_identity, read_identity, retire, seal
 
 FOUNDERS = (1, 2, 3)
@@ -71,7 +81,7 @@ def decided(
     monkeypatch.setattr(homes_module, "is_own_ray", lambda: True)
     founding = FoundingClass("C", (), (), "", (3, 10))
     wanted = StartOptions(group, nodes, 0, data_dir, b"", {}, founding, Settings(), placement)
-    return find_homes(wanted, look_at_disks(wanted, 0.0), 0.0)
+    return find_homes(wanted, survey_disks(wanted, 0.0), 0.0)
 
 
 @pytest.mark.parametrize("leftover", [removed(4, "m5", {4: "m5"}), unfinished(4, "m5")], ids=["removed", "unfinished"])
@@ -124,15 +134,18 @@ def test_a_link_leads_to_a_disk_elsewhere(tmp_path: Path) -> None:
     data, elsewhere = tmp_path / "data", tmp_path / "elsewhere"
     create_identity(elsewhere, group="g", cluster_id="c", node_id=4, voters=())
     for _ in range(2):
-        leave_link(str(data), at("m1"), 4, str(elsewhere))
-    leave_link(str(data), at("m1"), 5, str(elsewhere))  # as on a machine that has another disk at the same path
-    leave_link(str(data), at("m1"), 6, str(tmp_path / "not mounted"))
-    assert {item.node: item.identity and item.identity.node_id for item in look(str(data))} == {4: 4, 6: None}
+        create_symlink(str(data), at("m1"), 4, str(elsewhere))
+    create_symlink(str(data), at("m1"), 5, str(elsewhere))  # as on a machine that has another disk at the same path
+    create_symlink(str(data), at("m1"), 6, str(tmp_path / "not mounted"))
+    assert {item.node: item.identity and item.identity.node_id for item in read_directories(str(data))} == {
+        4: 4,
+        6: None,
+    }
 
 
 def test_a_disk_in_its_place_gets_no_link(tmp_path: Path) -> None:
     create_identity(tmp_path / "node-4", group="g", cluster_id="c", node_id=4, voters=())
-    leave_link(str(tmp_path), at("m1"), 4, str(tmp_path / "node-4"))
+    create_symlink(str(tmp_path), at("m1"), 4, str(tmp_path / "node-4"))
     assert [path.is_symlink() for path in tmp_path.iterdir()] == [False]
 
 
@@ -181,7 +194,7 @@ def test_a_new_disk_where_an_old_one_was_is_that_of_its_own_node(
         founded(tmp_path / f"node-{node}", node)
     founded(tmp_path / "node-3", 4, voters=())
     if linked:
-        leave_link(str(tmp_path), at("m1"), 4, str(tmp_path / "node-3"))
+        create_symlink(str(tmp_path), at("m1"), 4, str(tmp_path / "node-3"))
     homes = resumed(monkeypatch, tmp_path)
     assert set(homes.places) == {1, 2, 4}
     assert homes.directories == ({} if linked else {4: str(tmp_path / "node-3")})
@@ -270,8 +283,8 @@ def test_a_folder_that_cannot_be_read_is_not_taken_for_an_empty_one(
 
     monkeypatch.setattr("rayraft.storage.identity.os.listdir", refuse)
     with pytest.raises(PermissionError):
-        look(str(tmp_path), insist=True)
-    assert look(str(tmp_path)) == []
+        read_directories(str(tmp_path), insist=True)
+    assert read_directories(str(tmp_path)) == []
 
 
 def test_a_place_that_passes_or_is_open_is_said_in_one_line_each(

@@ -169,13 +169,13 @@ def what_is_behind_a_mark_comes_with_it(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_leader_waits_too(patch: pytest.MonkeyPatch) -> None:
-    take_turn = StateCheck.take_turn
+    begin_if_its_turn = StateCheck.begin_if_its_turn
 
     def mutant(self: StateCheck) -> None:
         if self._newest.turn is None or self._raft.now >= self._newest.turn:
-            take_turn(self)
+            begin_if_its_turn(self)
 
-    patch.setattr(StateCheck, "take_turn", mutant)
+    patch.setattr(StateCheck, "begin_if_its_turn", mutant)
 
 
 def a_turn_outlives_the_state(patch: pytest.MonkeyPatch) -> None:

@@ -161,7 +161,7 @@ class Watched:
         self._places_at = 0.0
         self._failed: dict[str, list[Any]] = {}
         self._runs: dict[str, dict[str, Any]] = {}
-        for work in (self._refresh, self._look_slowly, self._look_at_places):
+        for work in (self._refresh, self._poll_slowly, self._read_structures):
             threads.begin(work)
 
     def _wait(self, seconds: float) -> bool:
@@ -211,13 +211,13 @@ class Watched:
             reports[node] = TimeoutError(f"no answer for {now - at:.1f} s") if old else report
         return Reports(now, reports)
 
-    def _look_slowly(self) -> None:
+    def _poll_slowly(self) -> None:
         while self._wait(LOOK_SECONDS):
             with contextlib.suppress(Exception):  # Ray's head may be away, or this process ends
                 found, _ = events_of(Cluster(self.name, find_nodes(self.name)))
                 self._events = [event._asdict() for event in found[-MOST:]]
 
-    def _look_at_places(self) -> None:
+    def _read_structures(self) -> None:
         handle = None
         while self._wait(SLOW_SECONDS):
             try:

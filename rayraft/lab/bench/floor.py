@@ -26,7 +26,7 @@ from rayraft.lab.bench.figures import Latency
 from rayraft.lab.bench.stats import clock
 from rayraft.machine.calls import encode_call
 from rayraft.raft.quorum import majority
-from rayraft.ray.process.priority import NICENESS, take_niceness
+from rayraft.ray.process.priority import NICENESS, set_niceness
 from rayraft.ray.wire import join, split
 from rayraft.storage.rocks_open import options
 
@@ -42,7 +42,7 @@ class NodeLike:
     """An actor whose process has the priority of a node's."""
 
     def __init__(self) -> None:
-        take_niceness(NICENESS)
+        set_niceness(NICENESS)
 
 
 class End(NodeLike):

@@ -456,9 +456,7 @@ class Node:
             self._spin_watched = now
         if self._turns % CHECK_EVERY == 0:
             try:
-                raft.check()
-                if self.machine is not None:
-                    self.machine.sessions.check()
+                replica.check()
             except AssertionError as error:
                 raise self._unexpected(error) from error
 

@@ -73,7 +73,7 @@ class ClassState:
         """The original values by name, without the large ones."""
         return {name: cloudpickle.loads(item.pickled) for (_, name), item in self._originals.items() if item.pickled}
 
-    def take_over(self, attributes: Mapping[Key, Any]) -> None:
+    def inherit(self, attributes: Mapping[Key, Any]) -> None:
         """Take the values from another version of the class, for the attributes that this version has too."""
         values = {name: value for (_, name), value in attributes.items()}
         self.replace({key: values[key[1]] for key in self._originals if key[1] in values})
@@ -123,7 +123,7 @@ def _data_of(cls: type) -> Iterator[tuple[Key, Any]]:
 # --- what the code shows ----------------------------------------------------------------------------------------------
 
 
-def class_state_told(cls: type) -> str:
+def class_state_warning(cls: type) -> str:
     """Return a warning about containers of the class that its commands change; empty if none, or without source."""
     changed = _changed_by_methods(cls)
     if not changed:

@@ -76,7 +76,7 @@ class PackedClass(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.encode(msgspec.structs.replace(self, crc=crc))
 
 
-class Kept(msgspec.Struct, frozen=True, array_like=True):
+class AttachedSources(msgspec.Struct, frozen=True, array_like=True):
     """What is kept with the class that a group was founded with. It follows the pickle of that class."""
 
     python: tuple[int, int]
@@ -282,19 +282,19 @@ def load_founding(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
     If the text of their modules follows the pickle, it is used in place of the files until the process ends or the
     class is upgraded.
     """
-    kept, unpickler = kept_with(founding), BorderUnpickler(io.BytesIO(founding), {})
+    kept, unpickler = sources_attached(founding), BorderUnpickler(io.BytesIO(founding), {})
     if kept is None:
         cls, args, kwargs = unpickler.load()
         return cls, args, kwargs, OwnNames(unpickler.made)
     sources = unpack_sources(kept.sources)
     world = world_of(sources)
-    world.take_place()
+    world.install()
     cls, args, kwargs = unpickler.load()
     _sources[cls] = sources
     return cls, args, kwargs, OwnNames(unpickler.made, world)
 
 
-def keep_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
     """Add the text of the modules that are needed to ``founding``, the cloudpickle of (class, args, kwargs).
 
     The text follows the pickle, so the result can be unpickled like ``founding`` itself.
@@ -308,21 +308,21 @@ def keep_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mappin
 
 def with_kept(founding: bytes, sources: Sources) -> bytes:
     """Return ``founding`` with ``sources`` behind it, in place of any that were there."""
-    if (old := kept_with(founding)) is not None:
+    if (old := sources_attached(founding)) is not None:
         founding = founding[: -_END.size - len(msgspec.msgpack.encode(old))]
-    kept = msgspec.msgpack.encode(Kept(PYTHON, pack_sources(sources)))
+    kept = msgspec.msgpack.encode(AttachedSources(PYTHON, pack_sources(sources)))
     return founding + kept + _END.pack(len(kept), _MARK)
 
 
-def kept_with(founding: bytes) -> Kept | None:
+def sources_attached(founding: bytes) -> AttachedSources | None:
     """Return what follows the pickle in ``founding``, or None."""
     if len(founding) < _END.size or not founding.endswith(_MARK):
         return None
     length, _ = _END.unpack(founding[-_END.size :])
-    return msgspec.msgpack.decode(founding[-_END.size - length : -_END.size], type=Kept)
+    return msgspec.msgpack.decode(founding[-_END.size - length : -_END.size], type=AttachedSources)
 
 
 def runs_here(founding: bytes) -> bool:
     """Whether this version of Python can run a founding class: only the version that made bytecode can run it."""
-    kept = kept_with(founding)
+    kept = sources_attached(founding)
     return kept is None or kept.python == PYTHON or _CODE not in founding

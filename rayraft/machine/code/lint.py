@@ -38,7 +38,7 @@ _ENVIRONMENT = (os.environ, getattr(os, "environb", None))
 _SHARED = getattr(random, "_inst", None)  # the generator of `random.random` and the like
 
 
-def faults_told(cls: type) -> str:
+def faults_warning(cls: type) -> str:
     """Return a warning about commands of ``cls`` that are not deterministic; empty if none is known to be."""
     try:
         faults = list(dict.fromkeys(_CommandWalk(cls).faults()))

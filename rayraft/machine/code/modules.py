@@ -209,7 +209,7 @@ class World:
     def is_in_place(self) -> bool:
         return _places.world is self
 
-    def take_place(self) -> None:
+    def install(self) -> None:
         """Put this world in place until another one is."""
         if _places.world is self:
             return
@@ -221,12 +221,12 @@ class World:
     def in_place(self) -> Iterator[None]:
         """Put this world in place while the context is open. No other thread may import or unpickle meanwhile."""
         before = _places.world
-        self.take_place()
+        self.install()
         try:
             yield
         finally:
             if before is not None:
-                before.take_place()
+                before.install()
             else:
                 use_files()
 

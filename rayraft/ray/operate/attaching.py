@@ -76,7 +76,7 @@ def _check_same(cluster: Cluster, reports: Collection[NodeReport], wanted: Start
             raise GroupExists(f"a group {cluster.name!r} runs already, in another data directory: {report.directory}")
 
 
-def take_over(cluster: Cluster, before: Found, wanted: StartOptions, deadline: float) -> None:
+def reconcile_code(cluster: Cluster, before: Found, wanted: StartOptions, deadline: float) -> None:
     """Upgrade a group that was founded earlier to the code that `start` was given, or warn that it runs other code.
 
     A group that was resumed is upgraded unless ``upgrade`` is False. One that runs already is upgraded only if it is

@@ -42,7 +42,7 @@ class Homes:
     aside: Mapping[NodeId, str] = field(default_factory=dict)  # see `Answer`
 
 
-def look_at_disks(wanted: StartOptions, deadline: float) -> Survey:
+def survey_disks(wanted: StartOptions, deadline: float) -> Survey:
     """Ask the machines what they have stored of the group.
 
     Raises DirectoryInUse if another Ray cluster runs it, and NoQuorum.

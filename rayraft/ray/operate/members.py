@@ -23,7 +23,7 @@ from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import alive_machines, directory_of, mark_removed, survey
 from rayraft.replica.administration import ChangeMembers, Order, PreferLeaders, TransferLeadership, encode_order
 
-TELL_SECONDS = 2.0
+VITALS_SECONDS = 2.0
 LEADER_SECONDS = 30.0  # for finding a leader that answers
 HANG_SECONDS = 2.0  # without an answer, before checking who leads
 LEAVE_SECONDS = 5.0  # for a removed node to notice it by itself
@@ -201,7 +201,7 @@ class Members:
         self._let_go(node)
 
     @in_its_own_time()
-    def take_back(self, added: Sequence[NodeId]) -> None:
+    def remove_learners(self, added: Sequence[NodeId]) -> None:
         """Remove those of ``added`` that are still learners. Soon raises NoQuorum if the group is gone."""
         if added:
             self._cluster.leader(TAKE_BACK_SECONDS)
@@ -292,7 +292,7 @@ class Members:
                 raise joined.error or MembershipRefused(
                     f"node {node} is {joined.state.value}: {spec.directory} cannot be used"
                 )
-            self.tell_places({node: place})
+            self.publish_places({node: place})
         except BaseException:
             self._withdraw(joining)
             raise
@@ -346,11 +346,11 @@ class Members:
         reports = [report for report in self._cluster.quick_reports().values() if isinstance(report, NodeReport)]
         return places_of(reports)
 
-    def tell_places(self, places: Mapping[NodeId, Place]) -> None:
+    def publish_places(self, places: Mapping[NodeId, Place]) -> None:
         """Have every node that answers store ``places``."""
         known = {**self.places(), **places}
         calls = {node: self._cluster.actor(node).note_places.remote(known) for node in self._cluster.nodes}
-        gather(calls, TELL_SECONDS)
+        gather(calls, VITALS_SECONDS)
 
     def _wait_until_caught_up(self, node: NodeId, deadline: float) -> None:
         for _ in until(deadline):

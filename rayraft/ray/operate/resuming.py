@@ -21,7 +21,7 @@ from rayraft.ray.names import Key, actor_name, held_by_others, host_name
 from rayraft.ray.notices import announce
 from rayraft.ray.operate.actors import create_actor, create_host, end_actor, gather, seconds_left, side_by_side
 from rayraft.ray.operate.group import newest_log, running
-from rayraft.ray.operate.homes import Homes, find_homes, in_use, listed, look_at_disks
+from rayraft.ray.operate.homes import Homes, find_homes, in_use, listed, survey_disks
 from rayraft.ray.operate.members import Members
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.start_options import StartOptions
@@ -44,10 +44,10 @@ class Begun:
 def begin(groups: Sequence[StartOptions], deadline: float, disks: Sequence[Survey] = ()) -> dict[str, Begun]:
     """Create the nodes' actors of groups that do not run. Return nothing if another program starts one of them, too.
 
-    ``disks`` is what the machines have stored of each group, if that is known already. Raises as `look_at_disks` and
+    ``disks`` is what the machines have stored of each group, if that is known already. Raises as `survey_disks` and
     `find_homes`.
     """
-    disks = disks or side_by_side(lambda wanted: look_at_disks(wanted, deadline), groups)
+    disks = disks or side_by_side(lambda wanted: survey_disks(wanted, deadline), groups)
     homes = {wanted.name: find_homes(wanted, found, deadline) for wanted, found in zip(groups, disks, strict=True)}
     actors: dict[Key, Any] = {}
     names: list[str] = []

@@ -75,7 +75,7 @@ def scale(cluster: GroupActors, nodes: int, timeout_s: float, on_progress: Progr
             members.set(wanted, kept, seconds_left(deadline))
     except BaseException:
         with suppress(Exception):
-            members.take_back(added)
+            members.remove_learners(added)
         raise
     _end_leftovers(cluster, members)
     on_progress(f"{len(wanted)} voters: {', '.join(map(str, wanted))}")

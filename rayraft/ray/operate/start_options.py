@@ -14,7 +14,7 @@ import cloudpickle
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S
 from rayraft.errors import BadConfiguration
-from rayraft.machine.code.classes import keep_sources
+from rayraft.machine.code.classes import attach_sources
 from rayraft.machine.code.unpicklable import pickles, stays_behind
 from rayraft.machine.marks import marked_methods
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
@@ -132,7 +132,7 @@ def check_arguments(
         witnesses=witnesses,
         data_dir=str(directory),
         # With the text of the user's modules: the group keeps it, and applies its log by that.
-        machine=keep_sources(_packed(cls, args, kwargs or {}), cls, tuple(args), dict(kwargs or {})),
+        machine=attach_sources(_packed(cls, args, kwargs or {}), cls, tuple(args), dict(kwargs or {})),
         methods=methods,
         founding=describe(cls),
         settings=settings,

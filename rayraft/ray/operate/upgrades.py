@@ -11,10 +11,10 @@ from rayraft.client.config import ClientConfig
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.border import full_name
-from rayraft.machine.code.classes import kept_with, pack_class, with_values
+from rayraft.machine.code.classes import pack_class, sources_attached, with_values
 from rayraft.machine.code.fingerprint import code_of, edited
 from rayraft.machine.code.former import how_to_find, is_here, is_there
-from rayraft.machine.code.lint import faults_told
+from rayraft.machine.code.lint import faults_warning
 from rayraft.machine.code.migration import hook_for
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.marks import marked_methods
@@ -35,7 +35,7 @@ def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) 
     ``founding`` is what `start` would send. Returns nothing if they cannot be compared: the nodes may run an older
     rayraft.
     """
-    kept = kept_with(founding)
+    kept = sources_attached(founding)
     sources = unpack_sources(kept.sources) if kept is not None else {}
     answer = _ask(cluster, node, "code", list(sources), timeout_s=ASK_SECONDS)
     if isinstance(answer, Exception):
@@ -49,7 +49,7 @@ def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) 
 def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool, timeout_s: float) -> int:
     """Upgrade the group, as `Cluster.upgrade` does. Returns the version of the class: 1 after the first upgrade."""
     marked_methods(cls)
-    if told := faults_told(cls):
+    if told := faults_warning(cls):
         warn_once(told, told)
     deadline = time.monotonic() + timeout_s
     leader = cluster.leader(seconds_left(deadline, 0.1))

@@ -273,7 +273,7 @@ class RaftLoop:
                 # A follower that has just stored an entry leaves the processor to the leader and its client.
                 hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
                 if self._inbox:
-                    self._take_inbox()
+                    self._drain_inbox()
                 if not self._ends:
                     if raft.leader != self.view.leader or raft.term != self.view.term:
                         self._announce_view()  # before the disk is used: clients can already send to a new leader
@@ -286,7 +286,7 @@ class RaftLoop:
         self._hub.close()
         self._refuse_rest()
 
-    def _take_inbox(self) -> None:
+    def _drain_inbox(self) -> None:
         inbox = self._inbox
         while inbox and not self._ends:
             inbox.popleft().run()
@@ -362,7 +362,7 @@ class RaftLoop:
         self._replica.refuse_all(reply(Status.FAILED, encode_refusal(self._stopped_by)))
         self._replica.close()
         self._transport.close()
-        self._watchers.tell_all(self.view)
+        self._watchers.answer_all(self.view)
 
     def _after_turn(self) -> None:
         raft = self._replica.raft
@@ -487,7 +487,7 @@ class RaftLoop:
             self._replica.refuse_all(reply(Status.FAILED, encode_refusal(error)))
             self._transport.close_slots()
             self._transport.close()
-            self._watchers.tell_all(self.view)
+            self._watchers.answer_all(self.view)
             self._hub.close()
         self._refuse_rest()
         time.sleep(RESTART_DELAY)  # calls that come meanwhile are refused in their own threads

@@ -27,7 +27,7 @@ def use_few_heaps() -> None:
             ctypes.CDLL(None).mallopt(M_ARENA_MAX, HEAPS)
 
 
-def take_niceness(niceness: int) -> bool:
+def set_niceness(niceness: int) -> bool:
     """Set the niceness of every thread of this process, and so of those that they start.
 
     Returns False, with nothing changed, where the system does not allow it: it needs root, CAP_SYS_NICE or RLIMIT_NICE.

@@ -65,7 +65,7 @@ class Processes:
         self.missed = {name: self.missed.get(name) or Missed() for name in names}
         found = {name: has_ended(name) for name in names}
         self._replica.processes_ended([name for name, ended in found.items() if ended])
-        self._look_elsewhere([name for name, ended in found.items() if ended is None], now)
+        self._probe_other_machines([name for name, ended in found.items() if ended is None], now)
         self.next_look = now + max(self._pause(), REST * (time.monotonic() - begun))
 
     def _pause(self) -> float:
@@ -75,7 +75,7 @@ class Processes:
             missed.pause = min(2 * missed.pause, LONGEST_PAUSE)
         return pause
 
-    def _look_elsewhere(self, names: Collection[str], now: float) -> None:
+    def _probe_other_machines(self, names: Collection[str], now: float) -> None:
         living = self._replica.living
         asked = []
         for name in names:

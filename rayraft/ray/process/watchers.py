@@ -47,7 +47,7 @@ class Watchers:
             for watcher in told:
                 watcher.answer(view.encode())
 
-    def tell_all(self, view: View) -> None:
+    def answer_all(self, view: View) -> None:
         """Answer all clients, because the node stops."""
         waiting, self.waiting = self.waiting, []
         for watcher in waiting:

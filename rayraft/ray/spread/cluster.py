@@ -31,10 +31,10 @@ from rayraft.ray.operate.members import places_of
 from rayraft.ray.operate.rolling import ignore, restart_nodes
 from rayraft.ray.placement import Place, Placement, eligible, evening_out, leaders_apart
 from rayraft.ray.spec import NodeReport, NodeSpec
-from rayraft.ray.spread.resharding import Resharding, Tell
+from rayraft.ray.spread.resharding import Resharding
 from rayraft.ray.survey import alive_machines
 from rayraft.spread.handle import ShardedHandle, ShardedObject
-from rayraft.spread.resharding import stored
+from rayraft.spread.resharding import OnProgress, stored
 from rayraft.spread.router import follow_all
 from rayraft.storage.backup import BackupHeader
 from rayraft.versions import pickled_as
@@ -257,7 +257,7 @@ class ShardedCluster:
         """Give each group 1, 3, 5, 7 or 9 voters while it serves. Raises as `Cluster.scale`."""
         self._each(lambda group: group.scale(nodes, timeout_s=timeout_s))
 
-    def reshard(self, shards: int, *, timeout_s: float = 3600.0, on_progress: Tell = lambda table: None) -> None:
+    def reshard(self, shards: int, *, timeout_s: float = 3600.0, on_progress: OnProgress = lambda table: None) -> None:
         """Spread the object over ``shards`` groups while it serves. New groups are started, and empty ones end.
 
         Keys go to other groups some at a time. Calls with these keys wait meanwhile, for some hundredths of a second.

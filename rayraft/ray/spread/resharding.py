@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +22,10 @@ from rayraft.ray.operate.resuming import begin, end_begun, finish
 from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.operate.upgrades import upgrade_to
 from rayraft.ray.spec import NodeSpec
-from rayraft.spread.resharding import Order, Pause, Start, reshard, stored
+from rayraft.spread.resharding import OnProgress, Order, Pause, Start, reshard, stored
 
 ORDER_SECONDS = 60.0  # for a group to carry out an order: without a majority it cannot, and somebody must know
 ATTEMPTS = 5  # to start new groups
-Tell = Callable[[Table], None]
 
 
 class Resharding:
@@ -40,10 +39,10 @@ class Resharding:
         self._name, self._founded, self._deadline = name, founded, deadline
         self._clients: dict[int, Client] = {}
 
-    def run(self, groups: int, tell: Tell) -> Table:
+    def run(self, groups: int, on_progress: OnProgress) -> Table:
         """Spread the object over ``groups`` groups. Raises BadConfiguration, NoQuorum, and what a start raises."""
         self._check()
-        steps, answer, error = reshard(self._founded, groups, time.monotonic, tell), None, None
+        steps, answer, error = reshard(self._founded, groups, time.monotonic, on_progress), None, None
         try:
             while True:
                 try:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rayraft.errors import StateDiverged
-from rayraft.machine.code.class_state import class_state_told
+from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.determinism import check_determinism
 from rayraft.machine.keyvalue import KeyValue
@@ -86,12 +86,12 @@ def test_an_upgrade_takes_it_over_and_has_its_own_constants() -> None:
 
 
 def test_what_the_commands_certainly_change_is_told_with_the_lines_that_put_it_right() -> None:
-    told = class_state_told(ledger())
+    told = class_state_warning(ledger())
     assert "Ledger keeps state in an attribute of the class (balance, squares)" in told
     assert told.endswith(
         "\n    def __init__(self):\n        self.balance = defaultdict(int)\n        self.squares = {}"
     )
-    assert class_state_told(KeyValue) == ""
+    assert class_state_warning(KeyValue) == ""
 
 
 def test_a_check_finds_state_in_the_class_and_lets_caches_and_constants_be() -> None:

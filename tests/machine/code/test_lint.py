@@ -20,7 +20,7 @@ from uuid import uuid4 as new
 import pytest
 
 import rayraft
-from rayraft.machine.code.lint import MOST, faults_told
+from rayraft.machine.code.lint import MOST, faults_warning
 from rayraft.ray import notices, starting
 
 log = logging.getLogger(__name__)
@@ -176,16 +176,16 @@ COMMANDS = [name for name, member in vars(Reads).items() if hasattr(member, "__r
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_command_that_is_not_deterministic_is_named_with_its_line(command: str) -> None:
-    told = faults_told(only(command))
+    told = faults_warning(only(command))
     assert f"Only.{command}, line " in told
     assert "of test_lint.py" in told
 
 
 def test_the_line_and_what_to_write_instead_are_told() -> None:
     line = Reads.by_module.__code__.co_firstlineno + 2
-    assert f"line {line} of test_lint.py: time.time() reads the clock" in faults_told(only("by_module"))
-    assert "use rayraft.now(), or pass the time in as an argument" in faults_told(only("by_module"))
-    assert faults_told(Reads).count("\n") == MOST + 1  # and how many more there are
+    assert f"line {line} of test_lint.py: time.time() reads the clock" in faults_warning(only("by_module"))
+    assert "use rayraft.now(), or pass the time in as an argument" in faults_warning(only("by_module"))
+    assert faults_warning(Reads).count("\n") == MOST + 1  # and how many more there are
 
 
 class Good(Base):
@@ -256,14 +256,14 @@ class Good(Base):
 
 
 def test_ordinary_code_gives_no_warning() -> None:
-    assert faults_told(Good) == ""
-    assert faults_told(rayraft.KeyValue) == ""
+    assert faults_warning(Good) == ""
+    assert faults_warning(rayraft.KeyValue) == ""
 
 
 def test_a_class_without_source_gives_no_warning() -> None:
     names: dict[str, Any] = {}
     exec("import rayraft, time\nclass A:\n  @rayraft.command\n  def a(self): self.b = time.time()", names)
-    assert faults_told(names["A"]) == ""
+    assert faults_warning(names["A"]) == ""
 
 
 def test_start_tells_it_before_anything_runs(

@@ -13,7 +13,14 @@ import pytest
 
 from rayraft.errors import ClassNotLoadable
 from rayraft.machine.code import modules
-from rayraft.machine.code.classes import keep_sources, kept_with, load_class, load_founding, pack_class, sources_with
+from rayraft.machine.code.classes import (
+    attach_sources,
+    load_class,
+    load_founding,
+    pack_class,
+    sources_attached,
+    sources_with,
+)
 from rayraft.machine.code.fingerprint import code_of, edited
 from rayraft.machine.code.modules import KEYVALUE, _imported_by, sources_of, unpack_sources, use_files
 from rayraft.machine.objects import UPGRADE, ObjectMachine
@@ -143,11 +150,11 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project
 
 
 def founding(cls: type) -> bytes:
-    return keep_sources(cloudpickle.dumps((cls, (), {})), cls, (), {})
+    return attach_sources(cloudpickle.dumps((cls, (), {})), cls, (), {})
 
 
 def test_what_the_user_wrote_is_kept_and_what_was_installed_is_not(project: Project) -> None:
-    kept = kept_with(founding(project.ledger()))
+    kept = sources_attached(founding(project.ledger()))
     assert kept is not None
     own = {"bank", "bank.ledger", "bank.rates", "bank.later", "bank.inner", "bank.inner.deep", "spaces", "spaces.one"}
     assert set(unpack_sources(kept.sources)) == own | {KEYVALUE}
@@ -202,7 +209,7 @@ def test_an_upgrade_takes_over_values_of_the_edited_modules(project: Project) ->
     use_files()
     project.edit("bank/ledger.py", "name.upper()", "name.title()")
     packed = pack_class(project.ledger())
-    founded._founding.names.world.take_place()  # type: ignore[attr-defined]
+    founded._founding.names.world.install()  # type: ignore[attr-defined]
     founded.rehearse(founded.pickled_state(), packed)
     assert run(founded, UPGRADE, 0, packed) == 1
     assert founded._object.items[0].shout() == "Tea"
@@ -260,7 +267,7 @@ def compare(project: Project, machine: bytes) -> list[str]:
     there = code_of(running.cls, [], sources_with(running.cls))
     use_files()
     new = project.ledger()
-    kept = kept_with(founding(new))
+    kept = sources_attached(founding(new))
     assert kept is not None
     return edited(there.parts, code_of(new, there.modules, unpack_sources(kept.sources)).parts)
 

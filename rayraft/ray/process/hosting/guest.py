@@ -23,7 +23,7 @@ from rayraft.ray.process.runtime import Instrument as Make
 from rayraft.ray.spec import NodeSpec, Vitals
 
 _SET_PARENT_DEATH_SIGNAL = 1
-TELL_SECONDS = 10.0  # after which a node says that it still is as it was
+VITALS_SECONDS = 10.0  # after which a node says that it still is as it was
 OTHER_CALLS = 8  # threads for the calls of operators
 
 
@@ -72,7 +72,7 @@ class ThroughHost:
 
     def report_vitals(self, vitals: Vitals | None) -> None:
         told, at = self._told
-        if vitals != told or time.monotonic() - at >= TELL_SECONDS:
+        if vitals != told or time.monotonic() - at >= VITALS_SECONDS:
             self._told = vitals, time.monotonic()
             self._line.notify("know", vitals)
 

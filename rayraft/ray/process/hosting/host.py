@@ -21,10 +21,10 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.ends import ask_machines
 from rayraft.ray.names import Key, node_handle
 from rayraft.ray.offers import Offer
-from rayraft.ray.process.hosting.guest import TELL_SECONDS, be_node
+from rayraft.ray.process.hosting.guest import VITALS_SECONDS, be_node
 from rayraft.ray.process.hosting.line import PipeEnd
 from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
-from rayraft.ray.process.priority import take_niceness
+from rayraft.ray.process.priority import set_niceness
 from rayraft.ray.process.runtime import GREET_SECONDS
 from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.versions import pickled_as
@@ -32,7 +32,7 @@ from rayraft.versions import pickled_as
 LONGEST_PATH = 60  # of the directory with the socket of the fork server, whose path may have 107 characters
 THREADS = 8  # for what the nodes ask of Ray
 SHORT_LIFE, LONGEST_PAUSE = 5.0, 30.0  # seconds: a process that ended sooner is started again after a pause
-FRESH_SECONDS = 3 * TELL_SECONDS  # for which a node is taken to be as it was
+FRESH_SECONDS = 3 * VITALS_SECONDS  # for which a node is taken to be as it was
 NO_FORK_SERVER = 255  # the exit code of a process whose fork server was killed, as `multiprocessing` gives it
 END_SECONDS = 1.0  # for this process to end: then Ray kills its children first, and no others may start
 STOP_SECONDS = 10.0  # for a node to close its disk
@@ -52,13 +52,17 @@ class Host:
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["rayraft.ray.process.hosting.preload"])
         if specs[0].niceness is not None:
-            take_niceness(specs[0].niceness)
+            set_niceness(specs[0].niceness)
         if len(tempfile.gettempdir()) > LONGEST_PATH:
             tempfile.tempdir = "/tmp"
-        specs = [spec for spec in specs if not has_tombstone(spec, name)]
+        specs = [spec for spec in specs if not self._has_left(spec)]
         address, services = ray.util.get_node_ip_address(), RayServices()
         self._nodes = {(spec.group, spec.node_id): NodeProcess(spec, address, services) for spec in specs}
         threading.Thread(target=_end_with_main_thread, name="rayraft-end", daemon=True).start()
+
+    def _has_left(self, spec: NodeSpec) -> bool:
+        """Ray looks for this method when it restarts a host that a released version has created."""
+        return has_tombstone(spec, self._name)
 
     async def call(self, group: str, node: NodeId, method: str, *arguments: Any) -> Any:
         """Have a node carry out one of its methods (`rayraft.ray.node.Node`)."""

@@ -57,7 +57,7 @@ class PipeEnd:
             while True:
                 number, method, content = cloudpickle.loads(self._pipe.recv_bytes())
                 if method is None:
-                    self._take_answer(number, *content)
+                    self._on_answer(number, *content)
                 else:
                     threads, function = self._serve(method)
                     if threads is None:
@@ -70,7 +70,7 @@ class PipeEnd:
     def close(self) -> None:
         self._pipe.close()
 
-    def _take_answer(self, number: int, result: Any, error: BaseException | None) -> None:
+    def _on_answer(self, number: int, result: Any, error: BaseException | None) -> None:
         done = self._open.pop(number)
         if error is None:
             done.set_result(result)
