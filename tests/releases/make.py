@@ -283,8 +283,8 @@ def shop() -> None:
     import shop as first
 
     old = Group("shop", first.Shop, nodes=1, args=("ann",))
-    old("insert_keys", first.Item("hat", first.Size.SMALL, 9.99), 2)
-    old("insert_keys", first.Item("hat", first.Size.LARGE, 12.5))
+    old("put_in", first.Item("hat", first.Size.SMALL, 9.99), 2)
+    old("put_in", first.Item("hat", first.Size.LARGE, 12.5))
     old("sell", "hat", first.Size.SMALL)
     old("sell", "coat", first.Size.SMALL)
     shutil.copy(PROGRAMS / "shop-2" / "shop.py", module)
@@ -310,7 +310,7 @@ def shop() -> None:
 
 
 def change_shop(group: Group, module: Any) -> None:
-    group("insert_keys", module.Item("coat", module.Size.HUGE, 9900))
+    group("put_in", module.Item("coat", module.Size.HUGE, 9900))
     group("sell", "hat", module.Size.LARGE)
     group("sell", "hat", module.Size.LARGE)
     group("take_back")

@@ -123,7 +123,7 @@ def further_command(cls: type) -> tuple[Any, ...]:
     if cls.__name__ == "Ledger":
         return "book", "ann", code["Booking"](code["Kind"].DEPOSIT, 7)
     if cls.__name__ == "Shop":
-        return "insert_keys", code["Item"]("scarf", code["Size"].LARGE, 1)
+        return "put_in", code["Item"]("scarf", code["Size"].LARGE, 1)
     if cls.__name__ == "Diary":
         return "write", code["Page"]("today", code["Mood"].BAD)
     if cls.__name__ == "Pictures":
