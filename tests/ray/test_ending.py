@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 import textwrap
+import uuid
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -26,8 +27,8 @@ SCRIPT = """
     context = ray.init(address=sys.argv[1], log_to_driver=False, logging_level="ERROR")
     counter = rayraft.connect("ending")
     for _ in range(int(sys.argv[2])):
-        counter.increment.remote(sys.argv[1] + sys.argv[3])
-    exec(sys.argv[3])
+        counter.increment.remote(sys.argv[3])
+    exec(sys.argv[4])
 """
 
 
@@ -52,14 +53,18 @@ TOO_SLOW = ("Starting Ray client server failed", "Proxy failed to Connect to bac
 
 def run_scripts(counter: rayraft.Handle, address: str, ends: dict[str, int]) -> None:
     """Run a script for each of the ``ends``, its last line, all at once. Each is given with its exit status."""
-    command = [sys.executable, "-c", textwrap.dedent(SCRIPT), address, str(SENT)]
-    running = {end: subprocess.Popen([*command, end], stderr=subprocess.PIPE, text=True) for end in ends}
-    for end, script in running.items():
+
+    def run(end: str) -> tuple[subprocess.Popen[str], str]:
+        key = uuid.uuid4().hex  # of its own: a script that is run again may have sent its commands before
+        command = [sys.executable, "-c", textwrap.dedent(SCRIPT), address, str(SENT), key, end]
+        return subprocess.Popen(command, stderr=subprocess.PIPE, text=True), key
+
+    for end, (script, key) in {end: run(end) for end in ends}.items():
         _, said = script.communicate(timeout=120)
         while any(slow in said for slow in TOO_SLOW):
-            script = subprocess.Popen([*command, end], stderr=subprocess.PIPE, text=True)
+            script, key = run(end)
             _, said = script.communicate(timeout=120)
-        assert (script.returncode, counter.get(address + end)) == (ends[end], SENT), said
+        assert (script.returncode, counter.get(key)) == (ends[end], SENT), said
 
 
 @pytest.mark.cluster
