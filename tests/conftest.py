@@ -30,6 +30,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # or each collection of garbage goes through all modules and tests again
+    gc.set_threshold(20_000)  # simulations and models make many objects, and few cycles
 
 
 @pytest.fixture(scope="session")

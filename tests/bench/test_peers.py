@@ -73,7 +73,7 @@ def test_etcd_is_asked_where_its_leader_is() -> None:
     with contextlib.ExitStack() as stack:
         servers = [stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Members)) for _ in range(3)]
         for server in servers:
-            threading.Thread(target=server.serve_forever, daemon=True).start()
+            threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
             stack.callback(server.shutdown)
         ports = [server.server_address[1] for server in servers]
         endpoints = [f"http://127.0.0.1:{port}" for port in ports]

@@ -84,6 +84,7 @@ class Loops:
             self.loops[node] = self._make(node)
         for loop in self.loops.values():
             loop.start()
+        self.loops[1].run(lambda replica: replica.raft.campaign())  # as `rayraft.start` does
 
     def restart(self, node: NodeId) -> RaftLoop:
         """End a node, and start it again on its disk."""

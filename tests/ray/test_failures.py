@@ -108,7 +108,7 @@ def test_without_a_majority_calls_end_with_a_named_error(ledger: rayraft.Handle)
     pids = [signal_node(ledger, node, signal.SIGSTOP) for node in ledger.cluster.nodes[:2]]
     try:
         with pytest.raises(rayraft.CommandTimeout) as caught:
-            bank.options(timeout_s=3).deposit("ann", 1)
+            bank.options(timeout_s=1).deposit("ann", 1)
         assert not caught.value.outcome_known
         with pytest.raises(rayraft.CommandTimeout):
             bank.options(timeout_s=1).balance_of("ann")

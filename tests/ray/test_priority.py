@@ -26,8 +26,8 @@ for thread in threads:
 print(set_niceness(19))
 later = threading.Thread(target=end.wait)
 later.start()
-print(*[os.getpriority(os.PRIO_PROCESS, int(thread)) for thread in os.listdir("/proc/self/task")])
-end.set()
+print(*[os.getpriority(os.PRIO_PROCESS, int(thread)) for thread in os.listdir("/proc/self/task")], flush=True)
+os._exit(0)  # at this niceness an orderly end takes many seconds on a busy machine
 """
 
 ONLY_ONE = """

@@ -36,7 +36,7 @@ def body(tmp_path: Path) -> Iterator[Callable[..., str]]:
             return {"time": 100.0, "error": "", "groups": with_wholes(groups)}
 
         with Server(0, view, str if buttons else None) as server:
-            threading.Thread(target=server.serve_forever, daemon=True).start()
+            threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
             page = shown(server.url, tmp_path, milliseconds)
             server.shutdown()
         return page.partition("<script>")[0]

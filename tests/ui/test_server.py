@@ -19,7 +19,7 @@ Answer = tuple[int, dict[str, str], bytes]
 @pytest.fixture
 def server() -> Iterator[Server]:
     with Server(0, lambda: {"groups": ["</script>"], "error": ValueError("a")}) as found:
-        thread = threading.Thread(target=found.serve_forever)
+        thread = threading.Thread(target=found.serve_forever, args=(0.01,))
         thread.start()
         yield found
         found.shutdown()
@@ -38,7 +38,7 @@ def changing() -> Iterator[tuple[Server, list[PageOrder]]]:
         return "<b> begins again"
 
     with Server(0, dict, change) as found:
-        threading.Thread(target=found.serve_forever, daemon=True).start()
+        threading.Thread(target=found.serve_forever, args=(0.01,), daemon=True).start()
         yield found, done
         found.shutdown()
 
