@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +17,7 @@ import ray
 import rayraft
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.figures import niceness
-from rayraft.ray.process.priority import NICENESS, set_niceness
+from rayraft.ray.process.priority import NICENESS, SLICE_NS, set_niceness, use_short_slices
 
 THREADS = """
 import os, threading
@@ -76,6 +79,18 @@ def test_a_thread_that_ends_meanwhile_is_no_trouble(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(os, "setpriority", give)
     assert set_niceness(-5)
     assert os.getpid() in given
+
+
+def test_a_thread_gets_short_slices_and_keeps_its_niceness() -> None:
+    def slice_and_niceness() -> tuple[list[str], int]:
+        os.nice(1)
+        use_short_slices()
+        return re.findall(r"se\.slice +: +(\d+)", Path("/proc/thread-self/sched").read_text()), os.nice(0)
+
+    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 12) or not Path("/proc/self/sched").exists():
+        pytest.skip("needs Linux 6.12 that shows what its scheduler knows")
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(slice_and_niceness).result() == ([str(SLICE_NS)], min(os.nice(0) + 1, 19))
 
 
 @pytest.mark.parametrize("niceness", [-21, 20, 0.5, 5.0, "low"])

@@ -29,6 +29,7 @@ from rayraft.machine.requests import Status, reply
 from rayraft.raft.types import NO_NODE, AnyMessage, Configuration, NodeId
 from rayraft.ray.offers import Offer, make_offer, speaker
 from rayraft.ray.process.culprit import find_culprit
+from rayraft.ray.process.priority import use_short_slices
 from rayraft.ray.process.processes import Processes
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.process.transport import FOREVER, RayTransport, Slot
@@ -265,6 +266,7 @@ class RaftLoop:
 
     def _main(self) -> None:
         try:
+            use_short_slices()
             replica, transport, hub, raft = self._replica, self._transport, self._hub, self._replica.raft
             while not self._ends:
                 due = min(replica.next_deadline, transport.due)

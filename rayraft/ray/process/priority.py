@@ -9,12 +9,16 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import platform
+import struct
 import sys
 from typing import Final
 
 NICENESS: Final = -5  # a little before Ray's own processes
 M_ARENA_MAX = -8
 HEAPS = 4
+SLICE_NS: Final = 100_000  # the shortest that Linux allows
+_SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}  # numbers of the system call; most C libraries lack it
 
 
 def use_few_heaps() -> None:
@@ -25,6 +29,17 @@ def use_few_heaps() -> None:
     if sys.platform == "linux":
         with contextlib.suppress(OSError, AttributeError):  # another C library
             ctypes.CDLL(None).mallopt(M_ARENA_MAX, HEAPS)
+
+
+def use_short_slices() -> None:
+    """Let this thread run soon after it is woken, for a short time: a turn is short, and somebody waits for it.
+
+    Its share of the processor stays the same, so this needs no right. Linux before 6.12 ignores it.
+    """
+    number = _SCHED_SETATTR.get(platform.machine())
+    if sys.platform == "linux" and number is not None and os.sched_getscheduler(0) == os.SCHED_OTHER:
+        attributes = struct.pack("IIQiIQQQ", 48, os.SCHED_OTHER, 0, os.nice(0), 0, SLICE_NS, 0, 0)
+        ctypes.CDLL(None).syscall(number, 0, attributes, 0)
 
 
 def set_niceness(niceness: int) -> bool:
