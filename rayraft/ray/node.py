@@ -694,5 +694,6 @@ def _directory_bytes(directory: str) -> int:
     for folder, _, names in os.walk(directory):
         for name in names:
             with contextlib.suppress(OSError):  # a running database creates and deletes files
-                total += os.stat(os.path.join(folder, name)).st_size
+                found = os.stat(os.path.join(folder, name))
+                total += min(found.st_size, 512 * found.st_blocks)  # the end of a write-ahead log takes no room
     return total

@@ -14,12 +14,22 @@ from rayraft.storage import records
 from rayraft.storage.files import make_directory
 from rayraft.storage.guard import Guard, SyncPoint
 from rayraft.storage.records import ANCHOR, HARD_STATE, Anchor, BadRecord, StoredState, entry_key, pack, unpack
-from rayraft.storage.rocks_open import LOOKED_UP, Scan, Untrusted, damaged_log, is_damage, open_database, scan
+from rayraft.storage.rocks_open import (
+    LOOKED_UP,
+    Scan,
+    Untrusted,
+    damaged_log,
+    extend_wal,
+    is_damage,
+    open_database,
+    scan,
+)
 from rayraft.storage.rules import check_bounds, check_compact, check_install
 from rayraft.storage.space import disk_failed, is_there
 
 T = TypeVar("T")
 _CLOSED = "the store is closed"
+EXTEND_EVERY = 128  # writes between two looks for a new write-ahead log (`extend_wal`)
 
 
 class RocksLogStore:
@@ -69,6 +79,7 @@ class RocksLogStore:
         self._looked_up: list[tuple[int, int]] = []  # (index, kind) of the `LOOKED_UP` entries, old ones included
         self._mark = self._synced = SyncPoint(0, 1, 0)
         self._sequence = 0  # RocksDB's number of the last operation; after a loss of power it may be above the mark's
+        self._writes = 0
         guard_path, database = self._path / "acknowledged", self._path / "rocksdb"
         try:
             self._guard = self._open_guard(guard_path, database, create)
@@ -378,6 +389,9 @@ class RocksLogStore:
         self._sequence = number
         self._mark = SyncPoint(number, low if mark is self._synced else min(low, mark.low), last)
         self._hard_state = state
+        self._writes += 1
+        if not self._writes % EXTEND_EVERY:
+            extend_wal(self._path / "rocksdb")
 
     def _refuse(self) -> NoReturn:
         raise DiskFailed(f"{self._path}: {self._failure}; nothing more is written")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from rayraft.storage.space import disk_failed
 from rayraft.storage.tail import is_whole, truncate_torn_tail, whole_part
 
 MIB = 1 << 20
+WRITE_BUFFER = 8 * MIB  # RocksDB begins a new write-ahead log after about so many bytes
 LOOKED_UP = frozenset({EntryKind.CONFIGURATION, EntryKind.REPAIR})  # kinds that take effect before they are applied
 BESIDE_TABLES = 4 << 10  # a record of at least this many bytes is kept beside the tables
 
@@ -63,7 +66,7 @@ def options(*, create: bool = False) -> Options:
     o.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())
     # Small buffers, because syncs of the log wait while one is written to a table, on ext4 for all of it. Many, because
     # a write that has to wait for a table holds the interpreter lock meanwhile.
-    o.set_write_buffer_size(8 * MIB)
+    o.set_write_buffer_size(WRITE_BUFFER)
     o.set_max_write_buffer_number(16)
     o.set_max_total_wal_size(128 * MIB)
     o.set_max_manifest_file_size(16 * MIB)
@@ -121,6 +124,19 @@ def open_database(path: Path, owner: str, promised: SyncPoint | None, *, create:
 def _open(path: Path, o: Options) -> Rdict:
     # If it is not named, the column family keeps the settings of the version that made the directory.
     return Rdict(str(path), o, column_families={"default": options()})
+
+
+def extend_wal(path: Path) -> None:
+    """Give the newest write-ahead log its full length now. RocksDB goes on writing where it was.
+
+    A sync has to commit the file system's journal if the file has grown, which takes up to three times as long. `tail`
+    cuts off the zeros behind the last write before the log is opened again.
+    """
+    with contextlib.suppress(OSError):  # a full disk is noticed by the next write
+        newest = max((name for name in os.listdir(path) if name.endswith(".log")), key=lambda name: (len(name), name))
+        with open(path / newest, "r+b", buffering=0) as file:
+            if file.seek(0, os.SEEK_END) < WRITE_BUFFER:
+                os.posix_fallocate(file.fileno(), WRITE_BUFFER - 1, 1)  # unlike truncate, it can never cut anything off
 
 
 def _refuse_if_in_use(path: Path) -> None:

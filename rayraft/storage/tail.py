@@ -21,6 +21,8 @@ So with ``held`` as the last write before the first that is not whole:
    rest, as if the power had failed right after ``held``. No other node has to be asked.
 7. Cutting goes from the newest file to the place where ``held`` ends, durably at each step. So if the power fails
    again, the next attempt finds the same ``held``.
+8. Zeros at the end of a file prove no loss, because files are extended before they are written (`extend_wal`). They are
+   cut off first. Whether writes are missing between two files shows by their numbers.
 
 One case is left that no disk can tell: if something else destroys the last sector that was synced, and the power fails
 before the system has written the guard out (half a minute), its writes look as if they had never been synced.
@@ -96,12 +98,23 @@ def truncate_torn_tail(database: Path, log: int, promised: int) -> None:
             raise SyncedDataGone(f"{manifest.name}, the list of its files, is damaged")
         _cut(manifest, whole)
         data = data[:whole]
-    end = _find_end(_wals(database, data), checked=True)
+    wals = _wals(database, data)
+    for path in wals:
+        _cut_zeros(path)
+    end = _find_end(wals, checked=True)
     if end is not None:
         _refuse_damage(database, end, log, promised)
         for later in reversed(end.later):
             _remove(later)
         _cut(end.path, end.at)
+
+
+def _cut_zeros(wal: Path) -> None:
+    """Cut off the end of a file if it is all zeros (8)."""
+    data = wal.read_bytes()
+    whole = _whole_part(data, checked=False)
+    if whole is not None and data.count(0, whole) == len(data) - whole:
+        _cut(wal, whole)
 
 
 def _refuse_damage(database: Path, end: _End, log: int, promised: int) -> None:

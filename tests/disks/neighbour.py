@@ -53,7 +53,7 @@ def use(path: Path, turn: int, synced: int, say: Callable[[object], None]) -> No
     log.compact(SnapshotMeta(last, log.term(last), GROUP), last + 1)  # this syncs
     say(last)
     rng, committed = random.Random(turn), last
-    size, count = rng.choice([(100_000, 400), (100_000, 100), (30_000, 400), (1_000, 1_000), (50, 10)])
+    size, count = rng.choice([(100_000, 400), (100_000, 100), (30_000, 400), (1_000, 1_000), (50, 10), (3_000, 5)])
     while True:
         low = max(committed + 1, log.last_index() + 1 - rng.choice([0, 0, 0, 3]))
         log.write(HardState(turn, turn, committed), [entry(low + number, turn, size) for number in range(count)])

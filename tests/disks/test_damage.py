@@ -36,7 +36,7 @@ def disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def middle(path: Path) -> None:
-    flip(path, path.stat().st_size // 2)
+    flip(path, len(path.read_bytes().rstrip(b"\0")) // 2)
 
 
 def snapshots_of(node: Path) -> list[Path]:

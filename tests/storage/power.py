@@ -1,7 +1,8 @@
 """A model of a disk that loses power, for the files of a log: what was synced stays, and the rest is in any state.
 
 Each sector that was written later may be there, be zeros, or hold something older. The file may end anywhere after its
-synced part, and newer files may be there or not. The guard, which is never synced, has one of its earlier contents.
+synced part, zeros may follow (`extend_wal`), and newer files may be there or not. The guard, which is never synced,
+has one of its earlier contents.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from rayraft.storage.rocks import RocksLogStore
 from tests.storage.helpers import ALL, THREE, entry
 
 SECTOR = 512
+ZEROS = (0, 0, 3, 1 << 16)
 RUNS = (1, 1, 1, 8, 8, 64)  # sectors that share their fate: one, a page, several
 
 
@@ -134,7 +136,7 @@ class History:
             if name > newest_synced and rng.random() < 0.2:
                 break  # a name that was not synced, and so are all after it
             written = (self.path / "rocksdb" / name).read_bytes()[:size]
-            (to / "rocksdb" / name).write_bytes(torn(written, synced, rng))
+            (to / "rocksdb" / name).write_bytes(torn(written, synced, rng) + bytes(rng.choice(ZEROS)))
         if flip:
             name = rng.choice([name for name, size in moment.synced.items() if size])
             with open(to / "rocksdb" / name, "r+b") as file:

@@ -37,9 +37,9 @@ def flip(node: Path, part: Part) -> Path:
 
 def _flip_log(node: Path) -> Path:
     path = max(_logs(node), default=None)
-    if path is None or not path.stat().st_size:
+    if path is None or not (written := len(path.read_bytes().rstrip(b"\0"))):
         raise BedError(f"{node} has written nothing since it came up")
-    flip_bit(path, path.stat().st_size // 2)
+    flip_bit(path, written // 2)
     return path
 
 
