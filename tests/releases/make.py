@@ -164,6 +164,13 @@ def keyvalue_log() -> None:
     kv.keep("every command of KeyValue, also with arguments that it refuses; no snapshot; the process was killed")
 
 
+def keyvalue_extended() -> None:
+    kv = Group("keyvalue-extended", rayraft.KeyValue, nodes=1)
+    for _ in range(150):
+        kv("increment", "count")
+    kv.keep("the write-ahead log was extended, and ends with zeros; the process was killed")
+
+
 def keyvalue_snapshot() -> None:
     settings = rayraft.Settings(digest_entries=10, snapshot_trailing=5)
     kv = Group("keyvalue-snapshot", rayraft.KeyValue, settings=settings)
@@ -488,6 +495,7 @@ def told(group: Group) -> list[Any]:
 
 GROUPS = (
     keyvalue_log,
+    keyvalue_extended,
     keyvalue_snapshot,
     keyvalue_values,
     members,
