@@ -503,9 +503,7 @@ class Node:
 
         Raises UpgradeFailed, ClassNotLoadable.
         """
-        machine = self._machine
-        if machine is None:
-            raise StorageError(f"node {self._spec.node_id} is {self._state.value}, not running")
+        machine = self._state_machine()
         stores = self._identity is None or self._spec.node_id not in self._identity.witnesses
 
         def between_turns(_: Replica) -> tuple[bytes, int]:
@@ -526,9 +524,7 @@ class Node:
 
         Raises ClassNotLoadable.
         """
-        machine = self._machine
-        if machine is None:
-            raise StorageError(f"node {self._spec.node_id} is {self._state.value}, not running")
+        machine = self._state_machine()
 
         def between_turns(_: Replica) -> NewAttributes:
             loaded, state = load_class(packed, machine.cls), machine.state()
@@ -548,9 +544,8 @@ class Node:
 
     def code(self, modules: Collection[str]) -> Code:
         """Return the code of this node's class. ``modules`` are those that the caller's class uses."""
-        if self._machine is None:
-            raise StorageError(f"node {self._spec.node_id} is {self._state.value}, not running")
-        return code_of(self._machine.cls, modules, sources_with(self._machine.cls))
+        cls = self._state_machine().cls
+        return code_of(cls, modules, sources_with(cls))
 
     def digest(self) -> tuple[int, bytes]:
         """Return the applied index and the digest of the object's state there, without the clients' sessions.
@@ -639,6 +634,11 @@ class Node:
             if self._loop is not None:
                 self._loop.stop()
             self._state = NodeState.STOPPED
+
+    def _state_machine(self) -> NodeMachine:
+        if self._machine is None:
+            raise StorageError(f"node {self._spec.node_id} is {self._state.value}, not running")
+        return self._machine
 
     def _running(self) -> RaftLoop:
         if self._loop is None or self._state is not NodeState.RUNNING:

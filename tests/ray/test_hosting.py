@@ -22,7 +22,7 @@ from rayraft.ray.names import Groups, actor_names, host_name, hosted_by, list_gr
 from rayraft.ray.operate.resuming import hosts_for
 from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting.handle import HostedNode
-from rayraft.ray.process.hosting.line import LineEnded, PipeEnd
+from rayraft.ray.process.hosting.pipe import PipeClosed, PipeEnd
 from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec, Vitals
@@ -128,7 +128,7 @@ def test_who_waits_for_a_process_that_ends_is_told_so() -> None:
     asked.wait()
     ends.cut()
     for call in (waiting, ends.near.call("wait")):
-        with pytest.raises(LineEnded):
+        with pytest.raises(PipeClosed):
             call.result(60.0)
     forever.set()
 

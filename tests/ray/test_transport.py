@@ -10,6 +10,7 @@ import pytest
 
 from rayraft.raft.types import Heartbeat
 from rayraft.ray.process import transport
+from rayraft.ray.process.runtime import InRay
 from rayraft.ray.process.transport import (
     CALL_DEADLINE,
     FOREVER,
@@ -21,6 +22,10 @@ from rayraft.ray.process.transport import (
 )
 
 BEAT = Heartbeat(term=1, src=1, dst=2, commit=0)
+
+
+def transport_of_first_node(offer: Any = None, loop: Any = None) -> RayTransport:
+    return RayTransport("g", 1, offer, InRay(), loop)
 
 
 class Actor:
@@ -46,8 +51,7 @@ class Run:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0
         self.actor = Actor()
-        meeting: Any = None  # the test reports in its place
-        self.transport = RayTransport(1, meeting, None)
+        self.transport = transport_of_first_node()
         self.peer = self.transport._peers[2] = Peer()
         self.peer.handle = self.actor
         monkeypatch.setattr(transport.time, "monotonic", lambda: self.now)
@@ -105,11 +109,11 @@ class Offered:
         return "a connection", 1
 
 
-class Meeting:
+class Loop:
     def __init__(self) -> None:
         self.made: list[str] = []
 
-    def linked(self, node: int, sock: str, version: int) -> None:
+    def add_link(self, node: int, sock: str, version: int) -> None:
         self.made.append(sock)
 
 
@@ -128,21 +132,21 @@ def test_a_peer_that_is_cut_off_is_knocked_at_until_it_opens(monkeypatch: pytest
 
     So new connections are tried.
     """
-    meeting: Any = Meeting()
-    sender = RayTransport(1, meeting, Any)  # type: ignore[arg-type]  # it has links
+    loop = Loop()
+    sender = transport_of_first_node(Offered(), loop)
     monkeypatch.setattr(sender._closed, "wait", lambda _: False)
     sender._members = frozenset({2})
     peer = sender._peers[2] = Peer()
     peer.links.append(Any)  # type: ignore[arg-type]
     peer.unanswered_since = 0.0
     peer.offer = Offered(TimeoutError(), TimeoutError(), OSError(113, "no route to host"), None)  # type: ignore[assignment]
-    sender._go_to(2, peer)
-    assert meeting.made == ["a connection"]
+    sender._reconnect(2, peer)
+    assert loop.made == ["a connection"]
 
 
 def test_of_many_links_to_one_peer_the_oldest_go() -> None:
     dropped: list[int] = []
-    sender = RayTransport(1, Any, None)  # type: ignore[arg-type]
+    sender = transport_of_first_node()
     for number in range(4):
         link: Any = SimpleNamespace(node=2, drop=lambda number=number: dropped.append(number))
         sender.add_link(link)
@@ -153,7 +157,7 @@ def test_of_many_links_to_one_peer_the_oldest_go() -> None:
 
 def test_a_peer_that_has_not_answered_yet_is_not_missing() -> None:
     """A message was just sent to it, so another connection is not needed."""
-    sender = RayTransport(1, Any, None)  # type: ignore[arg-type]
+    sender = transport_of_first_node()
     sender._members = frozenset({2})
     peer = Peer()
     peer.links.append(Any)  # type: ignore[arg-type]

@@ -47,7 +47,7 @@ class DiskWatch:
         self._loop = loop
         self._snapshots = loop.snapshots
         self._backups = backups
-        self._marks = {name: _mark(self._directory / name) for name in _FIXED}
+        self._inodes = {name: _inode(self._directory / name) for name in _FIXED}
         self._snapshot_due = time.monotonic() + SNAPSHOT_SECONDS
         self._refused = 0  # how often followers had refused a snapshot at the last check
         self._handed_over = float("-inf")
@@ -70,8 +70,8 @@ class DiskWatch:
             except (DamagedLog, LostDisk) as error:
                 self._loop.fail(error)
                 return
-            except (RayraftError, OSError) as error:  # the node has ended, or its disk hangs: its next write says so
-                del error
+            except (RayraftError, OSError):  # the node has ended, or its disk hangs: its next write says so
+                pass
 
     def check_disk(self) -> None:
         """Check everything once.
@@ -92,7 +92,7 @@ class DiskWatch:
         return replica.counters.snapshots_refused
 
     def _check_there(self) -> None:
-        missing = [name for name, mark in self._marks.items() if _mark(self._directory / name) != mark]
+        missing = [name for name, inode in self._inodes.items() if _inode(self._directory / name) != inode]
         if not is_there(self._directory / IDENTITY_FILE):
             missing.append(IDENTITY_FILE)
         if not missing and not any(name.endswith(".log") for name in os.listdir(self._directory / "log" / "rocksdb")):
@@ -137,7 +137,7 @@ def snapshot_damaged(directory: str | Path, error: Exception) -> DamagedLog:
     )
 
 
-def _mark(path: Path) -> tuple[int, int] | None:
+def _inode(path: Path) -> tuple[int, int] | None:
     """Return which file or directory ``path`` is; None if there is none. Raises OSError if the system cannot say."""
     try:
         found = os.stat(path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import socket
 import threading
 import time
 import traceback
@@ -26,13 +27,13 @@ from rayraft.machine.calls import encode_refusal
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
-from rayraft.raft.types import NO_NODE, AnyMessage, Configuration, NodeId
+from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.offers import Offer, make_offer, speaker
 from rayraft.ray.process.culprit import find_culprit
+from rayraft.ray.process.failure_detector import FailureDetector
 from rayraft.ray.process.priority import use_short_slices
-from rayraft.ray.process.processes import Processes
 from rayraft.ray.process.runtime import Runtime
-from rayraft.ray.process.transport import FOREVER, RayTransport, Slot
+from rayraft.ray.process.transport import FOREVER, RayTransport, receive_all
 from rayraft.ray.process.watchers import Watchers
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import decode_messages
@@ -58,13 +59,6 @@ def _as_exception(error: BaseException) -> Exception:
     return error if isinstance(error, Exception) else StorageError("".join(traceback.format_exception(error)))
 
 
-class QueuedCall(NamedTuple):
-    """What another thread wants the node's thread to do, and how to refuse it once the node has stopped."""
-
-    run: Callable[[], None]
-    refuse: Callable[[Exception], None] = lambda _: None
-
-
 class Leadership(NamedTuple):
     """A node has learned of a new leader."""
 
@@ -80,7 +74,7 @@ class Leadership(NamedTuple):
 class RaftLoop:
     """Owns the replica, its disk and all connections: no command is handed from thread to thread on its way.
 
-    1. Only the node's thread touches the replica, the transport and the hub. Others post `QueuedCall` and wake it.
+    1. Only the node's thread touches the replica, the transport and the hub. Others `post` work for it.
     2. Each turn takes all that has arrived, and needs one write and one sync for it.
     3. Posted work is run or refused, exactly once.
     4. After an exception in a turn the replica is not used again, and the process ends.
@@ -101,7 +95,7 @@ class RaftLoop:
         self._on_removed = on_removed
         self._runtime = runtime
         self._spec, self._group, self._node = spec, spec.group, spec.node_id
-        self._inbox: deque[QueuedCall] = deque()
+        self._inbox: deque[tuple[Callable[[Replica], object], Callable[[Exception], object]]] = deque()
         self._stopped_by: Exception = RayraftError("")  # why it has stopped, once it has
         self._on_failure = on_failure
         self.view = View()
@@ -111,7 +105,7 @@ class RaftLoop:
         self._ends = False  # the same, for the node's own thread
         self._hub = Hub(self._on_frames, self._on_link_end, self._on_link)
         self.offer = self._listen(spec)
-        self._transport = RayTransport(spec.node_id, self, self.offer, can_call=runtime.can_call)
+        self._transport = RayTransport(spec.group, spec.node_id, self.offer, runtime, self)
         self._watched: NodeId = NO_NODE  # the leader whose presence call is open
         self._presence_epoch = 0
         directory = Path(spec.directory)
@@ -144,7 +138,7 @@ class RaftLoop:
             store.close()
             self._hub.close()
             raise
-        self.processes = Processes(self._replica, self._ask_machines)
+        self._detector = FailureDetector(self._replica, self._ask_machines)
         self.leader_changes = 0  # how often this process has learned of another leader
         self.leaders: deque[Leadership] = deque(maxlen=1000)  # the news of them, for the `Observer`
         self._led = self._replica.raft.term  # the last term whose leader is no news
@@ -170,12 +164,17 @@ class RaftLoop:
 
     # --- from other threads -------------------------------------------------------------------------------------------
 
-    def _post(self, work: QueuedCall) -> None:
-        self._inbox.append(work)
+    def post(self, work: Callable[[Replica], object], refuse: Callable[[Exception], object] = lambda _: None) -> None:
+        """Have the node's thread do ``work`` between two turns. If it has stopped, ``refuse`` gets the reason."""
+        self._inbox.append((work, refuse))
         if self.stopped.is_set():
             self._refuse_rest()
         else:
             self._hub.wake()
+
+    def add_link(self, node: NodeId, sock: socket.socket, version: int) -> None:
+        """Take over a new connection to ``node``."""
+        self.post(lambda _: self._hub.add(sock, node, version), lambda _: sock.close())
 
     def deliver(self, data: bytes) -> bytes:
         """Take messages that came by a remote call. Returns messages for their sender."""
@@ -183,29 +182,41 @@ class RaftLoop:
         messages = decode_messages(data)
         if not messages:
             return b""
-        self._post(QueuedCall(lambda: self._on_call(messages, slot), lambda _: slot.put(b"")))
+
+        def receive(replica: Replica) -> None:
+            self._transport.open_slot(messages[0].src, slot)
+            receive_all(replica, messages)
+
+        self.post(receive, lambda _: slot.put(b""))
         return _wait_for(slot)
 
     def ask(self, kind: str, data: bytes) -> bytes:
         """Carry out an encoded request of a client or an operator. Returns the encoded reply."""
         slot: SimpleQueue[bytes] = SimpleQueue()
-        take = getattr(self._replica, kind)
-        self._post(
-            QueuedCall(
-                lambda: take(data, slot.put), lambda error: slot.put(reply(Status.FAILED, encode_refusal(error)))
-            )
+        self.post(
+            lambda replica: getattr(replica, kind)(data, slot.put),
+            lambda error: slot.put(reply(Status.FAILED, encode_refusal(error))),
         )
         return _wait_for(slot) or reply(Status.BUSY)
 
     def greeted(self, node: NodeId, offer: Offer | None) -> Offer | None:
         """Note that the process of ``node`` is new, or has no link to this one. Returns where this one listens."""
-        self._post(QueuedCall(lambda: self._transport.greeted(node, offer)))
+        self.post(lambda _: self._transport.greeted(node, offer))
         return self.offer
 
     def run(self, function: Callable[[Replica], Any]) -> Any:
         """Run ``function`` on the replica between two turns. Returns its result, or raises its exception."""
         done: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
-        self._post(QueuedCall(lambda: self._on_run(function, done), lambda error: done.put((None, error))))
+
+        def work(replica: Replica) -> None:
+            try:
+                done.put((function(replica), None))
+            except BaseException as error:
+                done.put((None, _as_exception(error)))
+                if not isinstance(error, Exception):  # not an ordinary refusal: the turn was broken off
+                    raise
+
+        self.post(work, lambda error: done.put((None, error)))
         try:
             result, error = done.get(timeout=REPLY_SECONDS)
         except Empty:
@@ -229,12 +240,11 @@ class RaftLoop:
     def wait_for_view(self, term: int, leader: NodeId, timeout: float) -> View:
         """Wait until this node knows another leader or term, or other members than now."""
         slot: SimpleQueue[bytes] = SimpleQueue()
-        watch = partial(self._watchers.add, slot.put, term, leader, slot)
-        self._post(QueuedCall(lambda: watch(self.view), lambda _: slot.put(b"")))
+        self.post(lambda _: self._watchers.add(slot.put, term, leader, slot, self.view), lambda _: slot.put(b""))
         try:
             slot.get(timeout=timeout)
         except Empty:
-            self._post(QueuedCall(lambda: self._watchers.forget(slot)))
+            self.post(lambda _: self._watchers.forget(slot))
         return self.view
 
     def wait(self, seconds: float) -> bool:
@@ -245,22 +255,22 @@ class RaftLoop:
         return self.stopped.wait(seconds * (IDLE if self._replica.raft.quiesced else 1))
 
     @property
-    def mark(self) -> tuple[int, ...] | None:
+    def idle_state(self) -> tuple[int, ...] | None:
         """What changes with all that happens to an idle node; None if it is not idle. It may be read in any thread."""
         raft = self._replica.raft
         return (raft.term, raft.leader, raft.log.last_index(), raft.log.applied) if raft.quiesced else None
 
     def stop(self) -> None:
-        self._post(QueuedCall(lambda: self._end("the node was stopped")))
+        self.post(lambda _: self._end("the node was stopped"))
         self._thread.join(timeout=10)
 
     def fail(self, error: Exception) -> None:
         """End the node with ``error``, as if its own thread had found the disk to be broken."""
 
-        def end() -> None:
+        def end(_: Replica) -> None:
             raise error
 
-        self._post(QueuedCall(end))
+        self.post(end)
 
     # --- turns --------------------------------------------------------------------------------------------------------
 
@@ -270,12 +280,13 @@ class RaftLoop:
             replica, transport, hub, raft = self._replica, self._transport, self._hub, self._replica.raft
             while not self._ends:
                 due = min(replica.next_deadline, transport.due)
-                if self.processes.missed:
-                    due = min(due, self.processes.next_look)
+                if self._detector.missed:
+                    due = min(due, self._detector.next_probe)
                 # A follower that has just stored an entry leaves the processor to the leader and its client.
                 hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
-                if self._inbox:
-                    self._drain_inbox()
+                while self._inbox and not self._ends:
+                    work, _ = self._inbox.popleft()
+                    work(replica)
                 if not self._ends:
                     if raft.leader != self.view.leader or raft.term != self.view.term:
                         self._announce_view()  # before the disk is used: clients can already send to a new leader
@@ -287,11 +298,6 @@ class RaftLoop:
             self._die(_as_exception(error))
         self._hub.close()
         self._refuse_rest()
-
-    def _drain_inbox(self) -> None:
-        inbox = self._inbox
-        while inbox and not self._ends:
-            inbox.popleft().run()
 
     def _on_frames(self, link: Connection, frames: list[Frame]) -> None:
         replica = self._replica
@@ -317,7 +323,7 @@ class RaftLoop:
                 elif kind == Kind.DEADMAN:
                     self._transport.watch_end(number, link)
                 elif kind == Kind.LIFELINE:
-                    self.processes.connected(link, body.decode())
+                    self._detector.connected(link, body.decode())
             except (msgspec.DecodeError, UnicodeDecodeError):
                 link.drop()
                 return
@@ -334,28 +340,11 @@ class RaftLoop:
         if not link.node:
             self._watchers.forget(link)
             self._replica.forget_link(link)
-            self.processes.disconnected(link)
+            self._detector.disconnected(link)
         elif self._transport.remove_link(link, now := raft_time()):
             if link.node == self._replica.raft.leader:
                 self._why = f"has lost its connection to node {link.node}, which led"
             self._replica.raft.report_down(link.node, now)
-
-    def _on_call(self, messages: list[AnyMessage], slot: Slot) -> None:
-        self._transport.open_slot(messages[0].src, slot)
-        self._receive(messages)
-
-    def _receive(self, messages: list[AnyMessage]) -> None:
-        for message in messages:
-            self._replica.receive(message)
-
-    def _on_run(self, function: Callable[[Replica], Any], done: SimpleQueue[tuple[Any, BaseException | None]]) -> None:
-        try:
-            done.put((function(self._replica), None))
-        except Exception as error:
-            done.put((None, error))
-        except BaseException as error:  # not an ordinary refusal: the turn was broken off
-            done.put((None, _as_exception(error)))
-            raise
 
     def _end(self, reason: str) -> None:
         self._stopped_by = RayraftError(reason)
@@ -382,11 +371,11 @@ class RaftLoop:
         if raft.leader != self._watched:
             self._watch_presence(raft.leader)
         if raft.leading is not None:
-            if raft.now >= self.processes.next_look:
-                self.processes.probe_missing(raft.now)
+            if raft.now >= self._detector.next_probe:
+                self._detector.probe_missing(raft.now)
             return  # a leader that was removed first hands over
-        if self.processes.missed:
-            self.processes.missed.clear()
+        if self._detector.missed:
+            self._detector.missed.clear()
         if raft.removed:
             self._end("the node was removed from its group")
             self._on_removed()
@@ -405,46 +394,22 @@ class RaftLoop:
         members = raft.configuration.members()
         self.view = View(raft.term, raft.leader, tuple(members))
         self._watchers.publish(self.view)
-        self._transport.meet(set(members) - {raft.id}, raft.now)
+        self._transport.set_members(set(members) - {raft.id}, raft.now)
 
-    # --- what `RayTransport` reports, from other threads --------------------------------------------------------------
-
-    def find(self, node: NodeId) -> Any:
-        return self._runtime.find(self._group, node)
-
-    def greet(self, actor: Any) -> Offer | None:
-        return self._runtime.greet(actor, self._node, self.offer)
-
-    def linked(self, node: NodeId, sock: Any, version: int) -> None:
-        self._post(QueuedCall(lambda: self._hub.add(sock, node, version), lambda _: sock.close()))
-
-    def met(self, node: NodeId) -> None:
-        self._post(QueuedCall(lambda: self._replica.raft.report_reachable(node)))
-
-    def replied(self, messages: list[AnyMessage]) -> None:
-        self._post(QueuedCall(lambda: self._receive(messages)))
-
-    def lost(self, node: NodeId) -> None:
-        self._post(QueuedCall(lambda: self._replica.raft.report_unreachable(node)))
-
-    # --- processes that may have ended --------------------------------------------------------------------------------
+    # --- questions that take long, in other threads -------------------------------------------------------------------
 
     def _ask_machines(self, processes: Collection[str]) -> None:
         others = [node for node in self._replica.raft.configuration.members() if node != self._node]
 
         def ask() -> None:
             answers = self._runtime.which_ended(self._group, others, processes)
-            self._post(QueuedCall(lambda: self.processes.answered(answers, raft_time())))
+            self.post(lambda _: self._detector.answered(answers, raft_time()))
 
         threading.Thread(target=ask, name="rayraft-ends", daemon=True).start()
 
-    # --- states that differ -------------------------------------------------------------------------------------------
-
     def _investigate(self, evidence: Evidence) -> None:
         check = self._replica.state_check
-        find_culprit(
-            self._spec, str(check.found), evidence, lambda name: self._post(QueuedCall(partial(check.name, name)))
-        )
+        find_culprit(self._spec, str(check.found), evidence, lambda name: self.post(lambda _: check.name(name)))
 
     # --- the open call on a leader without a link ---------------------------------------------------------------------
 
@@ -461,7 +426,7 @@ class RaftLoop:
             return
         epoch = self._presence_epoch
         handle.presence.remote().future().add_done_callback(
-            lambda future: self._post(QueuedCall(lambda: self._on_presence_end(epoch, future.exception())))
+            lambda future: self.post(lambda _: self._on_presence_end(epoch, future.exception()))
         )
 
     def _on_presence_end(self, epoch: int, error: BaseException | None) -> None:
@@ -476,23 +441,19 @@ class RaftLoop:
     def _die(self, error: Exception) -> None:
         """Report why the disk or the code failed, refuse all work, and end the process: Ray starts a new one."""
         try:
-            self._say_why(error)
+            self._stopped_by, self._ends = error, True
+            self.stopped.set()
+            self._on_failure(error)
+            with contextlib.suppress(Exception):
+                self._replica.refuse_all(reply(Status.FAILED, encode_refusal(error)))
+                self._transport.close_slots()
+                self._transport.close()
+                self._watchers.answer_all(self.view)
+                self._hub.close()
+            self._refuse_rest()
+            time.sleep(RESTART_DELAY)  # calls that come meanwhile are refused in their own threads
         finally:  # always end: if this process stayed, nothing would start the node again
             os._exit(1)
-
-    def _say_why(self, error: Exception) -> None:
-        self._stopped_by = error
-        self._ends = True
-        self.stopped.set()
-        self._on_failure(error)
-        with contextlib.suppress(Exception):
-            self._replica.refuse_all(reply(Status.FAILED, encode_refusal(error)))
-            self._transport.close_slots()
-            self._transport.close()
-            self._watchers.answer_all(self.view)
-            self._hub.close()
-        self._refuse_rest()
-        time.sleep(RESTART_DELAY)  # calls that come meanwhile are refused in their own threads
 
     def _refuse_rest(self) -> None:
         """Refuse all posted work that will not be run.
@@ -501,7 +462,8 @@ class RaftLoop:
         """
         with contextlib.suppress(IndexError):  # another thread does the same
             while True:
-                self._inbox.popleft().refuse(self._stopped_by)
+                _, refuse = self._inbox.popleft()
+                refuse(self._stopped_by)
 
 
 def _wait_for(slot: SimpleQueue[bytes]) -> bytes:

@@ -79,7 +79,7 @@ class Metrics:
         for name, text in DURATIONS.items():
             self._counters[f"{name}_bucket"] = Counter(f"{name}_bucket", f"seconds {text}: up to le", (*TAGS, "le"))
             self._counters[f"{name}_sum"] = Counter(f"{name}_sum", f"seconds {text}: all together", TAGS)
-        self._told: dict[tuple[str, str], float] = {}  # what each counter had at the last report
+        self._counted: dict[tuple[str, str], float] = {}  # what each counter had at the last report
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="rayraft-metrics", daemon=True).start()
@@ -141,10 +141,10 @@ class Metrics:
         self._count(f"{name}_sum", durations.sum)
 
     def _count(self, name: str, value: float, le: str = "") -> None:
-        new = value - self._told.get((name, le), 0)
+        new = value - self._counted.get((name, le), 0)
         if new > 0:
             self._counters[name].inc(new, {**self._tags, "le": le} if le else self._tags)
-            self._told[name, le] = value
+            self._counted[name, le] = value
 
 
 class WaitingMetrics:

@@ -28,15 +28,15 @@ class Observer:
         loop: RaftLoop,
         journal: Journal,
         warning: Callable[[], Exception | None],
-        tell: Callable[[Vitals], None] = lambda vitals: None,
+        report: Callable[[Vitals], None] = lambda vitals: None,
     ) -> None:
-        """``tell`` gets how the node is, at every look."""
-        self._tell = tell
+        """``report`` gets how the node is, at every look."""
+        self._report = report
         self._loop = loop
         self._journal = journal
         self._warning = warning  # of the node's disk
         self._warned = ""
-        self._mark: tuple[int, ...] | None = None  # of the last look for which the node was asked
+        self._idle_state: tuple[int, ...] | None = None  # of the last look for which the node was asked
         self._read_at = 0.0
         self._vitals = Vitals(0, 0, (), well=False)
         self._before: tuple[ReplicaStatus, int] | None = None
@@ -55,11 +55,15 @@ class Observer:
             if found.why:
                 self._journal.note(found.why, at=found.at)
             self._journal.note(str(found), at=found.at, of_group=True)
-        mark = self._loop.mark
-        if mark is not None and mark == self._mark and time.monotonic() - self._read_at < LONGEST_REST:
-            self._tell(self._vitals)
+        idle_state = self._loop.idle_state
+        if (
+            idle_state is not None
+            and idle_state == self._idle_state
+            and time.monotonic() - self._read_at < LONGEST_REST
+        ):
+            self._report(self._vitals)
             return
-        self._mark, self._read_at = mark, time.monotonic()
+        self._idle_state, self._read_at = idle_state, time.monotonic()
         now = self._loop.run(_read)
         if self._before is not None:
             for what, of_group in changes(*self._before, *now):
@@ -70,7 +74,7 @@ class Observer:
             self._journal.note(warning)
         self._warned = warning
         self._vitals = vitals_of(now[0], well=not warning)
-        self._tell(self._vitals)
+        self._report(self._vitals)
 
 
 def _read(replica: Replica) -> tuple[ReplicaStatus, int]:

@@ -7,7 +7,8 @@ import errno
 import threading
 import time
 from collections.abc import Iterable
-from typing import Any, Protocol
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any
 
 from rayraft.links.deadman import DeadManSwitch
 from rayraft.links.frames import FrameWriter, Kind
@@ -16,13 +17,18 @@ from rayraft.raft.types import AnyMessage, NodeId
 from rayraft.ray.names import ask_for_address
 from rayraft.ray.offers import Offer
 from rayraft.ray.pending import PendingCall
+from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.wire import decode_messages, encode_messages, split
+from rayraft.replica import Replica
+
+if TYPE_CHECKING:
+    from rayraft.ray.process.loop import RaftLoop
 
 MAX_CALLS = 32  # open calls to one peer: Ray's own queue to a peer that hangs has no limit
 MAX_PROBE_SECONDS = 60.0  # between two calls to a peer that has not answered for long
 CALL_DEADLINE = 5.0  # seconds after which an open call may never be answered
 MAX_WAITING_BYTES = 32 << 20  # on a link whose other side does not read; after that messages are dropped
-FIRST_PAUSE, LONGEST_PAUSE = 0.05, 5.0  # seconds between two attempts to reach a peer; they grow while it is away
+FIRST_BACKOFF, LONGEST_BACKOFF = 0.05, 5.0  # seconds between two attempts to reach a peer; they grow while it is away
 # Seconds without a word from a peer that gets messages, after which new connections are tried. When a broken network is
 # mended, TCP sends on an old connection only after twice the time since its last try; a new one works sooner.
 SILENT_SECONDS = 0.4
@@ -32,16 +38,15 @@ ASK_EVERY = 16  # attempts, after which Ray is asked where the peer is; if that 
 FOREVER = float("inf")
 
 
-class Slot(Protocol):
-    """Takes the reply to a remote call that came in."""
-
-    def put(self, data: bytes, /) -> None: ...
+def receive_all(replica: Replica, messages: list[AnyMessage]) -> None:
+    for message in messages:
+        replica.receive(message)
 
 
 class Peer:
     """Another node: its actor once that is known, the links to its process, and the open remote calls to it."""
 
-    __slots__ = ("deadman", "handle", "links", "meeting", "offer", "opened", "spoken_to", "unanswered_since")
+    __slots__ = ("connecting", "deadman", "handle", "links", "offer", "opened", "spoken_to", "unanswered_since")
 
     def __init__(self) -> None:
         self.handle: Any = None
@@ -52,7 +57,7 @@ class Peer:
         # When the first message was sent that it has not reacted to; `FOREVER` as soon as it is heard.
         self.unanswered_since = FOREVER
         self.opened: dict[int, float] = {}
-        self.meeting = False
+        self.connecting = False
 
     def is_silent(self, now: float) -> bool:
         """Note that something is sent to it now, and return whether it should have answered earlier messages by now."""
@@ -71,43 +76,15 @@ class Peer:
             return True
         return now - max(opened) > max(CALL_DEADLINE, min((now - min(opened)) / 8, MAX_PROBE_SECONDS))
 
-    def is_back(self, now: float) -> None:
+    def forget_old_calls(self, now: float) -> None:
         """It has called this node: forget calls that it has not answered for long, for it never will."""
         for call, opened in list(self.opened.items()):
             if opened < now - CALL_DEADLINE:
                 self.opened.pop(call, None)
 
 
-class PeerFinder(Protocol):
-    """What `RayTransport` needs of the node. All methods are called in other threads."""
-
-    def find(self, node: NodeId) -> Any:
-        """Return the actor of a node, asked of Ray's head. Raises ValueError if there is none."""
-        ...
-
-    def greet(self, actor: Any) -> Offer | None:
-        """Tell an actor that `find` has found where this node accepts links. Returns where the other one does."""
-        ...
-
-    def linked(self, node: NodeId, link: Any, version: int) -> None:
-        """Take over a new connection to ``node``."""
-        ...
-
-    def met(self, node: NodeId) -> None:
-        """Note that the actor of ``node`` is known now and can be called."""
-        ...
-
-    def replied(self, messages: list[AnyMessage]) -> None:
-        """Take messages that came with the answer to a remote call."""
-        ...
-
-    def lost(self, node: NodeId) -> None:
-        """Note that a remote call to ``node`` failed."""
-        ...
-
-
 class RayTransport:
-    """Sends messages to the other nodes. Only the node's thread uses this, except for what `PeerFinder` says.
+    """Sends messages to the other nodes. Only the node's thread calls this; its own threads post their news.
 
     1. `send` never waits: if there is no way to a peer, or too much is under way, messages are dropped (Raft repeats
        them). So the memory that a hanging peer costs grows with the logarithm of the time, and later by one call a
@@ -115,15 +92,13 @@ class RayTransport:
     2. Every slot gets exactly one reply, at the end of the turn at the latest.
     """
 
-    def __init__(self, node: NodeId, meeting: PeerFinder, offer: Offer | None, *, can_call: bool = True) -> None:
-        """Without ``can_call`` other nodes are reached over links only."""
-        self._node = node
-        self._can_call = can_call
-        self._meeting = meeting
-        self._offer = offer
+    def __init__(self, group: str, node: NodeId, offer: Offer | None, runtime: Runtime, loop: RaftLoop) -> None:
+        self._group, self._node, self._offer = group, node, offer
+        self._runtime, self._loop = runtime, loop
+        self._can_call = runtime.can_call
         self._peers: dict[NodeId, Peer] = {}
         self._members: frozenset[NodeId] = frozenset()
-        self.slots: dict[NodeId, list[Slot]] = {}
+        self.slots: dict[NodeId, list[SimpleQueue[bytes]]] = {}  # for the replies to remote calls that came in
         self._next_call = 0
         self._closed = threading.Event()
         self._switch: DeadManSwitch | None = None  # once this node takes part
@@ -143,13 +118,13 @@ class RayTransport:
             else:
                 by_peer[message.dst] = [message]
         for node, theirs in by_peer.items():
-            peer = self._peers.get(node) or self._meet(node)
+            peer = self._peers.get(node) or self._find_peer(node)
             if peer.links:
                 link = peer.links[-1]
                 if link.writer.bytes < MAX_WAITING_BYTES:
                     link.send(Kind.MESSAGES, 0, encode_messages(theirs))
                 if peer.is_silent(time.monotonic()):
-                    self._meet(node)
+                    self._find_peer(node)
             elif slots := self.slots.get(node):
                 slots.pop().put(encode_messages(theirs))
             else:
@@ -170,9 +145,9 @@ class RayTransport:
         if peer.offer is not None:
             self._switch = self._switch or DeadManSwitch()
             whom = link.node, peer.offer, self._switch
-            threading.Thread(target=self._promise, args=whom, name="rayraft-promise", daemon=True).start()
+            threading.Thread(target=self._open_deadman, args=whom, name="rayraft-deadman-link", daemon=True).start()
 
-    def _promise(self, node: NodeId, offer: Offer, switch: DeadManSwitch) -> None:
+    def _open_deadman(self, node: NodeId, offer: Offer, switch: DeadManSwitch) -> None:
         """Give ``node`` a connection that ends at once when this process is killed."""
         with contextlib.suppress(OSError):
             sock, _ = offer.accept()
@@ -194,21 +169,21 @@ class RayTransport:
             return link is peer.deadman
         peer.links.remove(link)
         if not peer.links:
-            self.due = min(self.due, now + FIRST_PAUSE)  # first let an election take place
+            self.due = min(self.due, now + FIRST_BACKOFF)  # first let an election take place
         return not peer.links
 
-    def meet(self, members: Iterable[NodeId], now: float) -> None:
+    def set_members(self, members: Iterable[NodeId], now: float) -> None:
         """Find new ``members`` while Ray's head is there: it may be away when an election needs them."""
         self._members = frozenset(members)
         strangers = self._members - self._peers.keys()
-        self.due = min(self.due, now if strangers else now + FIRST_PAUSE)
+        self.due = min(self.due, now if strangers else now + FIRST_BACKOFF)
 
     def find_missing_peers(self, now: float) -> None:
         """Look for missing peers, if it is time."""
         if now >= self.due:
             self.due = FOREVER
             for node in self._members:
-                self._meet(node)
+                self._find_peer(node)
 
     def greeted(self, node: NodeId, offer: Offer | None) -> None:
         """Note that the process of ``node`` is new, or has lost its link to this one."""
@@ -217,19 +192,21 @@ class RayTransport:
         if offer is None and peer.handle is not None and self._can_call:
             ask_for_address(peer.handle)  # have Ray connect to the new process before an election needs it
 
-    def _meet(self, node: NodeId) -> Peer:
+    def _find_peer(self, node: NodeId) -> Peer:
         """Find the peer's actor and connect, in another thread, because Ray's head or the peer may be slow or away."""
         peer = self._peers.setdefault(node, Peer())
-        if not peer.meeting and self._is_missing(node, peer):
-            peer.meeting = True
-            threading.Thread(target=self._go_to, args=(node, peer), name=f"rayraft-meet-{node}", daemon=True).start()
+        if not peer.connecting and self._is_missing(node, peer):
+            peer.connecting = True
+            threading.Thread(
+                target=self._reconnect, args=(node, peer), name=f"rayraft-connect-{node}", daemon=True
+            ).start()
         return peer
 
     def _is_missing(self, node: NodeId, peer: Peer) -> bool:
         is_reached = bool(peer.links) and time.monotonic() - peer.unanswered_since <= SILENT_SECONDS
         return not is_reached and (node in self._members or peer.handle is None)
 
-    def _go_to(self, node: NodeId, peer: Peer) -> None:
+    def _reconnect(self, node: NodeId, peer: Peer) -> None:
         began, attempts = time.monotonic(), 0
         try:
             while self._is_missing(node, peer):
@@ -237,10 +214,10 @@ class RayTransport:
                 with contextlib.suppress(Exception):  # the peer or Ray's head is away
                     if self._connect(node, peer, insist=attempts % ASK_EVERY == 0) or self._offer is None:
                         return
-                if self._closed.wait(min(FIRST_PAUSE + (time.monotonic() - began) / 50, LONGEST_PAUSE)):
+                if self._closed.wait(min(FIRST_BACKOFF + (time.monotonic() - began) / 50, LONGEST_BACKOFF)):
                     return
         finally:
-            peer.meeting = False
+            peer.connecting = False
 
     def _connect(self, node: NodeId, peer: Peer, *, insist: bool) -> bool:
         """Connect to where the peer listened last, or else ask it where it listens.
@@ -249,29 +226,29 @@ class RayTransport:
         """
         if self._offer is not None and peer.offer is not None:
             try:
-                self._meeting.linked(node, *peer.offer.accept(self._node, KNOCK_SECONDS))
+                self._loop.add_link(node, *peer.offer.accept(self._node, KNOCK_SECONDS))
                 return True
             except OSError as error:
                 cut_off = isinstance(error, TimeoutError) or error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
                 if peer.links or (cut_off and not insist):  # Ray would not reach it sooner
                     return False
-        handle = peer.handle or self._meeting.find(node)
-        peer.offer = self._meeting.greet(handle)
+        handle = peer.handle or self._runtime.find(self._group, node)
+        peer.offer = self._runtime.greet(handle, self._node, self._offer)
         if peer.handle is None:
             peer.handle = handle
-            self._meeting.met(node)
+            self._loop.post(lambda replica: replica.raft.report_reachable(node))
         if self._offer is None or peer.offer is None or peer.links:
             return False
-        self._meeting.linked(node, *peer.offer.accept(self._node))
+        self._loop.add_link(node, *peer.offer.accept(self._node))
         return True
 
     # --- remote calls -------------------------------------------------------------------------------------------------
 
-    def open_slot(self, src: NodeId, slot: Slot) -> None:
+    def open_slot(self, src: NodeId, slot: SimpleQueue[bytes]) -> None:
         """Keep the slot of a remote call from ``src`` for messages to it."""
         peer = self._peers.get(src)
         if peer is not None and len(peer.opened) >= MAX_CALLS:
-            peer.is_back(time.monotonic())
+            peer.forget_old_calls(time.monotonic())
         self.slots.setdefault(src, []).append(slot)
 
     def close_slots(self) -> None:
@@ -297,11 +274,11 @@ class RayTransport:
         try:
             messages = decode_messages(answer) if answer else []
         except Exception:  # an error of Ray's, or an answer that cannot be decoded
-            self._meeting.lost(node)
+            self._loop.post(lambda replica: replica.raft.report_unreachable(node))
             return
         if messages:
-            self._meeting.replied(messages)
+            self._loop.post(lambda replica: receive_all(replica, messages))
 
     def handle(self, node: NodeId) -> Any:
         """Return the peer's actor, or None while that is being looked up."""
-        return self._meet(node).handle
+        return self._find_peer(node).handle

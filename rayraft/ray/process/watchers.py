@@ -19,7 +19,7 @@ class LeaderWatcher:
     members: tuple[NodeId, ...]
     link: object
 
-    def is_told(self, view: View) -> bool:
+    def finds_news(self, view: View) -> bool:
         """Return whether ``view`` is news to this client."""
         other_leader = view.leader != NO_NODE and view.term >= self.term
         return view.members != self.members or (other_leader and (view.term, view.leader) != (self.term, self.leader))
@@ -34,17 +34,17 @@ class Watchers:
     def add(self, answer: Callable[[bytes], None], term: int, leader: NodeId, link: object, view: View) -> None:
         """Answer with the next `View` that is news: at once, if ``view`` is."""
         watcher = LeaderWatcher(answer, term, leader, view.members, link)
-        if watcher.is_told(view):
+        if watcher.finds_news(view):
             answer(view.encode())
         else:
             self.waiting.append(watcher)
 
     def publish(self, view: View) -> None:
         """Answer all clients to whom ``view`` is news."""
-        told = [watcher for watcher in self.waiting if watcher.is_told(view)]
-        if told:
-            self.waiting = [watcher for watcher in self.waiting if not watcher.is_told(view)]
-            for watcher in told:
+        answered = [watcher for watcher in self.waiting if watcher.finds_news(view)]
+        if answered:
+            self.waiting = [watcher for watcher in self.waiting if not watcher.finds_news(view)]
+            for watcher in answered:
                 watcher.answer(view.encode())
 
     def answer_all(self, view: View) -> None:

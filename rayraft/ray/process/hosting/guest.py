@@ -17,7 +17,7 @@ from typing import Any
 from rayraft.raft.types import NodeId
 from rayraft.ray.node import Node, concurrency_groups
 from rayraft.ray.offers import Offer
-from rayraft.ray.process.hosting.line import PipeEnd
+from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.runtime import GREET_SECONDS
 from rayraft.ray.process.runtime import Instrument as Make
 from rayraft.ray.spec import NodeSpec, Vitals
@@ -45,10 +45,10 @@ class ThroughHost:
 
     can_call = False
 
-    def __init__(self, line: PipeEnd, address: str) -> None:
-        self._line, self._address = line, address
+    def __init__(self, host: PipeEnd, address: str) -> None:
+        self._host, self._address = host, address
         self._rows: list[Any] = []
-        self._told: tuple[Vitals | None, float] = None, 0.0
+        self._sent: tuple[Vitals | None, float] = None, 0.0
         self.gauge: Make = partial(Instrument, "gauge", self._rows)
         self.counter: Make = partial(Instrument, "counter", self._rows)
 
@@ -59,22 +59,22 @@ class ThroughHost:
         return group, node
 
     def greet(self, actor: tuple[str, NodeId], node: NodeId, offer: Offer | None) -> Offer | None:
-        found: Offer | None = self._line.call("greet", *actor, node, offer).result(2 * GREET_SECONDS)
+        found: Offer | None = self._host.call("greet", *actor, node, offer).result(2 * GREET_SECONDS)
         return found
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:
-        found: Mapping[str, bool] = self._line.call("ended", group, nodes, processes).result()
+        found: Mapping[str, bool] = self._host.call("ended", group, nodes, processes).result()
         return found
 
     def reported(self) -> None:
         rows, self._rows[:] = self._rows[:], []
-        self._line.notify("measure", rows)
+        self._host.notify("measure", rows)
 
     def report_vitals(self, vitals: Vitals | None) -> None:
-        told, at = self._told
-        if vitals != told or time.monotonic() - at >= VITALS_SECONDS:
-            self._told = vitals, time.monotonic()
-            self._line.notify("know", vitals)
+        sent, at = self._sent
+        if vitals != sent or time.monotonic() - at >= VITALS_SECONDS:
+            self._sent = vitals, time.monotonic()
+            self._host.notify("vitals", vitals)
 
 
 def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
@@ -91,12 +91,12 @@ def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
         kind = getattr(getattr(Node, method), "threads", "")
         return pools[kind], lambda *arguments: getattr(node.result(), method)(*arguments)
 
-    line = PipeEnd(pipe, serve)
-    threading.Thread(target=_until_the_end, args=(line,), name="rayraft-host", daemon=True).start()
-    node.set_result(Node(spec, ThroughHost(line, address)))
+    host = PipeEnd(pipe, serve)
+    threading.Thread(target=_serve_until_closed, args=(host,), name="rayraft-host", daemon=True).start()
+    node.set_result(Node(spec, ThroughHost(host, address)))
     threading.Event().wait()
 
 
-def _until_the_end(line: PipeEnd) -> None:
-    line.run()
+def _serve_until_closed(host: PipeEnd) -> None:
+    host.run()
     os._exit(0)

@@ -22,7 +22,7 @@ from rayraft.ray.ends import ask_machines
 from rayraft.ray.names import Key, node_handle
 from rayraft.ray.offers import Offer
 from rayraft.ray.process.hosting.guest import VITALS_SECONDS, be_node
-from rayraft.ray.process.hosting.line import PipeEnd
+from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
 from rayraft.ray.process.priority import set_niceness
 from rayraft.ray.process.runtime import GREET_SECONDS
@@ -31,7 +31,7 @@ from rayraft.versions import pickled_as
 
 LONGEST_PATH = 60  # of the directory with the socket of the fork server, whose path may have 107 characters
 THREADS = 8  # for what the nodes ask of Ray
-SHORT_LIFE, LONGEST_PAUSE = 5.0, 30.0  # seconds: a process that ended sooner is started again after a pause
+SHORT_LIFE, LONGEST_BACKOFF = 5.0, 30.0  # seconds: a process that ended sooner is started again after a pause
 FRESH_SECONDS = 3 * VITALS_SECONDS  # for which a node is taken to be as it was
 NO_FORK_SERVER = 255  # the exit code of a process whose fork server was killed, as `multiprocessing` gives it
 END_SECONDS = 1.0  # for this process to end: then Ray kills its children first, and no others may start
@@ -69,7 +69,7 @@ class Host:
         found = self._nodes.get((group, node))
         if found is None:
             raise NodeRemoved(f"node {node} of {group!r} has ended")
-        return await asyncio.wrap_future(found.line.call(method, *arguments))
+        return await asyncio.wrap_future(found.pipe.call(method, *arguments))
 
     async def nodes(self) -> dict[Key, Vitals | None]:
         """Return the nodes that this actor has, and how they are as far as they have said it lately."""
@@ -100,8 +100,8 @@ class NodeProcess:
     def __init__(self, spec: NodeSpec, address: str, services: RayServices) -> None:
         self.spec, self._address, self._services = spec, address, services
         self._over = threading.Event()
-        self._pause = 0.0
-        self.line = self._start()
+        self._backoff = 0.0
+        self.pipe = self._start()
         threading.Thread(target=self._run, name=f"rayraft-{spec.group}:{spec.node_id}", daemon=True).start()
 
     def _start(self) -> PipeEnd:
@@ -112,13 +112,13 @@ class NodeProcess:
             self._process.start()
         there.close()
         self._started = time.monotonic()
-        self._know(None)
+        self._on_vitals(None)
         return PipeEnd(here, self._serve)
 
     def _serve(self, method: str) -> tuple[Executor | None, Callable[..., Any]]:
-        return (None, self._know) if method == "know" else self._services.find(method)
+        return (None, self._on_vitals) if method == "vitals" else self._services.find(method)
 
-    def _know(self, vitals: Vitals | None) -> None:
+    def _on_vitals(self, vitals: Vitals | None) -> None:
         self._vitals, self._known_at = vitals, time.monotonic()
 
     @property
@@ -127,15 +127,15 @@ class NodeProcess:
 
     def _run(self) -> None:
         while True:
-            self.line.run()
-            self.line.close()
+            self.pipe.run()
+            self.pipe.close()
             self._process.join()
             lived = time.monotonic() - self._started
-            self._pause = 0.0 if lived > SHORT_LIFE else min(2 * self._pause + 0.5, LONGEST_PAUSE)
+            self._backoff = 0.0 if lived > SHORT_LIFE else min(2 * self._backoff + 0.5, LONGEST_BACKOFF)
             ending = self._process.exitcode == NO_FORK_SERVER
-            if self._over.wait(max(self._pause, END_SECONDS) if ending else self._pause):
+            if self._over.wait(max(self._backoff, END_SECONDS) if ending else self._backoff):
                 return
-            self.line = self._start()
+            self.pipe = self._start()
             if self._over.is_set():  # it was ended just before
                 self.kill()
 
@@ -146,7 +146,7 @@ class NodeProcess:
         """Have the node close its disk, and end its process."""
         self._over.set()
         with contextlib.suppress(Exception):  # it hangs, or has ended
-            self.line.call("stop").result(STOP_SECONDS)
+            self.pipe.call("stop").result(STOP_SECONDS)
         self.kill()
 
 

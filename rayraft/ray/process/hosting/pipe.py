@@ -18,14 +18,14 @@ Serve = Callable[[str], tuple[Executor | None, Callable[..., Any]]]
 _NO_ANSWER = -1
 
 
-class LineEnded(RayraftError):
+class PipeClosed(RayraftError):
     """The process at the other end has ended: whether it has done what it was asked for is not known."""
 
 
 class PipeEnd:
     """One end of a pipe.
 
-    1. Every call is answered once: with `LineEnded` if the other process ends before.
+    1. Every call is answered once: with `PipeClosed` if the other process ends before.
     2. The thread in `run` waits for no call, except for those that ``serve`` gives no other threads.
     """
 
@@ -99,4 +99,4 @@ class PipeEnd:
         while self._open:
             with contextlib.suppress(KeyError):  # another thread does the same
                 _, done = self._open.popitem()
-                done.set_exception(LineEnded("the node's process has ended, and is started again"))
+                done.set_exception(PipeClosed("the node's process has ended, and is started again"))

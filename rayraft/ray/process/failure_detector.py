@@ -15,7 +15,7 @@ from rayraft.links.hub import Connection
 from rayraft.replica import Replica
 
 # Between two looks at a process without a connection. At the first one it may not be quite at its end.
-FIRST_PAUSE, LONGEST_PAUSE = 0.001, 1.0
+FIRST_BACKOFF, LONGEST_BACKOFF = 0.001, 1.0
 # Between two questions to another machine about a process whose connection was closed, and about one that is silent.
 ASK_AFTER, ASK_SECONDS = (0.0, 0.05, 0.5, 2.0), 10.0
 KNOWN_SECONDS = 3 * ASK_SECONDS  # for which the word of its machine that a process lives is believed
@@ -23,16 +23,16 @@ REST = 50  # times as long as a look has taken, the node does something else
 
 
 @dataclass(slots=True)
-class Missed:
+class Suspect:
     """A process without a connection."""
 
-    pause: float = FIRST_PAUSE
+    backoff: float = FIRST_BACKOFF
     asks: int = 0  # how often another machine was asked about it, since it was missed
     asked: float = float("-inf")
     alive: float = float("-inf")  # when that machine has last said that it lives
 
 
-class Processes:
+class FailureDetector:
     """The processes that are connected to this node. Only the node's thread uses this.
 
     1. A process has ended if its own machine says so: this one, or another one that was asked.
@@ -43,8 +43,8 @@ class Processes:
         """``ask`` asks the machines of processes, in another thread, and has their answers passed to `answered`."""
         self._replica, self._ask = replica, ask
         self._names: dict[Connection, str] = {}
-        self.missed: dict[str, Missed] = {}  # empty while this node does not lead
-        self.next_look = 0.0  # when a leader is to call `probe_missing`
+        self.missed: dict[str, Suspect] = {}  # empty while this node does not lead
+        self.next_probe = 0.0  # when a leader is to call `probe_missing`
 
     def connected(self, link: Connection, name: str) -> None:
         self._names[link] = name
@@ -54,7 +54,7 @@ class Processes:
         if name := self._names.pop(link, ""):
             self._replica.process_shows(name)
             self.missed.pop(name, None)
-            self.next_look = 0.0
+            self.next_probe = 0.0
 
     def probe_missing(self, now: float) -> None:
         """Look whether processes without a connection have ended. Only a leader needs that."""
@@ -62,18 +62,18 @@ class Processes:
         connected = set(self._names.values())
         living = self._replica.living
         names = [name for name in self._replica.awaited_processes if name not in connected or living.is_overdue(name)]
-        self.missed = {name: self.missed.get(name) or Missed() for name in names}
+        self.missed = {name: self.missed.get(name) or Suspect() for name in names}
         found = {name: has_ended(name) for name in names}
         self._replica.processes_ended([name for name, ended in found.items() if ended])
         self._probe_other_machines([name for name, ended in found.items() if ended is None], now)
-        self.next_look = now + max(self._pause(), REST * (time.monotonic() - begun))
+        self.next_probe = now + max(self._backoff(), REST * (time.monotonic() - begun))
 
-    def _pause(self) -> float:
-        pause = LONGEST_PAUSE
+    def _backoff(self) -> float:
+        backoff = LONGEST_BACKOFF
         for missed in self.missed.values():
-            pause = min(pause, missed.pause)
-            missed.pause = min(2 * missed.pause, LONGEST_PAUSE)
-        return pause
+            backoff = min(backoff, missed.backoff)
+            missed.backoff = min(2 * missed.backoff, LONGEST_BACKOFF)
+        return backoff
 
     def _probe_other_machines(self, names: Collection[str], now: float) -> None:
         living = self._replica.living
