@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import logging
-import os
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -20,28 +17,33 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Access, Handle, PartHandle
 from rayraft.client.waiting import ANSWER_SECONDS
 from rayraft.errors import BadConfiguration, GroupExists, NoSuchGroup, WrongVersion
 from rayraft.machine.arguments import SealedArguments
-from rayraft.raft.types import NO_NODE, Configuration, NodeId
+from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.client import values
-from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.client.sharing import close_shared, shared_access
-from rayraft.ray.context import check_reachable, refuse_a_fork
-from rayraft.ray.ground import SESSION
-from rayraft.ray.names import NAMESPACE, check_group_name, find_nodes, find_supervisor, worker_names
-from rayraft.ray.operate.actors import end_actor, gather
+from rayraft.ray.names import (
+    NAMESPACE,
+    Groups,
+    check_group_name,
+    find_nodes,
+    find_supervisor,
+    is_shard,
+    whole_of,
+    worker_names,
+)
+from rayraft.ray.operate import members, repairing, rolling, upgrades
+from rayraft.ray.operate.actors import end_actor, gather, result_of
 from rayraft.ray.operate.backup import take_backup
-from rayraft.ray.operate.group import GroupActors, newest_of, until
-from rayraft.ray.operate.limits import keeps_its_limit, within
-from rayraft.ray.operate.members import Home, Members
-from rayraft.ray.operate.repairing import is_stuck, retry_command, skip_command, upgrade_stuck
-from rayraft.ray.operate.rolling import Progress, ignore, restart_nodes, scale
-from rayraft.ray.operate.upgrades import upgrade
+from rayraft.ray.operate.deadlines import deadline, own_deadline, poll, sets_deadline
+from rayraft.ray.operate.group import GroupActors, client_of, newest_of
+from rayraft.ray.operate.rolling import Progress, ignore
 from rayraft.ray.placement import Place
+from rayraft.ray.session import find_ray
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.supervision import Supervision
+from rayraft.replica.administration import PreferLeaders
 from rayraft.storage.backup import BackupHeader
 from rayraft.versions import stored_with
 
-log = logging.getLogger("rayraft")
 LAST_LAP_SECONDS = 5.0  # for nodes that are behind to catch up before all are ended
 STOP_SECONDS = 10.0  # for a node to close its disk
 
@@ -61,9 +63,7 @@ class Found:
     origin: Origin
     places: Mapping[NodeId, Place]  # the machine of each node
     lost: Mapping[NodeId, str]  # voters that did not start, and why
-    unfinished: Mapping[NodeId, str] = field(
-        default_factory=dict
-    )  # nodes that never became members, and their directories
+    unfinished: Mapping[NodeId, str] = field(default_factory=dict)  # directories of nodes that never became members
     data_dir: str = ""
     stuck: str = ""  # the command at which the group is stuck, if it is
 
@@ -84,7 +84,7 @@ class Found:
 class Cluster(GroupActors):
     """One group, to look at it and to change it while it serves: ``handle.cluster``."""
 
-    def __init__(self, name: str, handles: Mapping[NodeId, Any]) -> None:
+    def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None) -> None:
         super().__init__(name, handles)
         self.found: Found | None = None  # what `rayraft.start` found; None after `connect`
         self.protocol = 0  # of its newest node; known once there is a handle
@@ -95,7 +95,7 @@ class Cluster(GroupActors):
     def __repr__(self) -> str:
         return f"<rayraft cluster of {self._name!r}>"
 
-    def _know(self, newest: NodeReport) -> None:
+    def _learn_methods(self, newest: NodeReport) -> None:
         self.commands = frozenset(name for name, is_command in newest.methods.items() if is_command)
         self.queries = frozenset(newest.methods) - self.commands
         self.sealed = newest.sealed
@@ -106,7 +106,7 @@ class Cluster(GroupActors):
     def passed(self, config: ClientConfig) -> Passed:
         return Passed(self._name, self.commands, self.queries, config, self.sealed)
 
-    @keeps_its_limit
+    @sets_deadline
     def supervision(self, timeout_s: float = 5.0) -> Supervision | Exception | None:
         """Return what the supervisor of the group has done and what it waits for, or the error if it does not answer.
 
@@ -115,11 +115,10 @@ class Cluster(GroupActors):
         supervisor = find_supervisor(self._name)
         if supervisor is None:
             return None
-        asked = supervisor.status.remote(*_which(self._name))
-        found: Supervision | Exception = gather({NO_NODE: asked}, timeout_s)[NO_NODE]
+        found: Supervision | Exception = result_of(supervisor.status.remote(*_which(self._name)))
         return found
 
-    @keeps_its_limit
+    @sets_deadline
     def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> BackupHeader:
         """Write the object to the file ``path`` on this machine, while the group serves, and return what is in it.
 
@@ -131,11 +130,7 @@ class Cluster(GroupActors):
 
     # --- members and leadership ---------------------------------------------------------------------------------------
 
-    def configuration(self) -> Configuration:
-        """Return who votes, learns, witnesses and is preferred as leader. Raises NoQuorum."""
-        return Members(self).configuration()
-
-    @keeps_its_limit
+    @sets_deadline
     def add_node(
         self,
         *,
@@ -157,18 +152,17 @@ class Cluster(GroupActors):
         Raises NotEnoughMachines, MembershipRefused, NoQuorum, or a StorageError for the directory. A number is never
         used twice, nor is the directory of an attempt that failed.
         """
-        home = Home(directory, machine)
-        return Members(self).add(home=home, witness=witness, learner=learner, timeout_s=timeout_s)
+        return members.add(self, members.NewNode(directory, machine), witness=witness, learner=learner)
 
-    @keeps_its_limit
+    @sets_deadline
     def remove_node(self, node: NodeId, *, timeout_s: float = 60.0) -> None:
         """Remove ``node`` from the group, also if it is dead or leads. Its directory stays and cannot be used again.
 
         Raises MembershipRefused, also if too few of the others answer, and NoQuorum.
         """
-        Members(self).remove(node, timeout_s)
+        members.remove(self, node)
 
-    @keeps_its_limit
+    @sets_deadline
     def replace_node(
         self,
         node: NodeId,
@@ -182,9 +176,9 @@ class Cluster(GroupActors):
         It lives on another machine if one is free, else on that of ``node``. If this is interrupted, call it again, or
         leave it to the supervisor, which finishes it after a minute.
         """
-        return Members(self).replace(node, home=Home(directory, machine), timeout_s=timeout_s)
+        return members.replace(self, members.NewNode(directory, machine, replaces=node, ordered=True))
 
-    @keeps_its_limit
+    @sets_deadline
     def set_members(
         self, voters: Sequence[NodeId], *, learners: Sequence[NodeId] = (), timeout_s: float = 120.0
     ) -> None:
@@ -192,21 +186,21 @@ class Cluster(GroupActors):
 
         Raises MembershipRefused, NoQuorum.
         """
-        Members(self).set(voters, learners, timeout_s)
+        members.set_members(self, voters, learners)
 
-    @keeps_its_limit
+    @sets_deadline
     def transfer_leadership(self, to: NodeId, *, timeout_s: float = 30.0) -> None:
         """Make node ``to`` the leader, once it has everything. Raises MembershipRefused, NoQuorum."""
-        Members(self).transfer(to, timeout_s)
+        members.transfer(self, to)
 
-    @keeps_its_limit
+    @sets_deadline
     def prefer_leader(self, *nodes: NodeId, timeout_s: float = 30.0) -> None:
         """Have the first of ``nodes`` that is well lead from now on. Without arguments any node may lead."""
-        Members(self).prefer(nodes, timeout_s)
+        members.order(self, PreferLeaders(list(nodes)))
 
     # --- the class, and the size --------------------------------------------------------------------------------------
 
-    @keeps_its_limit
+    @sets_deadline
     def upgrade(self, machine: type, *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
         """Replace the class while the group serves, and return its version: 1 after the first upgrade.
 
@@ -222,13 +216,12 @@ class Cluster(GroupActors):
         CommandTimeout the upgrade may still take effect.
         """
         self.look_again()
-        change = upgrade_stuck if is_stuck(self.quick_reports()) else upgrade
-        version = change(self, machine, without_absent=without_absent, timeout_s=timeout_s)
-        newest = newest_of(self.reports())
-        self._know(newest)
+        upgrade = repairing.upgrade_stuck if repairing.is_stuck(self.quick_reports()) else upgrades.upgrade
+        version = upgrade(self, machine, without_absent=without_absent)
+        self._learn_methods(newest_of(self.reports()))
         return version
 
-    @keeps_its_limit
+    @sets_deadline
     def skip_command(
         self, *, without_absent: bool = False, although_answered: bool = False, timeout_s: float = 120.0
     ) -> str:
@@ -245,20 +238,20 @@ class Cluster(GroupActors):
 
         Raises RayraftError if the group is not stuck, and NoQuorum.
         """
-        stuck = skip_command(
+        stuck = repairing.skip_command(
             self, without_absent=without_absent, although_answered=although_answered, timeout_s=timeout_s
         )
         return stuck.command
 
-    @keeps_its_limit
+    @sets_deadline
     def retry_command(self, *, timeout_s: float = 120.0) -> str:
         """Apply the command at which the group is stuck once more, after a library or a machine was repaired.
 
         Return which it was. Raises as `skip_command`.
         """
-        return retry_command(self, timeout_s=timeout_s).command
+        return repairing.retry_command(self, timeout_s=timeout_s).command
 
-    @keeps_its_limit
+    @sets_deadline
     def scale(self, nodes: int, *, timeout_s: float = 600.0, on_progress: Progress = ignore) -> Configuration:
         """Give the group 1, 3, 5, 7 or 9 voters while it serves, and return its configuration then.
 
@@ -269,19 +262,19 @@ class Cluster(GroupActors):
         Raises BadConfiguration, NoQuorum, and MembershipRefused if a majority of the new voters would not answer.
         """
         self.look_again()
-        return scale(self, nodes, timeout_s, on_progress)
+        return rolling.scale(self, nodes, on_progress)
 
     def reshard(self, shards: int, **options: Any) -> NoReturn:
         """Raise BadConfiguration, which says what to do: only an object started with ``shards`` can do this."""
-        whole, _, part = self._name.partition("#")
-        if part:
+        whole = whole_of(self._name)
+        if is_shard(self._name):
             raise BadConfiguration(f"{self._name!r} is a part of {whole!r}: rayraft.connect({whole!r}).cluster.reshard")
         raise BadConfiguration(
             f"{whole!r} is one group. To spread it over {shards}, back it up, and restore that with shards={shards} "
             f"(or --shards {shards}) under another name"
         )
 
-    @keeps_its_limit
+    @sets_deadline
     def restart_nodes(
         self, *, allow_downtime: bool = False, timeout_s: float = 600.0, on_progress: Progress = ignore
     ) -> None:
@@ -291,8 +284,9 @@ class Cluster(GroupActors):
         would leave too few nodes, unless ``allow_downtime`` is True: groups of one or two nodes have no other way.
         """
         self.look_again()
-        restart_nodes(self, allow_downtime, timeout_s, on_progress)
+        rolling.restart_nodes(self, allow_downtime, on_progress, set())
 
+    @own_deadline()  # it also undoes a start whose time is over
     def shutdown(self, timeout_s: float = 30.0) -> None:
         """End the group. Its data stays, and `rayraft.start` resumes from it.
 
@@ -307,7 +301,7 @@ class Cluster(GroupActors):
         with contextlib.suppress(WrongVersion):  # to start it again with this one
             self.wait_until_all_have(min(timeout_s, LAST_LAP_SECONDS))
         gather({node: handle.stop.remote() for node, handle in self._handles.items()}, min(timeout_s, STOP_SECONDS))
-        for _ in until(time.monotonic() + timeout_s):
+        for _ in poll(timeout_s):
             there = _end_all(self._name)  # also what somebody else has started meanwhile
             if not there:
                 return
@@ -318,11 +312,11 @@ class Cluster(GroupActors):
 
     def handle(self, config: ClientConfig, timeout_s: float) -> Handle:
         newest = newest_of(self.quick_reports())
-        self._know(newest)
+        self._learn_methods(newest)
         self.protocol = newest.protocol
         if ray.util.client.ray.is_connected():
             values.teach_ray_client()
-        client = Client(RayEndpoints(self._name, self._handles), config)
+        client = client_of(self, config)
         self._clients.append(client)
         return Handle(Access(lambda _: (client, client.hold()), config), self, timeout_s)
 
@@ -351,27 +345,25 @@ class Passed:
 def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
     """Return a handle to one group. `rayraft.connect` also finds objects that are spread over several."""
     cluster = find_cluster(name)
-    with within(max(timeout_s, ANSWER_SECONDS)):
+    with deadline(max(timeout_s, ANSWER_SECONDS)):
         handle = cluster.handle(config or ClientConfig(), timeout_s)
-    if "#" in name:
-        return PartHandle(handle._access, cluster, timeout_s)
-    return handle
+    return PartHandle(handle._access, cluster, timeout_s) if is_shard(name) else handle
 
 
-def find_cluster(name: str, running: Mapping[str, Sequence[NodeId]] | None = None) -> Cluster:
+def find_cluster(name: str, running: Groups | None = None) -> Cluster:
     """Return a group that runs in this Ray cluster, to look at it and to change it. Raises NoSuchGroup.
 
     ``running`` is what `list_groups` has returned just now.
     """
     check_group_name(name, of_shard=True)
-    _find_ray(name)
+    find_ray(name)
     return Cluster(name, find_nodes(name, running))
 
 
 def shut_down(name: str, timeout_s: float = 30.0) -> None:
     """End a group, also if only its supervisor is left. Raises NoSuchGroup."""
     check_group_name(name, of_shard=True)
-    _find_ray(name)
+    find_ray(name)
     try:
         nodes = find_nodes(name)
     except NoSuchGroup:
@@ -386,21 +378,20 @@ def end_supervisor(name: str) -> None:
     supervisor = find_supervisor(name)
     if supervisor is None:
         return
-    shard = _which(name)
-    gather({NO_NODE: supervisor.stop.remote(*shard)}, STOP_SECONDS)
-    if not shard:
+    result_of(supervisor.stop.remote(*_which(name)), STOP_SECONDS)
+    if not is_shard(name):
         ray.kill(supervisor, no_restart=True)
 
 
 def _which(name: str) -> tuple[str, ...]:
     """Return what to tell a supervisor besides the order: the group, if it looks after several."""
-    return (name,) if "#" in name else ()
+    return (name,) if is_shard(name) else ()
 
 
 def _end_all(name: str) -> list[str]:
     """Have Ray end all actors of a group, and return what they were. The group is gone when there is none left."""
     found: dict[str, Any] = {}
-    if "#" not in name and (supervisor := find_supervisor(name)) is not None:
+    if not is_shard(name) and (supervisor := find_supervisor(name)) is not None:
         found["its supervisor"] = supervisor
     with contextlib.suppress(NoSuchGroup):
         found |= {f"node {node}": actor for node, actor in find_nodes(name).items()}
@@ -410,56 +401,3 @@ def _end_all(name: str) -> list[str]:
     for actor in found.values():
         end_actor(actor)
     return list(found)
-
-
-def _find_ray(group: str) -> None:
-    """Connect to a Ray cluster that runs; a new one would not have ``group``. Raises NoSuchGroup."""
-    refuse_a_fork()
-    if not is_connected():
-        try:
-            if (address := os.environ.get("RAY_ADDRESS", "")) == "local":
-                raise ConnectionError("RAY_ADDRESS=local asks for a new one")
-            try:
-                check_reachable(address)
-            except OSError as error:
-                raise ConnectionError(f"nothing answers at RAY_ADDRESS={address}: {error}") from None
-            ray.init(address="auto", logging_level=logging.ERROR, log_to_driver=True)
-        except (OSError, ValueError, RuntimeError) as error:  # OSError: every ConnectionError
-            reason, *_ = " ".join(str(error).split()).split(". ")
-            raise NoSuchGroup(
-                f"this process is connected to no Ray cluster, so it cannot find the group {group!r} ({reason}): where "
-                "one runs, call ray.init(address=...) first or set RAY_ADDRESS. rayraft.start(...) starts a Ray of its "
-                "own where none runs, and resumes the group from its data_dir"
-            ) from None
-    ensure_ray()
-
-
-def is_connected() -> bool:
-    """Return whether this process is connected to a Ray cluster. If it is not, calls of Ray may start one."""
-    return bool(ray.is_initialized() or ray.util.client.ray.is_connected())
-
-
-def is_own_ray() -> bool:
-    """Whether this process has started the Ray cluster for itself, on this machine alone.
-
-    The name of a Ray session ends with the number of the process that began it.
-    """
-    return session_name().endswith(f"_{os.getpid()}") and sum(bool(node["Alive"]) for node in ray.nodes()) == 1
-
-
-def session_name() -> str:
-    """Return the name of the Ray session, in whose folder its sockets are. Empty if they are elsewhere."""
-    folders = Path(ray.nodes()[0].get("RayletSocketName", "")).parts
-    return next((name for name in reversed(folders) if SESSION.fullmatch(name)), "")
-
-
-def ensure_ray() -> None:
-    """Connect to Ray if that is not done: at RAY_ADDRESS, to a cluster on this machine, or to a new one."""
-    refuse_a_fork()
-    if ray.util.client.ray.is_connected():
-        log.warning(
-            "this driver is connected through Ray Client (ray://), which makes some 500 calls a second: run what sends "
-            "many commands as a Ray task or actor"
-        )
-    elif not ray.is_initialized():
-        ray.init(logging_level=logging.ERROR, log_to_driver=True)

@@ -7,6 +7,7 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import NoSuchGroup
 from rayraft.ray import cluster
 from rayraft.ray.names import list_groups, shards_in
+from rayraft.ray.session import is_connected
 from rayraft.ray.spread.cluster import connect_sharded
 
 
@@ -26,6 +27,6 @@ def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientCo
     try:
         return cluster.connect(name, timeout_s=timeout_s, config=config)
     except NoSuchGroup:
-        if not cluster.is_connected() or not shards_in(list_groups(), name):
+        if not is_connected() or not shards_in(list_groups(), name):
             raise
     return connect_sharded(name, config or ClientConfig(), timeout_s)

@@ -31,7 +31,7 @@ _CLUSTER_SESSION = re.compile(r"--session-name=(\S+)")
 class Ground(msgspec.Struct, frozen=True):
     """What a machine reports about a data directory; empty where there is nothing to report."""
 
-    passing: str = ""  # why what is stored there will be lost one day
+    volatile: str = ""  # why what is stored there will be lost one day
     writable: str = ""  # a directory to which others can write
 
 
@@ -46,9 +46,9 @@ class DirectoryUser(msgspec.Struct, frozen=True):
 def ground_of(data_dir: str, nodes: Iterable[str]) -> Ground:
     """Examine the directories of ``nodes``, which exist, and ``data_dir``, where others would be created."""
     there = list(nodes)
-    passing = (reason for path in there or [data_dir] if (reason := why_passing(path)))
+    volatile = (reason for path in there or [data_dir] if (reason := why_volatile(path)))
     writable = (path for path in [data_dir, *there] if is_open_to_others(path))
-    return Ground(next(passing, ""), next(writable, ""))
+    return Ground(next(volatile, ""), next(writable, ""))
 
 
 def is_in_job(path: str | Path) -> bool:
@@ -57,7 +57,7 @@ def is_in_job(path: str | Path) -> bool:
     return _JOB in itertools.pairwise(parts)
 
 
-def why_passing(path: str | Path) -> str:
+def why_volatile(path: str | Path) -> str:
     """Return why what is stored at ``path`` will not last; an empty text where no reason is known."""
     real = Path(path).resolve()
     if is_in_job(real):
@@ -91,7 +91,7 @@ def is_open_to_others(path: str | Path) -> bool:
     return False
 
 
-def holder(directory: str | Path) -> DirectoryUser | None:
+def directory_user(directory: str | Path) -> DirectoryUser | None:
     """Return the Ray cluster one of whose processes has the log in ``directory`` open; None where that is not known."""
     lock = Path(directory) / "log" / "rocksdb" / "LOCK"
     with contextlib.suppress(OSError, ValueError, IndexError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import wait
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from rayraft.ray.spec import Vitals
 
 Key: TypeAlias = tuple[str, NodeId]  # a group and its node
+Hosted: TypeAlias = "tuple[ActorHandle, Vitals | None]"  # the host of a node, and how that says the node is
 NAMESPACE = "rayraft"
 SHARD_DIRECTORY = "shard-"  # and the number of the group, in the data_dir of a spread object
 _SHARD = re.compile(r"(.+)#(\d+)")
@@ -49,6 +50,11 @@ def shards_in(groups: Mapping[str, Any], name: str) -> list[int]:
     """Return which parts of the object ``name`` are among ``groups``."""
     found = (_SHARD.fullmatch(group) for group in groups)
     return sorted(int(match[2]) for match in found if match is not None and match[1] == name)
+
+
+def is_shard(group: str) -> bool:
+    """Return whether the group has a part of a spread object."""
+    return "#" in group
 
 
 def whole_of(group: str) -> str:
@@ -104,7 +110,7 @@ def node_handle(group: str, node: NodeId) -> ActorHandle | HostedNode:
     try:
         return ray.get_actor(actor_name(group, node), namespace=NAMESPACE)
     except ValueError:
-        names = actor_names() if "#" in group else []
+        names = actor_names() if is_shard(group) else []
         found = _find_hosted(name for name in names if (group, node) in hosted_by(name)).get((group, node))
         if found is None:
             raise
@@ -124,11 +130,11 @@ def find_supervisor(group: str) -> ActorHandle | None:
     return None
 
 
-def held_by_others(nodes: Collection[Key], ours: Collection[str]) -> set[Key]:
-    """Return which of these nodes have an actor besides those with the names ``ours``."""
+def held_by_others(nodes: Collection[Key], ours: Collection[str]) -> bool:
+    """Return whether one of these nodes has an actor besides those with the names ``ours``."""
     names = [name for name in actor_names() if name not in ours]
-    hosts = [name for name in names if not {*hosted_by(name)}.isdisjoint(nodes)]
-    return {key for key in nodes if actor_name(*key) in names} | (_find_hosted(hosts).keys() & {*nodes})
+    hosted = _find_hosted(name for name in names if not {*hosted_by(name)}.isdisjoint(nodes))
+    return any(key in hosted or actor_name(*key) in names for key in nodes)
 
 
 def actor_names() -> list[str]:
@@ -140,10 +146,8 @@ def actor_names() -> list[str]:
 class Groups(dict[str, list[NodeId]]):
     """The groups of a Ray cluster, each with the ids of its nodes."""
 
-    def __init__(
-        self, nodes: Iterable[Key], hosted: Mapping[Key, tuple[ActorHandle, Vitals | None]], actors: Iterable[str] = ()
-    ) -> None:
-        """``nodes`` have actors of their own. ``hosted`` has the hosts of the others, and how these nodes are."""
+    def __init__(self, nodes: Iterable[Key], hosted: Mapping[Key, Hosted], actors: Iterable[str] = ()) -> None:
+        """``nodes`` have actors of their own. ``hosted`` has the others."""
         self.actors = frozenset(actors)  # the names of all
         self._hosted = {key: found for key, found in hosted.items() if key not in nodes}
         for group, node in sorted([*nodes, *self._hosted]):
@@ -173,7 +177,7 @@ def list_groups() -> Groups:
     return Groups({(group, int(node)) for group, _, node in parts if node.isdecimal()}, _find_hosted(names), names)
 
 
-def _find_hosted(names: Iterable[str]) -> dict[Key, tuple[ActorHandle, Vitals | None]]:
+def _find_hosted(names: Iterable[str]) -> dict[Key, Hosted]:
     """Return the nodes that have hosts, and these. A host knows which of its nodes have ended, its name does not."""
     hosts: dict[Any, tuple[ActorHandle, list[Key]]] = {}
     for name in names:
@@ -182,7 +186,7 @@ def _find_hosted(names: Iterable[str]) -> dict[Key, tuple[ActorHandle, Vitals | 
                 host = ray.get_actor(name, namespace=NAMESPACE)
                 hosts[host.nodes.remote().future()] = host, nodes  # `ray.get` would warn in an actor with coroutines
     answered = wait(hosts, HOST_SECONDS).done
-    found: dict[Key, tuple[ActorHandle, Vitals | None]] = {}
+    found: dict[Key, Hosted] = {}
     for answer, (host, nodes) in sorted(hosts.items(), key=lambda item: item[0] in answered):  # who answers knows best
         known: dict[Key, Vitals | None] = dict.fromkeys(nodes)
         with contextlib.suppress(RayError):  # its process has ended, and Ray starts it again
@@ -192,17 +196,17 @@ def _find_hosted(names: Iterable[str]) -> dict[Key, tuple[ActorHandle, Vitals | 
     return found
 
 
-def find_nodes(group: str, groups: Mapping[str, Sequence[NodeId]] | None = None) -> dict[NodeId, Any]:
+def find_nodes(group: str, groups: Groups | None = None) -> dict[NodeId, Any]:
     """Return the node actors of a group. ``groups`` is what `list_groups` has returned just now. Raises NoSuchGroup."""
     groups = list_groups() if groups is None else groups
     nodes: dict[NodeId, Any] = {}
     for node in groups.get(group, ()):
-        if isinstance(groups, Groups) and (host := groups.host(group, node)) is not None:
+        if (host := groups.host(group, node)) is not None:
             nodes[node] = HostedNode(host, group, node)
             continue
         with contextlib.suppress(ValueError):  # it has ended since the names were listed
             nodes[node] = node_handle(group, node)
-    if not nodes and f"{group}#0" in groups:
+    if not nodes and shard_name(group, 0) in groups:
         raise NoSuchGroup(f"{group!r} is spread over several groups, and this works with one: name one, as {group}#0")
     if not nodes:
         known = ", ".join(name for name in groups if name != group) or "none"

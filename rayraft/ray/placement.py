@@ -1,11 +1,12 @@
-"""On which machine each node lives. This module is pure: it plans from what Ray and the disks report.
+"""On which machine each node lives. This module is pure: it plans from what Ray reports.
 
 A node is bound to its machine by a `Place` and never moves, because its disk is there. What must hold:
 
 1. A place names something that a restart of the machine does not change: a label that the user gave it, or else its
    address. Never Ray's node id, which changes at every restart: an actor bound to it would wait for ever.
 2. Two nodes of a group share a machine only where `Placement.allow_colocated` allows it.
-3. A node whose disk is known is placed there and nowhere else. Where that machine is away, the node waits for it.
+3. A node whose disk is known is placed there and nowhere else. Where that machine is away, the node waits for it
+   (`rayraft.ray.operate.start_plan`).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from rayraft.errors import BadConfiguration, NotEnoughMachines, WrongDirectory
+from rayraft.errors import BadConfiguration, NotEnoughMachines
 from rayraft.raft.types import NodeId
 from rayraft.versions import between_versions
 
@@ -91,17 +92,6 @@ class Machine:
         return self.labels.get(place.key) == place.value if place.key else self.address == place.value
 
 
-@dataclass(frozen=True, slots=True)
-class Disk:
-    """The directory of a node, as found on one machine."""
-
-    node: NodeId
-    place: Place
-    disk_id: str  # from its identity; empty where that cannot be read
-    file: int = 0  # inode of the identity file: the same for all machines that see this one disk
-    directory: str = ""
-
-
 def placement_of(given: PlacementLike, *, allow_colocated: bool = False) -> Placement:
     """Convert the user's ``placement=``: a label selector, a list of machines, or both as a `Placement`."""
     if isinstance(given, Placement):
@@ -166,13 +156,9 @@ def eligible(machines: Iterable[Machine], rules: Placement) -> list[Machine]:
     ]
     if not rules.machines:
         return fitting
-    listed = {name: index for index, name in reversed(list(enumerate(rules.machines)))}
-    ranked = [
-        (min(listed[name] for name in names), machine)
-        for machine in fitting
-        if (names := machine.names & listed.keys())
-    ]
-    return [machine for _, machine in sorted(ranked, key=lambda item: (item[0], item[1].name))]
+    fitting.sort(key=lambda machine: machine.name)
+    named = {machine.place: machine for name in rules.machines for machine in fitting if name in machine.names}
+    return list(named.values())
 
 
 def _selects(selector: str, value: str | None) -> bool:
@@ -244,17 +230,14 @@ def evening_out(
             if load[source] and (source not in machines or load[source] - load[target] > 1)
         ]
         pairs.sort(key=lambda pair: (pair[0] in machines, load[pair[1]], -load[pair[0]]))
-        found = next(
-            (
-                (group, node, target)
-                for source, target in pairs
-                for group, nodes in sorted(homes.items())
-                for node, place in sorted(nodes.items())
-                if place == source and target not in nodes.values()
-            ),
-            None,
+        moves = (
+            (group, node, target)
+            for source, target in pairs
+            for group, nodes in sorted(homes.items())
+            for node, place in sorted(nodes.items())
+            if place == source and target not in nodes.values()
         )
-        if found is None:
+        if (found := next(moves, None)) is None:
             return
         group, node, target = found
         load[homes[group][node]] -= 1
@@ -287,65 +270,4 @@ def _not_enough(
         f"cluster has {len(candidates)}{fitting} ({names}){used}: add machines with `ray start`, ask for fewer nodes, "
         f"or {first}start it with allow_colocated=True to let several nodes share one (losing it then costs several "
         "votes)"
-    )
-
-
-def settle(
-    group: str,
-    nodes: Sequence[NodeId],
-    disks: Iterable[Disk],
-    machines: Sequence[Machine],
-    rules: Placement,
-    recorded: Mapping[NodeId, Place],
-) -> dict[NodeId, Place]:
-    """Return the places of a group that was founded before: each of ``nodes`` where its disk is (3).
-
-    A directory that several machines see is on a file system that they share. A node without a disk stays where it was
-    ``recorded``, whether that machine is up or away. A node that was never recorded gets a free machine, where it will
-    report that its disk is lost; it gets none if none is free.
-
-    Raises WrongDirectory if a node has two disks, or copies of one disk, unless it is recorded on which machine the
-    node lives: an old copy lacks what its node has promised since.
-    """
-    seen: dict[NodeId, list[Disk]] = {}
-    for disk in disks:
-        seen.setdefault(disk.node, []).append(disk)
-    homes: dict[NodeId, Place] = {}
-    shared: list[NodeId] = []
-    for node in nodes:
-        found, home = seen.get(node, []), recorded.get(node)
-        if len({disk.disk_id for disk in found} - {""}) > 1:
-            raise _differ(group, node, found, home)
-        at = [machine for machine in machines if any(disk.place == machine.place for disk in found)]
-        if home is not None and any(machine.is_at(home) for machine in at):
-            found = [disk for disk in found if any(m.is_at(home) for m in at if m.place == disk.place)]
-        if len({disk.file for disk in found} - {0}) > 1:
-            raise _differ(group, node, found, home)
-        if home is not None and (not at or any(machine.is_at(home) for machine in at)):
-            homes[node] = home
-        elif len(at) == 1:
-            homes[node] = at[0].place
-        else:
-            shared.append(node)
-    for node in shared:
-        reachable = [disk.place for disk in seen.get(node, [])]
-        allowed = [machine for machine in machines if not reachable or machine.place in reachable]
-        try:
-            homes |= plan(group, [node], allowed, rules, homes)
-        except NotEnoughMachines:
-            continue
-    return homes
-
-
-def _differ(group: str, node: NodeId, found: Iterable[Disk], home: Place | None) -> WrongDirectory:
-    found = sorted(found, key=lambda disk: (disk.place.value, disk.directory))
-    machines = list(dict.fromkeys(str(disk.place) for disk in found))
-    several = f"a directory on several machines ({', '.join(machines)})"
-    has = several if len(machines) > 1 else f"several directories on machine {machines[0]}"
-    directories = ", ".join(dict.fromkeys(disk.directory for disk in found))
-    remembered = f"the group's disks remember that it lives on {home}; " if home is not None else ""
-    return WrongDirectory(
-        f"node {node} of {group!r} has {has}, which differ: only one is right, the others are copies or leftovers "
-        f"({directories}). Move those out of the data_dir: {remembered}the log of the right one was written last "
-        "(compare the times of the files in it)"
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,10 @@ from rayraft.machine.parting import check_parts
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import number_of
-from rayraft.ray.operate.actors import gather, seconds_left
+from rayraft.ray.operate.actors import failures, gather, listed
 from rayraft.ray.operate.start_options import check_arguments
-from rayraft.ray.placement import PlacementLike
+from rayraft.ray.operate.upgrades import with_state
+from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.process.backup_source import CHUNK_BYTES
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
@@ -67,21 +69,17 @@ def restore(
     voters = tuple(range(1, nodes + 1))
     configuration = Configuration(voters=voters, witnesses=voters[nodes - witnesses :])
 
-    def plant(cluster: Cluster, deadline: float) -> None:
-        file = files[number_of(cluster.name)] if spread else path
-        with open_backup(file) as (header, _):
-            meta = SnapshotMeta(header.index, header.term, configuration)
-        _plant(cluster, file, meta, deadline)
+    def plant(cluster: Cluster) -> None:
+        _plant(cluster, files[number_of(cluster.name)], configuration)
 
     if spread:
         check_routes(machine, len(files) if shards is None else shards)
     if shards not in (None, len(files)):
         check_parts(machine)
-    wanted = check_arguments(
-        machine, name, nodes, witnesses, data_dir, args, kwargs, placement, allow_colocated, supervise, settings,
-        timeout_s, start_timeout_s, plant=plant,
-    )  # fmt: skip
-    handle = bring_up(wanted, len(files) if spread else None)
+    rules = placement_of(placement, allow_colocated=allow_colocated)
+    options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
+    options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, plant=plant)
+    handle = bring_up(options, len(files) if spread else None)
     if shards not in (None, len(files)):
         handle.cluster.reshard(shards)
     return handle
@@ -99,28 +97,26 @@ def _machine_of(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], 
     return machine, args, kwargs
 
 
-def _plant(cluster: Cluster, path: Path, meta: SnapshotMeta, deadline: float) -> None:
+def _plant(cluster: Cluster, path: Path, configuration: Configuration) -> None:
     """Have all nodes store the state at the same time, chunk by chunk."""
-    storing = [node for node in cluster.nodes if node not in meta.configuration.witnesses]
-    with open_backup(path) as (_, file):
-        offset = 0
+    with open_backup(path) as (header, file):
+        meta, offset = SnapshotMeta(header.index, header.term, configuration), 0
         while data := file.read(CHUNK_BYTES):
+            calls = {node: cluster.actor(node).plant.remote(meta, offset, data) for node in with_state(configuration)}
             offset += len(data)
-            calls = {node: cluster.actor(node).plant.remote(meta, offset - len(data), data) for node in storing}
-            for node, held in _answers(cluster, calls, deadline).items():
+            for node, held in _answers(cluster, calls).items():
                 if held != offset:
                     raise StorageError(f"node {node} stored {held} bytes of the backup, {offset} were sent: {_AGAIN}")
     calls = {node: cluster.actor(node).planted.remote(meta) for node in cluster.nodes}
-    for node, report in _answers(cluster, calls, deadline).items():
-        if not isinstance(report, NodeReport) or report.error is not None:
-            raise (report.error if isinstance(report, NodeReport) else None) or StorageError(
-                f"node {node} could not store the backup ({report}): {_AGAIN}"
-            )
+    for node, report in _answers(cluster, calls).items():
+        if not isinstance(report, NodeReport):
+            raise StorageError(f"node {node} could not store the backup ({report}): {_AGAIN}")
+        if report.error is not None:
+            raise report.error
 
 
-def _answers(cluster: Cluster, calls: Mapping[NodeId, Any], deadline: float) -> dict[NodeId, Any]:
-    answers = gather(calls, seconds_left(deadline))
-    failed = [f"node {node}: {answer}" for node, answer in answers.items() if isinstance(answer, Exception)]
-    if failed:
-        raise NoQuorum(f"{cluster.name!r} could not be restored ({'; '.join(failed)}): {_AGAIN}")
+def _answers(cluster: Cluster, calls: Mapping[NodeId, Any]) -> dict[NodeId, Any]:
+    answers = gather(calls)
+    if failed := failures(answers):
+        raise NoQuorum(f"{cluster.name!r} could not be restored ({listed(failed)}): {_AGAIN}")
     return answers

@@ -1,4 +1,4 @@
-"""Connects a command or a measurement to Ray, and disconnects it at the end."""
+"""Which Ray cluster this process uses: for `start`, for `connect`, and for a command or a measurement."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ import contextlib
 import logging
 import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import ray
 
-from rayraft.errors import RayraftError
-from rayraft.ray.context import check_reachable
+from rayraft.errors import NoSuchGroup, RayraftError
+from rayraft.ray.context import check_reachable, refuse_a_fork
+from rayraft.ray.ground import SESSION
 from rayraft.ray.operate.actors import QUICK_DEATHS
 
+log = logging.getLogger("rayraft")
 OBJECT_STORE_BYTES = 256 << 20  # rayraft keeps nothing there
 
 
@@ -54,3 +57,56 @@ def ray_session(address: str | None = None, *, local: bool = True) -> Iterator[N
         yield
     finally:
         ray.shutdown()
+
+
+def find_ray(group: str) -> None:
+    """Connect to a Ray cluster that runs; a new one would not have ``group``. Raises NoSuchGroup."""
+    refuse_a_fork()
+    if not is_connected():
+        try:
+            if (address := os.environ.get("RAY_ADDRESS", "")) == "local":
+                raise ConnectionError("RAY_ADDRESS=local asks for a new one")
+            try:
+                check_reachable(address)
+            except OSError as error:
+                raise ConnectionError(f"nothing answers at RAY_ADDRESS={address}: {error}") from None
+            ray.init(address="auto", logging_level=logging.ERROR, log_to_driver=True)
+        except (OSError, ValueError, RuntimeError) as error:  # OSError: every ConnectionError
+            reason, *_ = " ".join(str(error).split()).split(". ")
+            raise NoSuchGroup(
+                f"this process is connected to no Ray cluster, so it cannot find the group {group!r} ({reason}): where "
+                "one runs, call ray.init(address=...) first or set RAY_ADDRESS. rayraft.start(...) starts a Ray of its "
+                "own where none runs, and resumes the group from its data_dir"
+            ) from None
+    ensure_ray()
+
+
+def is_connected() -> bool:
+    """Return whether this process is connected to a Ray cluster. If it is not, calls of Ray may start one."""
+    return bool(ray.is_initialized() or ray.util.client.ray.is_connected())
+
+
+def is_own_ray() -> bool:
+    """Whether this process has started the Ray cluster for itself, on this machine alone.
+
+    The name of a Ray session ends with the number of the process that began it.
+    """
+    return session_name().endswith(f"_{os.getpid()}") and sum(bool(node["Alive"]) for node in ray.nodes()) == 1
+
+
+def session_name() -> str:
+    """Return the name of the Ray session, in whose folder its sockets are. Empty if they are elsewhere."""
+    folders = Path(ray.nodes()[0].get("RayletSocketName", "")).parts
+    return next((name for name in reversed(folders) if SESSION.fullmatch(name)), "")
+
+
+def ensure_ray() -> None:
+    """Connect to Ray if that is not done: at RAY_ADDRESS, to a cluster on this machine, or to a new one."""
+    refuse_a_fork()
+    if ray.util.client.ray.is_connected():
+        log.warning(
+            "this driver is connected through Ray Client (ray://), which makes some 500 calls a second: run what sends "
+            "many commands as a Ray task or actor"
+        )
+    elif not ray.is_initialized():
+        ray.init(logging_level=logging.ERROR, log_to_driver=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,16 +16,18 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.lint import faults_warning
 from rayraft.machine.moving import SHARD, TABLE
-from rayraft.ray.cluster import Origin, end_supervisor, ensure_ray, is_own_ray
+from rayraft.ray.cluster import Origin, end_supervisor
 from rayraft.ray.flows import resume_workers
-from rayraft.ray.names import SHARD_DIRECTORY, list_groups, shard_name, shards_in
+from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.notices import warn_once
 from rayraft.ray.operate.actors import side_by_side
 from rayraft.ray.operate.attaching import attach, reconcile_code
-from rayraft.ray.operate.homes import in_use, is_whole, survey_disks
-from rayraft.ray.operate.resuming import Begun, begin, end_begun, finish
+from rayraft.ray.operate.deadlines import deadline
+from rayraft.ray.operate.launching import Launch, abort, finish, launch
 from rayraft.ray.operate.start_options import StartOptions, check_arguments
-from rayraft.ray.placement import PlacementLike
+from rayraft.ray.operate.start_plan import in_use, is_whole, survey_disks
+from rayraft.ray.placement import PlacementLike, placement_of
+from rayraft.ray.session import ensure_ray, is_own_ray
 from rayraft.ray.settings import Settings
 from rayraft.ray.spread.cluster import check_routes, handle_of_all, lead_apart
 from rayraft.ray.supervisor import ensure_supervisor
@@ -92,96 +93,86 @@ def start(
         NoQuorum: A majority of the nodes did not start in time.
         UpgradeFailed: The object cannot be moved to the edited class.
     """
-    return bring_up(
-        check_arguments(
-            machine, name, nodes, witnesses, data_dir, args, kwargs, placement, allow_colocated, supervise, settings,
-            timeout_s, start_timeout_s, upgrade,
-        ),
-        shards,
-    )  # fmt: skip
+    rules = placement_of(placement, allow_colocated=allow_colocated)
+    options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
+    return bring_up(replace(options, supervise=supervise, start_timeout_s=start_timeout_s, upgrade=upgrade), shards)
 
 
-def bring_up(wanted: StartOptions, shards: int | None) -> Handle:
+def bring_up(options: StartOptions, shards: int | None) -> Handle:
     """Do what `start` does, with arguments that are checked."""
-    for told in (class_state_warning(wanted.cls), faults_warning(wanted.cls)):
+    for told in (class_state_warning(options.cls), faults_warning(options.cls)):
         if told:
             warn_once(told, told)
     ensure_ray()
-    rules = wanted.placement
+    rules = options.template.placement
     if not (rules.allow_colocated or rules.where or rules.machines) and is_own_ray():  # there is only one machine
-        wanted = replace(wanted, placement=msgspec.structs.replace(rules, allow_colocated=True))
+        options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
     running = list_groups()
-    there = 1 + max(shards_in(running, wanted.name), default=-1)
-    if wanted.name in running:
+    there = 1 + max(shards_in(running, options.name), default=-1)
+    if options.name in running:
         if shards is not None:
-            raise is_whole(wanted.name)
-        return _start_group(wanted, _deadline(wanted))
+            raise is_whole(options.name)
+        return _start_group(options)
     if shards is None and not there:
-        deadline = _deadline(wanted)
-        disks = survey_disks(wanted, deadline)
-        if not disks.shards:
-            return _start_group(wanted, deadline, begin([wanted], deadline, [disks]).get(wanted.name))
-        if wanted.plant is not None:
-            raise in_use(wanted.data_dir)
+        with deadline(options.start_timeout_s):
+            disks = survey_disks(options)
+            if not disks.shards:
+                return _start_group(options, launch([options], [disks]).get(options.name))
+        if options.plant is not None:
+            raise in_use(options.data_dir)
         there = disks.shards
-    return _start_spread(wanted, shards, there)
+    return _start_spread(options, shards, there)
 
 
-def _deadline(wanted: StartOptions) -> float:
-    return time.monotonic() + wanted.start_timeout_s
-
-
-def _start_group(wanted: StartOptions, deadline: float, begun: Begun | None = None) -> Handle:
-    """Connect to a group if it runs; else found or resume it. ``begun`` is the group if it has new actors already."""
-    while begun is None:
-        if (cluster := attach(wanted, deadline)) is not None:
-            break
-        begun = begin([wanted], deadline).get(wanted.name)  # None again if another program is starting it, too
-    else:
-        cluster = finish(wanted, begun, deadline)
-    if wanted.supervise:
-        ensure_supervisor(wanted.name, wanted.settings.rules)
-    found = cluster.found
-    assert found is not None
-    log.log(logging.WARNING if found.lost else logging.INFO, "%r: %s", cluster.name, found)
-    if found.origin is not Origin.NEW:
-        reconcile_code(cluster, found, wanted, deadline)
-    handle = cluster.handle(wanted.settings.client, wanted.timeout_s)
+def _start_group(options: StartOptions, launched: Launch | None = None) -> Handle:
+    """Connect to a group if it runs; else found or resume it. ``launched`` is the group if it has new actors."""
+    with deadline(options.start_timeout_s):
+        while (cluster := finish(launched) if launched else attach(options)) is None:
+            launched = launch([options]).get(options.name)  # None again if another program is starting it, too
+        if options.supervise:
+            ensure_supervisor(options.name, options.settings.rules)
+        found = cluster.found
+        assert found is not None
+        log.log(logging.WARNING if found.lost else logging.INFO, "%r: %s", cluster.name, found)
+        if found.origin is not Origin.NEW:
+            reconcile_code(cluster, found, options)
+    handle = cluster.handle(options.settings.client, options.timeout_s)
     resume_workers(handle)
     return handle
 
 
-def _start_spread(wanted: StartOptions, shards: int | None, there: int) -> ShardedHandle:
+def _start_spread(options: StartOptions, shards: int | None, there: int) -> ShardedHandle:
     """Start the groups of an object that is spread over several, and return a handle of all.
 
     ``shards`` is None if there are to be as many as before: ``there``, as far as is known. The first group knows it, so
     it starts before the others. If one group fails, those that did not run before are ended again.
     """
-    name, there = wanted.name, there if shards is None else shards
-    routes = check_routes(wanted.cls, there)
-    begun: dict[str, Begun] = {}
+    name, there = options.name, there if shards is None else shards
+    routes = check_routes(options.cls, there)
+    launches: dict[str, Launch] = {}
     started: dict[int, Handle] = {}
 
     def create_actors(numbers: Iterable[int]) -> None:
         running = list_groups()
-        parts = [part for number in numbers if (part := _part(wanted, number)).name not in running]
+        parts = [part for number in numbers if (part := options.for_shard(number)).name not in running]
         if parts:
-            begun.update(begin(parts, _deadline(wanted)))
+            with deadline(options.start_timeout_s):
+                launches.update(launch(parts))
 
     def start_part(number: int, of: int) -> int:
         """Start a group, and return how many there were when it was founded."""
-        part = _part(wanted, number)
-        handle = started[number] = _start_group(part, _deadline(wanted), begun.pop(part.name, None))
-        client, _ = handle._access.client(wanted.timeout_s)
+        part = options.for_shard(number)
+        handle = started[number] = _start_group(part, launches.pop(part.name, None))
+        client, _ = handle._access.client(options.timeout_s)
         call = encode_call(SHARD, (number, of, number >= of), {})
-        known: int = client.command(call, wanted.timeout_s).result()["of"]
+        known: int = client.command(call, options.timeout_s).result()["of"]
         return known
 
     try:
         create_actors(range(there))
         of = start_part(0, there)
-        client, _ = started[0]._access.client(wanted.timeout_s)
-        table = stored(client.query(encode_call(TABLE, (), {}), wanted.timeout_s).result(), of)
+        client, _ = started[0]._access.client(options.timeout_s)
+        table = stored(client.query(encode_call(TABLE, (), {}), options.timeout_s).result(), of)
         if shards not in (None, table.groups):
             raise BadConfiguration(
                 f"{name!r} is spread over {table.groups} groups, not {shards}: start it with shards={table.groups}, "
@@ -190,12 +181,9 @@ def _start_spread(wanted: StartOptions, shards: int | None, there: int) -> Shard
         create_actors(range(there, len(table.joined)))
         if wrong := {*side_by_side(lambda number: start_part(number, of), range(1, len(table.joined)))} - {of}:
             raise BadConfiguration(f"{name!r} has groups of another object, that was spread over {wrong.pop()} groups")
-        new = {
-            number: handle.cluster
-            for number, handle in sorted(started.items())
-            if handle.cluster.found.origin is Origin.NEW
-        }
-        lead_apart(new, {number: group.found.places for number, group in new.items()})
+        groups = {number: handle.cluster for number, handle in sorted(started.items())}
+        new = {number: group.found.places for number, group in groups.items() if group.found.origin is Origin.NEW}
+        lead_apart(groups, new)
     except BaseException:
         for handle in started.values():
             if handle.cluster.found.origin is not Origin.RUNNING:
@@ -204,13 +192,7 @@ def _start_spread(wanted: StartOptions, shards: int | None, there: int) -> Shard
             end_supervisor(name)
         raise
     finally:
-        end_begun(begun.values())
+        abort(launches.values())
     handle = handle_of_all(name, [started[number] for number in range(len(table.joined))], routes, table)
-    handle.cluster.found = {number: group.cluster.found for number, group in sorted(started.items())}
+    handle.cluster.found = {number: group.found for number, group in groups.items()}
     return handle
-
-
-def _part(wanted: StartOptions, number: int) -> StartOptions:
-    """Return what is wanted of one group of a spread object."""
-    name, data_dir = shard_name(wanted.name, number), f"{wanted.data_dir}/{SHARD_DIRECTORY}{number}"
-    return replace(wanted, name=name, data_dir=data_dir)

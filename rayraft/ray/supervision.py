@@ -17,7 +17,6 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence, Set
 from dataclasses import dataclass
-from typing import ClassVar
 
 import msgspec
 
@@ -104,7 +103,7 @@ class GroupView:
 
     members: tuple[Member, ...]
     strangers: tuple[Stranger, ...] = ()
-    forgotten: Set[NodeId] = frozenset()  # removed nodes whose disks are not marked yet
+    unmarked: Set[NodeId] = frozenset()  # removed nodes whose disks are not marked yet
     led: bool = True  # a leader serves
     changing: bool = False  # a change of the members is under way
     stuck: bool = False  # the nodes are up, and wait for an operator to decide about a command
@@ -113,51 +112,27 @@ class GroupView:
 # --- steps ------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True)
-class Step:
-    """``does`` says in words what is done, for `rayraft status`."""
+class Action(enum.Enum):
+    """What a step does, in the words of `rayraft status`."""
 
+    REVIVE = "starting node {node} again, on its machine and disk"
+    RESTART = "ending the process of node {node}, which answers nobody, so that Ray starts a new one"
+    TRANSFER = "having node {successor} lead, because the machine of node {node} is taken away"
+    BEGIN = "starting a new node to replace node {node}"
+    FINISH = "replacing node {node} with node {successor}"
+    WITHDRAW = "removing node {node}, which was started for a place that is not free"
+    DISMISS = "ending the actor of node {node}, which is not a member"
+    MARK_DISK = "marking the disk of node {node}, which was removed while it was away"
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    action: Action
     node: NodeId
-    does: ClassVar[str]
+    successor: NodeId = NO_NODE
 
     def __str__(self) -> str:
-        return self.does.format(self)
-
-
-class Revive(Step):
-    does = "starting node {0.node} again, on its machine and disk"
-
-
-class Restart(Step):
-    does = "ending the process of node {0.node}, which answers nobody, so that Ray starts a new one"
-
-
-@dataclass(frozen=True)
-class MakeWay(Step):
-    does = "having node {0.to} lead, because the machine of node {0.node} is taken away"
-    to: NodeId
-
-
-class Begin(Step):
-    does = "starting a new node to replace node {0.node}"
-
-
-@dataclass(frozen=True)
-class Finish(Step):
-    does = "replacing node {0.node} with node {0.new}"
-    new: NodeId
-
-
-class Withdraw(Step):
-    does = "removing node {0.node}, which was started for a place that is not free"
-
-
-class Dismiss(Step):
-    does = "ending the actor of node {0.node}, which is not a member"
-
-
-class Tell(Step):
-    does = "marking the disk of node {0.node}, which was removed while it was away"
+        return self.action.value.format(node=self.node, successor=self.successor)
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,29 +148,29 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
     """Return the next step, or why there is none."""
     for member in view.members:
         if member.health is Health.GONE and member.machine_up:
-            return Decision(Revive(member.node))
+            return Decision(Step(Action.REVIVE, member.node))
         if _hangs(member, rules, now):
-            return Decision(Restart(member.node))
+            return Decision(Step(Action.RESTART, member.node))
     if not view.led and view.stuck:
         return Decision(notes=("the nodes are stuck at a command, about which an operator has to decide",))
     if not view.led:
         return Decision(notes=("no leader serves: nothing can be replaced until a majority of the voters is back",))
-    if (way := _make_way(view)) is not None:
-        return Decision(way)
+    if (transfer := _transfer_lead(view)) is not None:
+        return Decision(transfer)
     for stranger in view.strangers:
         if now - stranger.since >= _patience_with(stranger):
-            return Decision(Dismiss(stranger.node))
-    if view.forgotten:
-        return Decision(Tell(min(view.forgotten)))
+            return Decision(Step(Action.DISMISS, stranger.node))
+    if view.unmarked:
+        return Decision(Step(Action.MARK_DISK, min(view.unmarked)))
     if view.changing:
         return Decision(notes=("a change of the members is under way",))
     return _continue_replacement(view, rules, now) or _begin(view, rules, now)
 
 
-def _make_way(view: GroupView) -> MakeWay | None:
+def _transfer_lead(view: GroupView) -> Step | None:
     leader = next((member for member in view.members if member.leads and member.health is Health.LEAVING), None)
     able = [member.node for member in view.members if member.votes and member.may_lead and member.health is Health.WELL]
-    return MakeWay(leader.node, min(able)) if leader is not None and able else None
+    return Step(Action.TRANSFER, leader.node, min(able)) if leader is not None and able else None
 
 
 def _hangs(member: Member, rules: Rules, now: float) -> bool:
@@ -205,7 +180,7 @@ def _hangs(member: Member, rules: Rules, now: float) -> bool:
     return patience is not None and now - member.silence.since >= patience
 
 
-def _may_be_tended(new: Member, now: float) -> bool:
+def _is_with_operator(new: Member, now: float) -> bool:
     """Return whether the operator who started the node may still be working on it, and must not be disturbed."""
     return new.ordered and now - new.since < HALFWAY_SECONDS
 
@@ -225,20 +200,20 @@ def _continue_replacement(view: GroupView, rules: Rules, now: float) -> Decision
         if not new.replaces or (old is None and new.votes):
             continue  # it took the place
         if old is None or (old.health is Health.WELL and not new.ordered) or new.replaces in claimed:
-            return Decision(Withdraw(new.node))
+            return Decision(Step(Action.WITHDRAW, new.node))
         claimed.add(new.replaces)
     for new in sorted(view.members, key=lambda member: member.node):
         if new.replaces not in claimed:
             continue
         if not new.serves:
             if now - new.since >= HALFWAY_SECONDS:
-                return Decision(Withdraw(new.node))
+                return Decision(Step(Action.WITHDRAW, new.node))
             return Decision(notes=(f"node {new.node}, started to replace node {new.replaces}, does not answer",))
         if not _majority_is_well(view, new.replaces):
-            return Decision(notes=(f"node {new.replaces} is not replaced: {_few(view)}",))
-        if _may_be_tended(new, now):
+            return Decision(notes=(f"node {new.replaces} is not replaced: {_too_few(view)}",))
+        if _is_with_operator(new, now):
             return Decision(notes=(f"an operator replaces node {new.replaces} with node {new.node}",))
-        return Decision(Finish(new.replaces, new.node))
+        return Decision(Step(Action.FINISH, new.replaces, new.node))
     return None
 
 
@@ -256,14 +231,14 @@ def _begin(view: GroupView, rules: Rules, now: float) -> Decision:
             left = patience - (now - member.since)
             notes.append(f"{member}, and is replaced in {left:.0f} s")
         elif not _majority_is_well(view, member.node):
-            notes.append(f"node {member.node} is not replaced: {_few(view)}")
+            notes.append(f"node {member.node} is not replaced: {_too_few(view)}")
         elif not member.room:
             notes.append(
                 f"{member}, and no machine is free to replace it: add one, or allow nodes to share one "
                 "(allow_colocated)"
             )
         else:
-            return Decision(Begin(member.node), tuple(notes), tuple(about))
+            return Decision(Step(Action.BEGIN, member.node), tuple(notes), tuple(about))
     return Decision(notes=tuple(notes), about=tuple(about))
 
 
@@ -273,7 +248,7 @@ def _majority_is_well(view: GroupView, without: NodeId) -> bool:
     return len(well) >= majority(len(voters))
 
 
-def _few(view: GroupView) -> str:
+def _too_few(view: GroupView) -> str:
     voters = [member for member in view.members if member.votes]
     well = sum(member.serves for member in voters)
     return f"only {well} of {len(voters)} voters are well, too few to replace a node safely"
@@ -297,33 +272,34 @@ class Supervision:
 def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None:
     """Verify the invariants above independently of `decide`. The AssertionError names the one that is broken."""
     step = decision.step
+    if step is None:
+        return
     members = {member.node: member for member in view.members}
-    if isinstance(step, Restart):
+    if step.action is Action.RESTART:
         hanging = members[step.node]
         assert hanging.machine_up, "6: its machine is up"
         assert hanging.silence is not None, "6: nobody hears from it"
         assert rules.restart_after is not None, "6: the rules allow it"
         assert now - hanging.silence.since >= rules.restart_after, "6: it was silent for long enough"
-    if isinstance(step, Begin | Finish | Withdraw):
+    if step.action in (Action.BEGIN, Action.FINISH, Action.WITHDRAW):
         assert view.led, "1: somebody can carry the change out"
         assert not view.changing, "1: one change at a time"
-    if isinstance(step, Begin | Finish):
+    if step.action in (Action.BEGIN, Action.FINISH):
         old = members[step.node]
-        new = members[step.new] if isinstance(step, Finish) else None
-        ordered = new is not None and new.ordered
+        ordered = step.action is Action.FINISH and members[step.successor].ordered
         assert old.health is not Health.WELL or ordered, "5: a healthy member stays"
         voters = [member for member in view.members if member.votes]
         others = [member for member in voters if member.serves and member is not old]
         assert 2 * len(others) > len(voters), "2: a majority is well"
-    if isinstance(step, Begin):
+    if step.action is Action.BEGIN:
         patience = rules.rebuild_after if old.health is Health.DAMAGED else rules.replace_after
         assert patience is not None, "3: the rules allow it"
         assert now - old.since >= patience or old.health is Health.LEAVING, "3: it was ill for long enough"
         assert old.room, "3: there is room"
         halfway = [m for m in view.members if m.replaces and (m.replaces in members or not m.votes)]
         assert not halfway, "4: what was begun is finished first"
-    if isinstance(step, Finish):
-        assert members[step.new].replaces == step.node, "4: the new one was started for this place"
-        assert members[step.new].serves, "4: the new one is well"
-        waited = now - members[step.new].since
-        assert waited >= HALFWAY_SECONDS or not members[step.new].ordered, "5: its operator is left in peace"
+    if step.action is Action.FINISH:
+        new = members[step.successor]
+        assert new.replaces == step.node, "4: the new one was started for this place"
+        assert new.serves, "4: the new one is well"
+        assert now - new.since >= HALFWAY_SECONDS or not new.ordered, "5: its operator is left in peace"

@@ -23,42 +23,36 @@ from rayraft.ray.cluster import Cluster
 from rayraft.ray.draining import leaving
 from rayraft.ray.flows import ensure_workers
 from rayraft.ray.names import (
-    NAMESPACE,
     Groups,
     find_nodes,
     find_supervisor,
+    is_shard,
     list_groups,
     supervisor_name,
     whole_of,
     worker_names,
 )
-from rayraft.ray.operate.actors import create_actor, creating, gather, renew_process
-from rayraft.ray.operate.group import newest_log, serving_leader
-from rayraft.ray.operate.members import Home, Members, places_of, spec_like
+from rayraft.ray.operate import members
+from rayraft.ray.operate.actors import DETACHED, create_actor, creating, gather, renew_process, spec_like
+from rayraft.ray.operate.deadlines import deadline
+from rayraft.ray.operate.group import answered, newest_log, running, serving_leader
 from rayraft.ray.placement import Place, plan
-from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
+from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.spread.balancer import Balancer
 from rayraft.ray.supervision import (
-    Begin,
+    Action,
     Decision,
-    Dismiss,
-    Finish,
     GroupView,
     Health,
-    MakeWay,
     Member,
-    Restart,
-    Revive,
     Rules,
     Silence,
     Step,
     Stranger,
     Supervision,
-    Tell,
-    Withdraw,
     decide,
 )
-from rayraft.ray.survey import DiskKind, NodeDirectory, alive_machines, mark_removed, survey
+from rayraft.ray.survey import Disk, alive_machines, mark_removed, survey
 
 LOOK_SECONDS = 2.0  # between two looks
 CALM_SECONDS, LONGEST_CALM = 10.0, 900.0  # between two looks while the hosts say that all is well, and in all
@@ -79,7 +73,7 @@ class Knowledge:
     specs: dict[NodeId, NodeSpec] = field(default_factory=dict)
     configuration: Configuration | None = None
     machines: frozenset[Place] = frozenset()  # those that were up when the disks were last examined
-    forgotten: dict[NodeId, tuple[Place, NodeDirectory]] = field(default_factory=dict)
+    unmarked: dict[NodeId, Disk] = field(default_factory=dict)  # of nodes that were removed
     silent: dict[NodeId, Silence] = field(default_factory=dict)
 
     def seen(self, node: NodeId, condition: str, now: float) -> float:
@@ -96,19 +90,19 @@ class Knowledge:
 
 
 class Listing:
-    """The groups of the Ray cluster, for many watchers: each asks for its own, and Ray's head answers with all."""
+    """The groups of the Ray cluster, for many supervisors: each asks for its own, and Ray's head answers with all."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._groups = Groups((), {})
         self._asked = 0.0
         self.machines: frozenset[str] = frozenset()  # that are up, and stay
-        self.watchers = 1
+        self.supervised = 1
 
     @property
     def pause(self) -> float:
-        """How many seconds a watcher waits between two looks: longer if there are many."""
-        return LOOK_SECONDS * max(1.0, self.watchers / MANY_GROUPS)
+        """How many seconds a supervisor waits between two looks: longer if there are many."""
+        return LOOK_SECONDS * max(1.0, self.supervised / MANY_GROUPS)
 
     def groups(self, newer_than_s: float = LOOK_SECONDS / 2) -> Groups:
         with self._lock:
@@ -153,12 +147,12 @@ class GroupSupervisor:
                 continue
             try:
                 groups = self._listing.groups()
-                look = Inspection(Cluster(self._group, find_nodes(self._group, groups)), self._knowledge)
+                inspection = Inspection(Cluster(self._group, find_nodes(self._group, groups)), self._knowledge)
                 self._replace_workers(groups)
-                self._decision = decide(look.view, self._rules, time.monotonic())
+                self._decision = decide(inspection.view, self._rules, time.monotonic())
                 if (step := self._decision.step) is not None and not self._stopped.is_set():
                     self._steps.append(f"{time.strftime('%H:%M:%S')} {step}")
-                    look.carry_out(step)
+                    inspection.carry_out(step)
                 self._error = None
                 self.gone_since = float("inf")
                 if self._decision == Decision():  # not all groups at the same time again
@@ -200,7 +194,7 @@ class Supervisor:
     def __init__(self, name: str, rules: Rules) -> None:
         """``name`` is that of a group, or of a spread object with ``#`` at its end."""
         self._name, self._rules = name, rules
-        self._watchers: dict[str, GroupSupervisor] = {}
+        self._supervised: dict[str, GroupSupervisor] = {}
         self._listing = Listing()
         self._released: set[str] = set()
         self._changing = threading.Lock()
@@ -213,7 +207,7 @@ class Supervisor:
 
     def status(self, group: str = "") -> Supervision:
         """Return what was done for a group, and what waits."""
-        return self._watchers[group or self._name].status()
+        return self._supervised[group or self._name].status()
 
     def pid(self) -> int:
         return os.getpid()
@@ -226,9 +220,9 @@ class Supervisor:
 
     def _watch(self, group: str) -> None:
         """Supervise a group unless it was released. ``_changing`` is held, or it might be released just now."""
-        if group not in self._watchers and group not in self._released and not self._over.is_set():
-            self._watchers[group] = GroupSupervisor(group, self._rules, self._listing)
-            self._listing.watchers = len(self._watchers)
+        if group not in self._supervised and group not in self._released and not self._over.is_set():
+            self._supervised[group] = GroupSupervisor(group, self._rules, self._listing)
+            self._listing.supervised = len(self._supervised)
 
     def stop(self, group: str = "") -> None:
         """Take no further step for a group, or for any from now on, and wait until the current ones are finished."""
@@ -237,11 +231,11 @@ class Supervisor:
             if self._balancer is not None:
                 self._balancer.stop()
         with self._changing:
-            named = [group] if group else list(self._watchers)
+            named = [group] if group else list(self._supervised)
             self._released |= set(named)
-            stopped = [self._watchers.pop(name) for name in named if name in self._watchers]
-        for watcher in stopped:
-            watcher.stop()
+            stopped = [self._supervised.pop(name) for name in named if name in self._supervised]
+        for each in stopped:
+            each.stop()
 
     def _main(self) -> None:
         while not self._over.is_set():
@@ -251,7 +245,7 @@ class Supervisor:
                     with self._changing:
                         for group in found:
                             self._watch(group)
-            gone = [watcher.gone_since for watcher in list(self._watchers.values())]
+            gone = [each.gone_since for each in list(self._supervised.values())]
             if gone and time.monotonic() - max(gone) >= GONE_SECONDS:
                 self._end()
             self._over.wait(LOOK_SECONDS)
@@ -268,9 +262,7 @@ class Inspection:
 
     def __init__(self, cluster: Cluster, knowledge: Knowledge) -> None:
         self._cluster, self._knowledge = cluster, knowledge
-        self._members = Members(cluster)
-        answers = cluster.reports(ANSWER_SECONDS)
-        self._reports = {node: report for node, report in answers.items() if isinstance(report, NodeReport)}
+        self._reports = answered(cluster.reports(ANSWER_SECONDS))
         self._learn_specs()
         leader = serving_leader(self._reports)
         if leader is not None:
@@ -281,14 +273,14 @@ class Inspection:
                 raise NoQuorum(f"no node of {cluster.name!r} reports who its members are")
             knowledge.configuration = newest.configuration
         self.configuration = knowledge.configuration
-        self._pattern = next(iter(knowledge.specs.values()))
-        self._machines = alive_machines(self._pattern.placement.label)
+        self._template = next(iter(knowledge.specs.values()))
+        self._machines = alive_machines(self._template.placement.label)
         self._leader = leader.leader if leader is not None else NO_NODE
-        self._places = places_of(self._reports.values())
+        self._places = members.places_of(self._reports.values())
         self._find_unmarked_disks()
-        self.view = self._view(leader is not None, time.monotonic())
+        self.view = self._view(time.monotonic())
         if leader is not None and any(set(self._places) - set(r.places) for r in self._reports.values() if r.replica):
-            self._members.publish_places({})
+            members.publish_places(cluster, {})
 
     def _learn_specs(self) -> None:
         """Ask each node once what it was started with."""
@@ -303,34 +295,29 @@ class Inspection:
         """Find the disks of removed nodes that are not marked as such, whenever a machine has come up."""
         up = frozenset(machine.place for machine in self._machines)
         identity = next((report.identity for report in self._reports.values() if report.identity is not None), None)
-        if up <= self._knowledge.machines or identity is None:
-            self._knowledge.machines = up
-            return
-        members = set(self.configuration.members())
-        found = survey(self._pattern.data_dir, self._machines, 30.0)
-        self._knowledge.forgotten = {
-            item.node: (place, item)
-            for place, item in found.all_of(*DiskKind)
-            if item.identity is not None
-            and item.identity.cluster_id == identity.cluster_id
-            and not item.identity.removed
-            and item.node not in members
-            and item.node <= self.configuration.highest_id
-        }
+        if not up <= self._knowledge.machines and identity is not None:
+            self._knowledge.unmarked = {
+                disk.node: disk
+                for disk in survey(self._template.data_dir, self._machines, 30.0).disks
+                if disk.identity is not None
+                and disk.identity.cluster_id == identity.cluster_id
+                and not disk.identity.removed
+                and not self.configuration.has_member(disk.node)
+                and disk.node <= self.configuration.highest_id
+            }
         self._knowledge.machines = up
 
     # --- the view -----------------------------------------------------------------------------------------------------
 
-    def _view(self, led: bool, now: float) -> GroupView:
-        configuration = self.configuration
-        members = set(configuration.members())
+    def _view(self, now: float) -> GroupView:
+        nodes = self.configuration.members()
         return GroupView(
-            members=tuple(self._member(node, now) for node in sorted(members)),
-            strangers=tuple(self._stranger(node, now) for node in self._cluster.nodes if node not in members),
-            forgotten=frozenset(self._knowledge.forgotten) - members - set(self._cluster.nodes),
-            led=led,
-            changing=configuration.is_joint,
-            stuck=any(report.replica is not None and report.replica.stuck for report in self._reports.values()),
+            members=tuple(self._member(node, now) for node in nodes),
+            strangers=tuple(self._stranger(node, now) for node in self._cluster.nodes if node not in nodes),
+            unmarked=self._knowledge.unmarked.keys() - {*nodes, *self._cluster.nodes},
+            led=self._leader != NO_NODE,
+            changing=self.configuration.is_joint,
+            stuck=any(status.stuck for status in running(self._reports).values()),
         )
 
     def _member(self, node: NodeId, now: float) -> Member:
@@ -348,7 +335,7 @@ class Inspection:
             health=health,
             since=self._knowledge.seen(node, health.value, now),
             machine_up=machine_up,
-            room=self._has_room(node, health),
+            room=self._has_room(node),
             replaces=spec.replaces if spec is not None else NO_NODE,
             ordered=spec is not None and spec.ordered,
             silence=self._knowledge.silence(node, self._is_silent(node), now),
@@ -369,8 +356,7 @@ class Inspection:
 
         Where another node hears it, only the supervisor may be cut off from it.
         """
-        others = [report.replica for report in self._reports.values() if report.replica is not None]
-        heard = any(node == other.leader or node in other.answering for other in others)
+        heard = any(node == other.leader or node in other.answering for other in running(self._reports).values())
         return node in self._cluster.nodes and node not in self._reports and not heard
 
     def _home(self, node: NodeId) -> Place | None:
@@ -394,17 +380,17 @@ class Inspection:
             replaces=spec.replaces if spec is not None else NO_NODE,
         )
 
-    def _avoided(self, node: NodeId, health: Health) -> Place | None:
+    def _avoided(self, node: NodeId) -> Place | None:
         """Return where a new node for ``node`` cannot live: on a silent machine, which may be away unnoticed."""
-        return None if health is Health.DAMAGED else self._home(node)
+        return None if self._health(node) is Health.DAMAGED else self._home(node)
 
-    def _has_room(self, node: NodeId, health: Health) -> bool:
+    def _has_room(self, node: NodeId) -> bool:
         others = {member: home for member in self.configuration.members() if (home := self._home(member))}
         others.pop(node, None)
-        avoided = self._avoided(node, health)
+        avoided = self._avoided(node)
         machines = [machine for machine in self._machines if avoided is None or not machine.is_at(avoided)]
         try:
-            plan(self._cluster.name, [0], machines, self._pattern.placement, others)
+            plan(self._cluster.name, [0], machines, self._template.placement, others)
         except NotEnoughMachines:
             return False
         return True
@@ -413,32 +399,32 @@ class Inspection:
 
     def carry_out(self, step: Step) -> None:
         """Take the step. One that fails is decided anew at the next look."""
-        match step:
-            case Revive(node):
+        cluster, node = self._cluster, step.node
+        match step.action:
+            case Action.REVIVE:
                 self._revive(node)
-            case Restart(node):
-                silence = self._knowledge.silent[node]
-                self._knowledge.silent[node] = Silence(time.monotonic(), silence.ended + 1)
-                renew_process(self._cluster.actor(node))
-            case MakeWay(node, to):
+            case Action.RESTART:
+                self._knowledge.silent[node] = Silence(time.monotonic(), self._knowledge.silent[node].ended + 1)
+                renew_process(cluster.actor(node))
+            case Action.TRANSFER:
                 if self.configuration.preferred[:1] == (node,):  # it would get the lead back
-                    self._members.prefer([to], ANSWER_SECONDS)
-                self._members.transfer(to, JOIN_SECONDS)
-            case Begin(node):
-                home = Home(avoid=self._avoided(node, self._health(node)))
-                self._members.begin_replacement(node, home=home, replaces=node, timeout_s=JOIN_SECONDS)
-            case Finish(node, new):
-                self._members.hand_over(node, new, HAND_OVER_SECONDS)
-            case Withdraw(node):
-                self._members.remove(node, JOIN_SECONDS)
-            case Dismiss(node):
-                if node in self._reports:
-                    gather({node: self._cluster.actor(node).retire.remote()}, ANSWER_SECONDS)
-                self._members.end(node, ask=node in self._reports)
-            case Tell(node):
-                place, found = self._knowledge.forgotten.pop(node)
-                if found.identity is not None:
-                    mark_removed(place, found.directory, node, found.identity.cluster_id, 30.0)
+                    cluster.prefer_leader(step.successor, timeout_s=ANSWER_SECONDS)
+                cluster.transfer_leadership(step.successor, timeout_s=JOIN_SECONDS)
+            case Action.BEGIN:
+                new = members.NewNode(replaces=node, avoid=self._avoided(node))
+                with deadline(JOIN_SECONDS):
+                    members.begin_replacement(cluster, new)
+            case Action.FINISH:
+                with deadline(HAND_OVER_SECONDS):
+                    members.finish_replacement(cluster, node, step.successor)
+            case Action.WITHDRAW:
+                members.remove(cluster, node, JOIN_SECONDS)
+            case Action.DISMISS:
+                members.retire(cluster, node, ask=node in self._reports)
+            case Action.MARK_DISK:
+                disk = self._knowledge.unmarked.pop(node)
+                if disk.identity is not None:
+                    mark_removed(disk.place, disk.directory, node, disk.identity.cluster_id, 30.0)
 
     def _revive(self, node: NodeId) -> None:
         spec = self._knowledge.specs.get(node)
@@ -446,7 +432,7 @@ class Inspection:
             home = self._home(node)
             if home is None:
                 raise NoQuorum(f"no node knows the machine of node {node}")
-            spec = spec_like(self._pattern, node, home, None, NO_NODE)
+            spec = spec_like(self._template, node, home)
         with contextlib.suppress(ValueError):  # somebody else was faster
             self._cluster.admit(node, create_actor(spec))
 
@@ -459,21 +445,9 @@ def ensure_supervisor(group: str, rules: Rules) -> None:
 
     All groups of a spread object have the same one.
     """
-    spread = "#" in group
+    spread, actor = is_shard(group), ray.remote(num_cpus=0)(Supervisor)
+    options = actor.options(name=supervisor_name(group), get_if_exists=True, max_concurrency=4, **DETACHED)
     with creating:
-        supervisor = (
-            ray.remote(num_cpus=0)(Supervisor)
-            .options(
-                name=supervisor_name(group),
-                namespace=NAMESPACE,
-                lifetime="detached",
-                get_if_exists=True,
-                max_restarts=-1,
-                max_task_retries=0,
-                max_concurrency=4,
-                enable_task_events=False,
-            )
-            .remote(f"{whole_of(group)}#" if spread else group, rules)
-        )
+        supervisor = options.remote(f"{whole_of(group)}#" if spread else group, rules)
     if spread:
         supervisor.follow.remote(group)

@@ -14,15 +14,16 @@ from typing import Any
 
 import msgspec
 import ray
+from msgspec.structs import astuple
 from ray.exceptions import RayError
 
 from rayraft.errors import NoQuorum, StorageError
 from rayraft.raft.types import NodeId
 from rayraft.ray.draining import leaving
 from rayraft.ray.founding import FOUNDING_FILE
-from rayraft.ray.ground import DirectoryUser, Ground, ground_of, holder
+from rayraft.ray.ground import DirectoryUser, Ground, directory_user, ground_of
 from rayraft.ray.names import SHARD_DIRECTORY
-from rayraft.ray.placement import MACHINE_FIELD, Disk, Machine, Place, machines_of
+from rayraft.ray.placement import MACHINE_FIELD, Machine, Place, machines_of
 from rayraft.storage.files import make_directory, sync_directory, write_file
 from rayraft.storage.identity import IDENTITY_FILE, Identity, read_identity, retire
 from rayraft.versions import pickled_as
@@ -96,8 +97,15 @@ class DiskKind(enum.IntEnum):
         return cls.FOUNDING if identity.voters else cls.UNFINISHED
 
 
+class Disk(NodeDirectory, frozen=True, kw_only=True):
+    """A directory, with the machine that has found it, and what it is."""
+
+    place: Place
+    kind: DiskKind
+
+
 class Survey:
-    """The directories of a group on all machines that answered. Each is told once what it is: see `DiskKind`."""
+    """The directories of a group on all machines that answered. It decides once what each is: see `DiskKind`."""
 
     def __init__(self, answers: Mapping[Place, Answer], machines: Iterable[Machine] = ()) -> None:
         self.answers = answers
@@ -106,70 +114,29 @@ class Survey:
         self.in_whole = any(answer.in_whole for answer in answers.values())
         self.aside = {node: directory for answer in answers.values() for node, directory in answer.aside.items()}
         there = [(place, found) for place, answer in answers.items() for found in answer.directories]
-        removed = {
-            found.identity.disk_id
-            for _, found in there
-            if found.identity is not None and found.identity.removed and not found.strange
-        }
-        self._all = [(place, found, DiskKind.of(found, removed)) for place, found in there]
-        best: dict[NodeId, DiskKind] = {}
-        for _, found, kind in self._all:
-            best[found.node] = max(kind, best.get(found.node, kind))
-        self._best = [
-            (place, found, kind) for place, found, kind in self._all if kind is best[found.node] > DiskKind.COPY
-        ]
+        own = [found.identity for _, found in there if found.identity is not None and not found.strange]
+        removed = {identity.disk_id for identity in own if identity.removed}
+        self.disks = [Disk(*astuple(found), place=place, kind=DiskKind.of(found, removed)) for place, found in there]
+        highest = {disk.node: disk.kind for disk in sorted(self.disks, key=lambda disk: disk.kind)}
+        self.best = [disk for disk in self.disks if disk.kind is highest[disk.node] > DiskKind.COPY]  # those that count
 
-    def all_of(self, *kinds: DiskKind) -> list[tuple[Place, NodeDirectory]]:
-        """Return all directories of these kinds, and their machines."""
-        return [(place, found) for place, found, kind in self._all if kind in kinds]
+    def all_of(self, *kinds: DiskKind) -> list[Disk]:
+        return [disk for disk in self.disks if disk.kind in kinds]
 
-    def best_of(self, *kinds: DiskKind) -> list[NodeDirectory]:
-        """Return the directories of these kinds that count."""
-        return [found for _, found, kind in self._best if kind in kinds]
-
-    def identities(self) -> dict[NodeId, Identity]:
-        """Return the identities of the nodes that may start."""
-        disks = self.best_of(DiskKind.FOUNDING, DiskKind.MEMBER)
-        return {found.node: found.identity for found in disks if found.identity is not None}
-
-    def disks(self) -> list[Disk]:
-        """Return the disks on which nodes may start."""
-        return [
-            Disk(found.node, place, found.identity.disk_id if found.identity else "", found.file, found.directory)
-            for place, found, kind in self._best
-            if kind >= DiskKind.UNREADABLE
-        ]
-
-    def elsewhere(self) -> set[NodeId]:
-        """Return the nodes that live on a machine where no directory of theirs was found.
-
-        There may be a leftover of theirs on another machine.
-        """
-        here = {(found.node, place) for place, found, _ in self._best}
-        return {node for node, place in self.recorded().items() if (node, place) not in here}
+    def best_of(self, *kinds: DiskKind) -> list[Disk]:
+        return [disk for disk in self.best if disk.kind in kinds]
 
     def used(self) -> set[NodeId]:
         """Return all ids that were ever used: those of disks and those in the names of directories.
 
         That includes nodes that never became members.
         """
-        return {
-            node for _, found, kind in self._all if kind is not DiskKind.EMPTY for node in (found.node, found.number)
-        }
-
-    def directory(self, node: NodeId, place: Place) -> str | None:
-        """Return where the disk of ``node`` is on that machine; None where it has none there."""
-        return next((found.directory for at, found, _ in self._best if (found.node, at) == (node, place)), None)
-
-    def tenant(self, directory: str, place: Place) -> NodeId | None:
-        """Return the node whose disk is in ``directory`` on that machine."""
-        there = [found for at, found, _ in self._all if at == place and found.identity is not None]
-        return next((found.node for found in there if directory in (found.directory, *found.also)), None)
+        return {node for disk in self.disks if disk.kind is not DiskKind.EMPTY for node in (disk.node, disk.number)}
 
     def recorded(self) -> dict[NodeId, Place]:
         """Return where each node lives, as the disks record it. A node never moves to another machine."""
-        speaking = [found for _, found, kind in self._all if kind not in (DiskKind.COPY, DiskKind.REMOVED)]
-        return {node: place for found in speaking for node, place in found.places.items()}
+        current = [disk for disk in self.disks if disk.kind not in (DiskKind.COPY, DiskKind.REMOVED)]
+        return {node: place for disk in current for node, place in disk.places.items()}
 
 
 def alive_machines(label: str) -> list[Machine]:
@@ -202,13 +169,11 @@ def survey(data_dir: str, machines: Sequence[Machine], timeout_s: float, *, stri
             asked.append((machine, path, _task(examine, machine.place).remote(path)))
     for machine, path, task in asked:
         try:
-            answer = _answer_of(machine, path, task, begun, timeout_s)
+            if answer := _answer_of(machine, path, task, begun, timeout_s):
+                answers[machine.place] = answer
         except NoQuorum:
             if strict:
                 raise
-        else:
-            if answer is not None:
-                answers[machine.place] = answer
     return Survey(answers, machines)
 
 
@@ -267,13 +232,8 @@ def examine(data_dir: str, *, insist: bool = False) -> Answer:
     used = [found.directory for found in directories if found.identity is not None]
     shards = [int(match[1]) + 1 for name in _names_in(data_dir) if (match := _SHARD.fullmatch(name))]
     beside = _names_in(Path(data_dir).parent) if _SHARD.fullmatch(Path(data_dir).name) else []
-    return Answer(
-        directories,
-        ground_of(data_dir, used),
-        _aside(data_dir),
-        max(shards, default=0),
-        any(map(_NODE.fullmatch, beside)),
-    )
+    in_whole = any(map(_NODE.fullmatch, beside))
+    return Answer(directories, ground_of(data_dir, used), _aside(data_dir), max(shards, default=0), in_whole)
 
 
 def _names_in(directory: str | Path, *, insist: bool = False) -> list[str]:
@@ -315,17 +275,16 @@ def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
             raise PermissionError(str(error)) from error
         unclear = True
     node = number if identity is None else identity.node_id
-    keeps_class = (path / FOUNDING_FILE).exists()
     took_part = identity is not None and identity.sealed and not identity.removed
     return NodeDirectory(
-        node,
-        str(path),
-        identity,
-        unclear,
-        read_places(path),
-        keeps_class,
-        file,
-        holder(path) if took_part else None,
+        node=node,
+        directory=str(path),
+        identity=identity,
+        unclear=unclear,
+        places=read_places(path),
+        keeps_class=(path / FOUNDING_FILE).exists(),
+        file=file,
+        holder=directory_user(path) if took_part else None,
         strange=node != number and path.is_symlink(),
     )
 

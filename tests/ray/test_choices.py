@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
@@ -12,9 +11,8 @@ import pytest
 from rayraft.errors import LostDisk, NoQuorum, WrongDirectory
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.raft.types import Configuration
-from rayraft.ray.cluster import Origin
-from rayraft.ray.operate import group, resuming, rolling, upgrades
-from rayraft.ray.operate.homes import Homes
+from rayraft.ray.operate import actors, deadlines, group, launching, rolling, upgrades
+from rayraft.ray.operate.start_plan import StartPlan
 from rayraft.ray.placement import Place
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.storage.identity import Identity
@@ -78,7 +76,7 @@ def test_the_sick_are_restarted_first_and_the_leader_last() -> None:
 
 
 class Group:
-    """Replaces the cluster and `Members`: node 1 leads, node 3 has the most entries, and node 2 is a witness."""
+    """Replaces the cluster: node 1 leads, node 3 has the most entries, and node 2 is a witness."""
 
     def __init__(self, **sick: NodeState) -> None:
         self.transfers: list[int] = []
@@ -99,12 +97,11 @@ class Group:
             found[node] = NodeReport(node, state, None, None, node, "", {}, "a", 0, 0, replica)
         return found
 
-    def transfer(self, heir: int, timeout_s: float) -> None:
-        self.transfers.append(heir)
-
 
 def hand_over(group: Group, node: int) -> list[int]:
-    rolling._hand_over(cast("Any", group), cast("Any", group), node, time.monotonic() + 9, rolling.ignore)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rolling.members, "transfer", lambda _, heir: group.transfers.append(heir))
+        rolling._hand_over(cast("Any", group), node, rolling.ignore)
     return group.transfers
 
 
@@ -154,7 +151,9 @@ class AlwaysSaving:
 
 def ask(nodes: dict[int, Any], method: str, *_: Any) -> dict[int, Any]:
     """Replaces `actors.ask`, and asks as the test says."""
-    gathered: dict[int, Any] = group.gather({node: getattr(each, method).remote() for node, each in nodes.items()}, 0.0)
+    gathered: dict[int, Any] = actors.gather(
+        {node: getattr(each, method).remote() for node, each in nodes.items()}, 0.0
+    )
     return gathered
 
 
@@ -165,11 +164,11 @@ def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(
     found = object.__new__(group.GroupActors)
     found._name = "g"
     found._handles = {1: node}
-    monkeypatch.setattr(group, "gather", lambda asked, timeout_s: {node: answer() for node, answer in asked.items()})
-    monkeypatch.setattr(group, "ask_nodes", ask)
+    monkeypatch.setattr(actors, "gather", lambda asked, timeout_s: {node: answer() for node, answer in asked.items()})
+    monkeypatch.setattr(group, "ask", ask)
     monkeypatch.setattr(group, "check_version", lambda *_: None)
     monkeypatch.setattr(group, "serving_leader", lambda reports: SimpleNamespace(leader=1))
-    monkeypatch.setattr(group, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(group, "COMPARE_SECONDS", 0.0)
     found.take_snapshot(timeout_s=patience)
     assert node.looks == 5, "it looked until it had time no more, or did not wait for what was asked for"
@@ -187,12 +186,12 @@ def test_an_upgrade_waits_for_snapshots_no_longer_than_it_has_time(monkeypatch: 
     client = SimpleNamespace(command=lambda call, timeout_s: done, close=lambda: None)
     monkeypatch.setattr(upgrades, "_rehearse", lambda *_: 0)
     monkeypatch.setattr(upgrades, "with_new_attributes", lambda *_: b"")
-    monkeypatch.setattr(upgrades, "RayEndpoints", lambda *_: None)
-    monkeypatch.setattr(upgrades, "Client", lambda *_: client)
+    monkeypatch.setattr(upgrades, "client_of", lambda *_: client)
     cluster = SimpleNamespace(
         name="g", nodes=[1, 2, 3], actor=lambda node: None, leader=lambda timeout_s: 1, take_snapshot=waited.append
     )
-    assert upgrades.upgrade(cast("Any", cluster), KeyValue, without_absent=False, timeout_s=30.0) == 1
+    with deadlines.deadline(30.0):
+        assert upgrades.upgrade(cast("Any", cluster), KeyValue, without_absent=False) == 1
     assert 0 < waited[0] <= 10.0
 
 
@@ -223,12 +222,12 @@ def test_who_did_not_save_its_state_is_named_and_why(monkeypatch: pytest.MonkeyP
         6: Saves(7, saved(6, configuration=witness)),
         7: Saves(7, saved(7, saving=True)),
     }
-    monkeypatch.setattr(group, "gather", lambda answers, timeout_s: answers)
-    monkeypatch.setattr(group, "ask_nodes", ask)
+    monkeypatch.setattr(actors, "gather", lambda answers, timeout_s: answers)
+    monkeypatch.setattr(group, "ask", ask)
     monkeypatch.setattr(group, "check_version", lambda *_: None)
     monkeypatch.setattr(group, "serving_leader", lambda reports: SimpleNamespace(leader=1))
-    for name in ("POLL_SECONDS", "COMPARE_SECONDS"):
-        monkeypatch.setattr(group, name, 0.0)
+    monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr(group, "COMPARE_SECONDS", 0.0)
     failed = found.take_snapshot(timeout_s=0.01)
     assert failed == {
         2: "no answer within 30.0 s",
@@ -255,8 +254,7 @@ def lost_of(configuration: Configuration, running: set[int]) -> dict[int, str]:
     status: Any = SimpleNamespace(term=1, last_index=1, configuration=configuration)
     reports = {node: replace(report(node, "a"), replica=status) for node in running}
     absent = dict.fromkeys(voters - running, "its machine is down")
-    cluster: Any = SimpleNamespace(name="g")
-    return resuming._check_disks(cluster, len(voters), reports, absent, {})
+    return launching._check_disks("g", len(voters), reports, absent, {})
 
 
 def test_a_group_starts_without_the_disks_of_a_minority() -> None:
@@ -265,28 +263,27 @@ def test_a_group_starts_without_the_disks_of_a_minority() -> None:
         lost_of(FIVE, {1, 2})
 
 
+def launched(*, is_new: bool, plant: Any = None) -> launching.Launch:
+    options: Any = SimpleNamespace(plant=plant)
+    return launching.Launch(StartPlan(options, is_new, [], {}, {}, {}), cast("Any", SimpleNamespace(name="g")))
+
+
 def test_a_group_whose_disks_have_gone_since_they_were_seen_is_not_founded_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """An empty group would take its place, and say that it was resumed."""
     blank = replace(report(1, "a", NodeState.BLANK), directory="/data/node-1")
-    monkeypatch.setattr(resuming, "_first_reports", lambda *_: {1: blank})
-    seen = Homes(Origin.RESUMED, b"", {1: Place("a", "a")}, {}, {})
-    begun, wanted = (
-        resuming.Begun(seen, cast("Any", SimpleNamespace(name="g", nodes=[1]))),
-        cast("Any", SimpleNamespace(plant=None)),
-    )
+    monkeypatch.setattr(launching, "_first_reports", lambda *_: {1: blank})
     with pytest.raises(LostDisk, match=r"'g' was founded before.*node 1: its directory /data/node-1 is empty"):
-        resuming.finish(wanted, begun, 0.0)
+        launching.finish(launched(is_new=False))
 
 
 def test_a_backup_is_not_restored_over_disks_that_were_not_seen_before(monkeypatch: pytest.MonkeyPatch) -> None:
     identity = Identity(group="g", cluster_id="c", node_id=1, disk_id="d", voters=(1,), sealed=True)
     found = replace(report(1, "a"), identity=identity, directory="/data/node-1")
-    monkeypatch.setattr(resuming, "_first_reports", lambda *_: {1: found})
-    begun = resuming.Begun(Homes(Origin.NEW, b"", {1: Place("a", "a")}, {}, {}), cast("Any", SimpleNamespace(name="g")))
+    monkeypatch.setattr(launching, "_first_reports", lambda *_: {1: found})
     with pytest.raises(WrongDirectory, match="restored to empty directories, and these are in use: /data/node-1"):
-        resuming.finish(cast("Any", SimpleNamespace(plant=print)), begun, 0.0)
+        launching.finish(launched(is_new=True, plant=print))
 
 
 def test_a_disk_that_may_have_been_renamed_is_named() -> None:
@@ -294,7 +291,7 @@ def test_a_disk_that_may_have_been_renamed_is_named() -> None:
     status: Any = SimpleNamespace(term=1, last_index=1, configuration=Configuration(voters=(1, 2, 3)))
     reports = {node: replace(report(node, "a"), replica=status) for node in (1, 2)}
     reports[3] = replace(report(3, "a", NodeState.BLANK), directory="/data/node-3")
-    lost = resuming._check_disks(cast("Any", SimpleNamespace(name="g")), 3, reports, {}, {3: "/data/third"})
+    lost = launching._check_disks("g", 3, reports, {}, {3: "/data/third"})
     assert lost == {
         3: "its directory /data/node-3 is missing or empty (if /data/third is its disk, renamed but not a copy, rename "
         "it back to node-3)"

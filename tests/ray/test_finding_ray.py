@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.ray import cluster, connecting, notices
+from rayraft.ray import cluster, connecting, notices, session
 
 
 class StandIn:
@@ -42,8 +42,8 @@ class StandIn:
 @pytest.fixture
 def ray(monkeypatch: pytest.MonkeyPatch) -> StandIn:
     stand_in = StandIn(runs=False)
-    monkeypatch.setattr(cluster, "ray", stand_in)
-    monkeypatch.setattr(cluster, "refuse_a_fork", lambda: None)
+    monkeypatch.setattr(session, "ray", stand_in)
+    monkeypatch.setattr(session, "refuse_a_fork", lambda: None)
     monkeypatch.setattr(cluster, "find_nodes", lambda name, running=None: {1: None})
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     return stand_in
@@ -85,16 +85,16 @@ def test_a_ray_that_runs_is_found(ray: StandIn) -> None:
 
 
 def test_to_start_a_group_a_ray_is_started_where_none_runs(ray: StandIn) -> None:
-    cluster.ensure_ray()
+    session.ensure_ray()
     assert ray.asked == [None]
 
 
 def test_a_ray_is_the_program_s_own_if_it_has_begun_it_and_no_other_machine_came(ray: StandIn) -> None:
-    assert not cluster.is_own_ray()
+    assert not session.is_own_ray()
     ray.session = f"session_2026-01-02_03-04-05_678901_{os.getpid()}"
-    assert cluster.is_own_ray()
+    assert session.is_own_ray()
     ray.machines = 2
-    assert not cluster.is_own_ray()
+    assert not session.is_own_ray()
 
 
 def test_good_news_is_one_line_unless_the_program_logs(

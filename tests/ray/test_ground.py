@@ -11,7 +11,15 @@ from pathlib import Path
 import pytest
 
 from rayraft.ray import ground
-from rayraft.ray.ground import DirectoryUser, Ground, ground_of, holder, is_in_job, is_open_to_others, why_passing
+from rayraft.ray.ground import (
+    DirectoryUser,
+    Ground,
+    directory_user,
+    ground_of,
+    is_in_job,
+    is_open_to_others,
+    why_volatile,
+)
 
 SESSION = "tmp/ray/session_2026-01-02_03-04-05_678901_23"
 JOB = f"{SESSION}/runtime_resources/working_dir_files/_ray_pkg_0123456789abcdef"
@@ -31,7 +39,7 @@ def test_what_ray_will_delete_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, reason: str
 ) -> None:
     monkeypatch.setattr(ground, "file_system", lambda path: ("ext4", "/"))
-    found = why_passing(tmp_path / place)
+    found = why_volatile(tmp_path / place)
     assert reason in found
     assert bool(reason) is bool(found)
     assert is_in_job(tmp_path / place) is (place.startswith(JOB))
@@ -40,7 +48,7 @@ def test_what_ray_will_delete_is_named(
 def test_a_link_into_a_passing_folder_is_seen_through(tmp_path: Path) -> None:
     (tmp_path / SESSION).mkdir(parents=True)
     (tmp_path / "data").symlink_to(tmp_path / SESSION)
-    assert "one Ray session" in why_passing(tmp_path / "data" / "kv")
+    assert "one Ray session" in why_volatile(tmp_path / "data" / "kv")
 
 
 MOUNTS = """\
@@ -67,14 +75,14 @@ def test_what_ends_with_the_machine_or_its_container_is_named(
 ) -> None:
     (tmp_path / "mounts").write_text(MOUNTS)
     monkeypatch.setattr(ground, "MOUNTS", tmp_path / "mounts")
-    assert why_passing(path).startswith(words)
-    assert bool(words) is bool(why_passing(path))
+    assert why_volatile(path).startswith(words)
+    assert bool(words) is bool(why_volatile(path))
 
 
 def test_what_a_system_without_these_files_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ground, "MOUNTS", tmp_path / "nothing")
-    assert why_passing(tmp_path) == ""
-    assert holder(tmp_path) is None
+    assert why_volatile(tmp_path) == ""
+    assert directory_user(tmp_path) is None
     assert not is_open_to_others(tmp_path / "nothing")
 
 
@@ -97,7 +105,7 @@ def test_where_there_are_disks_they_count_and_not_the_folder_above(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each of them may be mounted separately."""
-    monkeypatch.setattr(ground, "why_passing", lambda path: f"{path} passes")
+    monkeypatch.setattr(ground, "why_volatile", lambda path: f"{path} passes")
     tmp_path.chmod(0o700)
     (tmp_path / "node-1").mkdir(0o700)
     disk = str(tmp_path / "node-1")
@@ -134,11 +142,11 @@ def held(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_the_cluster_that_holds_a_log_is_found(held: Path) -> None:
-    assert holder(held) == DirectoryUser("10.0.0.1:6379", "session_7")
+    assert directory_user(held) == DirectoryUser("10.0.0.1:6379", "session_7")
 
 
 def test_a_lock_that_nobody_holds_has_no_holder(tmp_path: Path) -> None:
     lock = tmp_path / "log" / "rocksdb" / "LOCK"
     lock.parent.mkdir(parents=True)
     lock.touch()
-    assert holder(tmp_path) is None
+    assert directory_user(tmp_path) is None

@@ -19,7 +19,7 @@ import ray
 import rayraft
 from rayraft.raft.types import NodeId
 from rayraft.ray.names import Groups, actor_names, host_name, hosted_by, list_groups
-from rayraft.ray.operate.resuming import hosts_for
+from rayraft.ray.operate.launching import hosts_for
 from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.pipe import PipeClosed, PipeEnd

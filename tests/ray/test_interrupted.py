@@ -15,7 +15,8 @@ import ray
 
 import rayraft
 from rayraft.ray.names import find_nodes
-from rayraft.ray.operate.members import Members
+from rayraft.ray.operate.deadlines import deadline
+from rayraft.ray.operate.members import NewNode, begin_replacement
 from tests.ray.support import Ledger, Marker, assert_equal_states, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -94,8 +95,8 @@ def test_scaling_down_is_interrupted_by_a_kill(start_group: Start) -> None:
 
 def test_a_replacement_that_was_interrupted_is_taken_up_by_the_next_operator(start_group: Start) -> None:
     handle = start_group(Ledger, "taken", timeout_s=60)
-    operators = Members(handle.cluster)
-    new = operators.begin_replacement(3, replaces=3, ordered=True, timeout_s=60)
+    with deadline(60):
+        new = begin_replacement(handle.cluster, NewNode(replaces=3, ordered=True))
     assert members(handle) == {1, 2, 3, new}
     assert rayraft.connect("taken").cluster.replace_node(3) == new
     assert members(handle) == {1, 2, new}

@@ -8,13 +8,20 @@ import time
 import pytest
 
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.operate import limits
-from rayraft.ray.operate.group import until
-from rayraft.ray.operate.limits import in_its_own_time, keeps_its_limit, limited, seconds, within
+from rayraft.ray.operate.actors import side_by_side
+from rayraft.ray.operate.deadlines import (
+    LAST_SECONDS,
+    deadline,
+    expired,
+    own_deadline,
+    poll,
+    seconds_left,
+    sets_deadline,
+)
 
 LONG = 1e6
 # These wait once, or say themselves what the limit counts for.
-BY_THEMSELVES = {"handle", "reports", "status", "shutdown", "take_snapshot", "wait_until_all_have"}
+BY_THEMSELVES = {"handle", "reports", "status", "take_snapshot", "wait_until_all_have"}
 
 
 @pytest.fixture
@@ -25,32 +32,37 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def test_nothing_waits_longer_than_the_whole(clock: list[float]) -> None:
-    @keeps_its_limit
-    def ask(question: str, timeout_s: float = 10.0) -> tuple[str, float, float]:
+    @sets_deadline
+    def ask(question: str, timeout_s: float = 10.0) -> tuple[str, float, bool]:
         clock[0] += 4
-        with within(LONG):
-            return question, seconds(30.0), limited(LONG)
+        with deadline(LONG):
+            return question, seconds_left(30.0), expired()
 
-    assert ask("who leads?") == ("who leads?", 6.0, 1010.0)
-    assert ask("who leads?", timeout_s=5) == ("who leads?", 1.0, 1009.0)
-    assert ask("who leads?", 1) == ("who leads?", limits.LAST_SECONDS, 1009.0)
-    assert seconds(30.0) == 30.0
+    assert ask("who leads?") == ("who leads?", 6.0, False)
+    assert ask("who leads?", timeout_s=5) == ("who leads?", 1.0, False)
+    assert ask("who leads?", 1) == ("who leads?", LAST_SECONDS, True)
+    assert seconds_left(30.0) == 30.0
 
 
 def test_what_undoes_something_has_its_own_time(clock: list[float]) -> None:
-    @in_its_own_time()
+    @own_deadline()
     def clear_up() -> float:
-        return seconds(30.0)
+        return seconds_left(30.0)
 
-    with within(1):
+    with deadline(1):
         assert clear_up() == 30.0
-        assert seconds(30.0) == 1.0
+        assert seconds_left(30.0) == 1.0
+
+
+def test_the_deadline_holds_for_what_is_done_side_by_side(clock: list[float]) -> None:
+    with deadline(3):
+        assert side_by_side(seconds_left, [2.0, 30.0]) == [2.0, 3.0]
 
 
 def test_a_loop_ends_with_the_limit(clock: list[float], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "sleep", lambda pause: clock.__setitem__(0, clock[0] + pause))
-    with within(3):
-        assert len([*until(LONG, pause=1)]) == 5  # once more after the limit
+    with deadline(3):
+        assert len([*poll(LONG, pause=1)]) == 5  # once more after the limit
 
 
 def test_every_call_with_a_limit_keeps_it() -> None:

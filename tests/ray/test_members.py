@@ -14,7 +14,7 @@ import rayraft
 from rayraft.cli import app
 from rayraft.raft.membership import ChangeKind
 from rayraft.ray.names import find_nodes
-from rayraft.ray.operate.members import Members
+from rayraft.ray.operate import members
 from rayraft.storage.identity import create_identity, read_identity, seal
 from rayraft.storage.rocks import RocksLogStore
 from tests.ray.recorded import Recorded
@@ -143,23 +143,23 @@ def test_what_can_not_be_done_is_refused_and_leaves_nothing_behind(ledger: rayra
     bank.assert_linearizable(at_least=3)
 
 
-@pytest.mark.parametrize("step", ["_change", "publish_places"])
 def test_a_node_whose_joining_was_interrupted_leaves_a_marked_disk_and_a_used_id(
-    ledger: rayraft.Handle, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+    ledger: rayraft.Handle, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = getattr(Members, step)
+    cluster, change = ledger.cluster, members._change
 
-    def interrupted(members: Members, what: Any, *rest: Any, **how: Any) -> None:
-        if isinstance(what, list) and what[0].kind is ChangeKind.REMOVE:
-            return real(members, what, *rest, **how)
-        raise KeyboardInterrupt
+    def interrupted(group: Any, what: Any, *rest: Any) -> None:
+        if what is not ChangeKind.REMOVE:
+            raise KeyboardInterrupt
+        change(group, what, *rest)
 
-    with monkeypatch.context() as patch:
-        patch.setattr(Members, step, interrupted)
-        with pytest.raises(KeyboardInterrupt):
-            ledger.cluster.add_node(learner=True)
-    assert is_marked(tmp_path / "members" / "node-4")
-    assert ledger.cluster.add_node(learner=True, directory=tmp_path / "elsewhere") == 5
+    for node, step in enumerate(["_change", "publish_places"], 4):
+        with monkeypatch.context() as patch:
+            patch.setattr(members, step, interrupted)
+            with pytest.raises(KeyboardInterrupt):
+                cluster.add_node(learner=True)
+        assert is_marked(tmp_path / "members" / f"node-{node}"), step
+    assert cluster.add_node(learner=True, directory=tmp_path / "elsewhere") == 6
 
 
 @pytest.mark.long

@@ -6,8 +6,7 @@ The actors are scripted, without Ray.
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,10 +21,10 @@ from rayraft.machine.requests import Status, reply
 from rayraft.raft.membership import check_fresh, enter_joint, leave_joint, prefer
 from rayraft.raft.ready import ProposalRefused, RaftConfig
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.operate import group as group_module
-from rayraft.ray.operate import members, rolling
+from rayraft.ray.cluster import Cluster
+from rayraft.ray.operate import actors, deadlines, members, rolling
 from rayraft.ray.operate.backup import take_backup
-from rayraft.ray.operate.members import SOMEWHERE, Home, Joining, Members
+from rayraft.ray.operate.members import NewNode
 from rayraft.ray.placement import Machine, Place
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
@@ -47,9 +46,9 @@ class Actor:
         return SimpleNamespace(remote=lambda *arguments: lambda: getattr(self, f"on_{method}")(*arguments))
 
     def on_report(self) -> NodeReport:
-        match = dict.fromkeys(self.group.configuration.members(), 9)
-        replica: Any = SimpleNamespace(configuration=self.group.configuration, match=match, commit=9, applied=9)
-        if self.node not in self.group.configuration.members():
+        match = dict.fromkeys(self.group.now.members(), 9)
+        replica: Any = SimpleNamespace(configuration=self.group.now, match=match, commit=9, applied=9)
+        if self.node not in self.group.now.members():
             return NodeReport(self.node, NodeState.REMOVED, None, None, 0, "", {}, "", 0, 0, None)
         return NodeReport(
             self.node, NodeState.RUNNING, None, None, 1, "", {}, "", 0, 0, replica, replaces=self.replaces
@@ -73,7 +72,7 @@ class ScriptedGroup:
     name = "scripted"
 
     def __init__(self, configuration: Configuration = THREE) -> None:
-        self.configuration = configuration
+        self.now = configuration
         self.actors: dict[NodeId, Actor] = {node: Actor(self, node) for node in configuration.members()}
         self.ended: list[NodeId] = []
         self.retired: list[NodeId] = []  # whose disks are marked
@@ -97,6 +96,9 @@ class ScriptedGroup:
         report = self.actors[self.leader()].on_report()
         return report, report.replica
 
+    def configuration(self) -> Configuration:
+        return self.leader_report()[1].configuration  # type: ignore[no-any-return]
+
     def reports(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
         return {node: actor.on_report() for node, actor in self.actors.items()}
 
@@ -114,12 +116,12 @@ class ScriptedGroup:
             if self.refusals and (refusal := self.refusals.pop(0)):
                 raise ProposalRefused(refusal)
             if isinstance(order, ChangeMembers):
-                if gone := set(order.members) - set(self.configuration.members()):
+                if gone := set(order.members) - set(self.now.members()):
                     raise ProposalRefused(f"nodes {sorted(gone)} are not members")
-                check_fresh(self.configuration, order.changes)
-                self.configuration = leave_joint(enter_joint(self.configuration, order.changes, auto_leave=True))
+                check_fresh(self.now, order.changes)
+                self.now = leave_joint(enter_joint(self.now, order.changes, auto_leave=True))
             elif isinstance(order, PreferLeaders):
-                self.configuration = prefer(self.configuration, order.nodes)
+                self.now = prefer(self.now, order.nodes)
         except ProposalRefused as error:
             return reply(Status.REFUSED, str(error).encode())
         return reply(Status.OK)
@@ -128,7 +130,7 @@ class ScriptedGroup:
 
     def become(self, **changed: Any) -> None:
         """Change the members, as somebody else would."""
-        self.configuration = msgspec.structs.replace(self.configuration, **changed)
+        self.now = msgspec.structs.replace(self.now, **changed)
 
 
 def scripted_gather(calls: Mapping[NodeId, Callable[[], Any]], timeout_s: float) -> dict[NodeId, Any]:
@@ -142,13 +144,13 @@ def scripted_gather(calls: Mapping[NodeId, Callable[[], Any]], timeout_s: float)
 
 
 @pytest.fixture
-def group(monkeypatch: pytest.MonkeyPatch) -> ScriptedGroup:
-    for module in (members, rolling):
-        monkeypatch.setattr(module, "gather", scripted_gather)
-    monkeypatch.setattr(group_module, "POLL_SECONDS", 0.0)
+def group(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    monkeypatch.setattr(actors, "gather", scripted_gather)
+    monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(members, "LEAVE_SECONDS", 0.0)
     monkeypatch.setattr(rolling.ray, "kill", lambda actor, no_restart: None)  # all modules have the same
-    return ScriptedGroup()
+    with deadlines.deadline(20.0):
+        yield ScriptedGroup()
 
 
 @pytest.fixture
@@ -156,18 +158,14 @@ def joins(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch) -> list[NodeId]
     """Return the ids of the nodes that were started, each one above those that its operator has seen."""
     started: list[NodeId] = []
 
-    def join(self: Members, *arguments: Any, **options: Any) -> Joining:
-        node = max(group.configuration.highest_id, *group.nodes) + 1
+    def join(*_: Any) -> tuple[NodeSpec, str]:
+        node = max(group.now.highest_id, *group.nodes) + 1
         started.append(node)
         group.admit(node, Actor(group, node))
-        return Joining(replace(pattern(), node_id=node), "c")
+        return replace(pattern(), node_id=node), "c"
 
-    monkeypatch.setattr(Members, "_join", join)
+    monkeypatch.setattr(members, "_start_node", join)
     return started
-
-
-def members_of(group: ScriptedGroup) -> Members:
-    return Members(cast("Any", group))
 
 
 # --- two that replace one node ----------------------------------------------------------------------------------------
@@ -184,16 +182,16 @@ def test_of_two_that_replace_a_node_one_succeeds_and_the_other_leaves_nothing(gr
     begun(group, 4, 5)
     group.meanwhile = [lambda: group.become(voters=(1, 2, 5), learners=(4,))]
     with pytest.raises(MembershipRefused, match=r"somebody else has replaced node 3 .*voters: 1, 2, 5.*node 4"):
-        members_of(group).replace(3, home=SOMEWHERE, timeout_s=9.0)
-    assert (group.configuration.voters, group.configuration.learners) == ((1, 2, 5), ())
+        members.replace(group, NewNode(replaces=3, ordered=True))
+    assert (group.now.voters, group.now.learners) == ((1, 2, 5), ())
     assert group.ended == [4]
 
 
 def test_a_replacement_that_somebody_else_has_finished_is_a_success(group: ScriptedGroup) -> None:
     begun(group, 4)
     group.meanwhile = [lambda: group.become(voters=(1, 2, 4), learners=())]
-    assert members_of(group).replace(3, home=SOMEWHERE, timeout_s=9.0) == 4
-    assert group.configuration.voters == (1, 2, 4)
+    assert members.replace(group, NewNode(replaces=3, ordered=True)) == 4
+    assert group.now.voters == (1, 2, 4)
     assert group.ended == [3]
 
 
@@ -203,10 +201,10 @@ def test_a_replacement_that_somebody_else_has_finished_is_a_success(group: Scrip
 def test_who_loses_the_race_for_an_id_takes_the_next(group: ScriptedGroup, joins: list[NodeId]) -> None:
     """The operator cannot choose the id, so an error about it would not help."""
     group.meanwhile = [lambda: group.become(voters=(1, 2, 3, 5), highest_id=5)]
-    assert members_of(group).add(timeout_s=9.0) == 6
+    assert members.add(group, NewNode()) == 6
     assert joins == [4, 6]
     assert group.ended == group.retired == [4]
-    assert group.configuration.voters == (1, 2, 3, 5, 6)
+    assert group.now.voters == (1, 2, 3, 5, 6)
 
 
 def test_with_a_directory_that_was_named_the_loser_is_told_what_to_do(
@@ -214,19 +212,19 @@ def test_with_a_directory_that_was_named_the_loser_is_told_what_to_do(
 ) -> None:
     group.meanwhile = [lambda: group.become(voters=(1, 2, 3, 5), highest_id=5)]
     with pytest.raises(MembershipRefused, match=r"node 4 was not added, because somebody else.*another directory"):
-        members_of(group).add(home=Home(directory="/disk"), timeout_s=9.0)
+        members.add(group, NewNode(directory="/disk"))
     assert group.ended == joins == [4]
 
 
 def test_what_is_refused_for_another_reason_is_not_tried_again(group: ScriptedGroup, joins: list[NodeId]) -> None:
     group.refusals = ["no quorum of the new voters answers"]
     with pytest.raises(MembershipRefused, match="no quorum of the new voters"):
-        members_of(group).add(timeout_s=9.0)
+        members.add(group, NewNode())
     assert group.ended == joins == [4]
 
 
 def scale(group: ScriptedGroup, nodes: int) -> Configuration:
-    return rolling.scale(cast("Any", group), nodes, 9.0, rolling.ignore)
+    return rolling.scale(cast("Any", group), nodes, rolling.ignore)
 
 
 def test_a_group_grows_by_new_nodes(group: ScriptedGroup, joins: list[NodeId]) -> None:
@@ -239,7 +237,7 @@ def test_a_scale_that_fails_takes_its_learners_back_and_no_others(group: Scripte
     group.refusals = ["", "", "no quorum of the new voters answers"]
     with pytest.raises(MembershipRefused, match="no quorum of the new voters"):
         scale(group, 7)
-    assert (group.configuration.voters, group.configuration.learners) == ((1, 2, 3), (4,))
+    assert (group.now.voters, group.now.learners) == ((1, 2, 3), (4,))
     assert sorted(group.ended) == [5, 6, 7]
 
 
@@ -252,9 +250,9 @@ def test_learners_are_not_taken_back_from_a_group_that_is_gone(
         raise NoQuorum(f"no leader within {timeout_s} s")
 
     monkeypatch.setattr(group, "leader", leader)
-    members_of(group).remove_learners([])
+    members.remove_learners(group, [])
     with pytest.raises(NoQuorum, match=r"within 5\.0 s"):
-        members_of(group).remove_learners([4])
+        members.remove_learners(group, [4])
 
 
 def test_a_scale_leaves_what_another_one_did_meanwhile(group: ScriptedGroup, joins: list[NodeId]) -> None:
@@ -262,7 +260,7 @@ def test_a_scale_leaves_what_another_one_did_meanwhile(group: ScriptedGroup, joi
     group.meanwhile = [list, lambda: group.become(voters=(1, 2, 3, 8, 9), highest_id=9)]
     with pytest.raises(MembershipRefused, match="somebody else has changed the voters meanwhile, to 1, 2, 3, 8, 9"):
         scale(group, 5)
-    assert group.configuration == Configuration(voters=(1, 2, 3, 8, 9), highest_id=10)
+    assert group.now == Configuration(voters=(1, 2, 3, 8, 9), highest_id=10)
 
 
 # --- what can not be --------------------------------------------------------------------------------------------------
@@ -271,8 +269,8 @@ def test_a_scale_leaves_what_another_one_did_meanwhile(group: ScriptedGroup, joi
 def test_a_voter_can_not_be_a_learner_too(group: ScriptedGroup) -> None:
     """Otherwise node 3 would silently be demoted."""
     with pytest.raises(MembershipRefused, match=r"\[3\] cannot be voters and learners at once"):
-        members_of(group).set([1, 2, 3], [3], 9.0)
-    assert group.configuration == THREE
+        members.set_members(group, [1, 2, 3], [3])
+    assert group.now == THREE
 
 
 def test_a_machine_that_nobody_knows_is_named_with_those_there_are(
@@ -281,7 +279,7 @@ def test_a_machine_that_nobody_knows_is_named_with_those_there_are(
     machines = [Machine(Place("", f"10.0.0.{i}"), f"10.0.0.{i}", f"host-{i}", {}, ()) for i in (1, 2)]
     monkeypatch.setattr(members, "alive_machines", lambda label: machines)
     with pytest.raises(NotEnoughMachines, match=r"called 'nowhere' is up \(up: 10\.0\.0\.1, 10\.0\.0\.2"):
-        members_of(group)._find_place(pattern(), group.configuration, Home(machine="nowhere"))
+        members._find_place(group, pattern(), group.now, NewNode(machine="nowhere"))
 
 
 def pattern() -> NodeSpec:
@@ -302,11 +300,11 @@ def test_a_node_that_does_not_come_up_in_time_is_refused_in_our_words(
         group.actors[1].on_report(), identity=Identity(group="g", cluster_id="c", node_id=1, disk_id="", voters=())
     )
     monkeypatch.setattr(group.actors[1], "on_spec", pattern, raising=False)
-    monkeypatch.setattr(group, "leader_report", lambda _: (report, report.replica))
-    monkeypatch.setattr(Members, "_find_place", lambda self, *arguments: (Place("", "here"), frozenset()))
+    monkeypatch.setattr(group, "leader_report", lambda: (report, report.replica))
+    monkeypatch.setattr(members, "_find_place", lambda *_: (Place("", "here"), frozenset()))
     monkeypatch.setattr(members, "create_actor", create)
     with pytest.raises(MembershipRefused, match="node 4 did not start on machine here in time"):
-        members_of(group).add(timeout_s=0.0)
+        members.add(group, NewNode())
     assert group.ended == [4]
 
 
@@ -353,9 +351,9 @@ def test_an_order_at_a_leader_that_hangs_goes_to_the_next_leader(
         waits.append(timeout_s)
         return scripted_gather(calls, timeout_s)
 
-    monkeypatch.setattr(members, "gather", gather)
-    members_of(group).prefer([3], timeout_s=60.0)
-    assert group.configuration.preferred == (3,)
+    monkeypatch.setattr(actors, "gather", gather)
+    members.order(group, PreferLeaders([3]))
+    assert group.now.preferred == (3,)
     assert set(group.asked) == {1, 2}
     assert max(waits) <= members.HANG_SECONDS
 
@@ -365,17 +363,17 @@ def test_an_order_that_takes_long_is_not_given_twice_to_one_leader(
 ) -> None:
     """The second order would be refused because of what the first one has done."""
     answers = iter([TimeoutError(), TimeoutError(), bytes((Status.OK,))])
-    monkeypatch.setattr(members, "gather", lambda calls, timeout_s: dict.fromkeys(calls, next(answers)))
+    monkeypatch.setattr(actors, "gather", lambda calls, timeout_s: dict.fromkeys(calls, next(answers)))
     given: list[bytes] = []
     monkeypatch.setattr(group, "actor", lambda node: SimpleNamespace(order=SimpleNamespace(remote=given.append)))
-    members_of(group).prefer([3], timeout_s=60.0)
+    members.order(group, PreferLeaders([3]))
     assert len(given) == 1
 
 
 def test_an_order_that_is_not_done_in_time_says_why(group: ScriptedGroup) -> None:
     group.hanging = {1}
     with pytest.raises(MembershipRefused, match="not finished in time; the leader, node 1, answered: no answer"):
-        members_of(group).prefer([3], timeout_s=-1.0)
+        Cluster.prefer_leader(group, 3, timeout_s=-1.0)
 
 
 def test_a_backup_does_not_wait_an_hour_for_a_leader(tmp_path: Path) -> None:
@@ -400,12 +398,12 @@ def test_who_is_preferred_and_a_member_still_is_preferred_again(
     with contextlib.ExitStack() as stack:
         if error is not None:
             stack.enter_context(pytest.raises(error))
-        stack.enter_context(rolling._nobody_preferred(members_of(group), time.monotonic() + 9.0))
-        assert group.configuration.preferred == ()
+        stack.enter_context(rolling._nobody_preferred(group))
+        assert group.now.preferred == ()
         group.become(voters=(1, 2))
         if error is not None:
             raise error
-    assert group.configuration.preferred == (1,)
+    assert group.now.preferred == (1,)
 
 
 class Dead(Actor):
@@ -417,7 +415,7 @@ def restart(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch, found: Mappin
     """End node 3 for good, as its process does. ``found`` has the actors that Ray then has."""
     group.actors[3] = Dead(group, 3)
     monkeypatch.setattr(rolling, "find_nodes", lambda name: dict(found))
-    rolling._restart(cast("Any", group), members_of(group), 3, None, time.monotonic() + 20.0)
+    rolling._restart(cast("Any", group), 3, None)
 
 
 def test_a_node_that_is_removed_while_it_restarts_is_not_waited_for(

@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import rayraft
-from rayraft.ray import placement
+from rayraft.ray.ground import Ground
+from rayraft.ray.operate import start_plan
 from rayraft.ray.placement import (
     MACHINE_LABEL,
-    Disk,
     Machine,
     Place,
     Placement,
@@ -24,10 +24,11 @@ from rayraft.ray.placement import (
     machines_of,
     placement_of,
     plan,
-    settle,
 )
-from rayraft.ray.survey import read_directories, read_places, write_places
-from rayraft.storage.identity import create_identity
+from rayraft.ray.settings import Settings
+from rayraft.ray.spec import NodeSpec
+from rayraft.ray.survey import Answer, NodeDirectory, Survey, read_directories, read_places, write_places
+from rayraft.storage.identity import Identity, create_identity
 
 
 def at(name: str) -> Place:
@@ -207,64 +208,75 @@ def test_a_plan_that_forgets_who_lives_where_is_caught(monkeypatch: pytest.Monke
 # --- groups that were founded before ----------------------------------------------------------------------------------
 
 
-def disk(node: int, name: str, disk_id: str = "") -> Disk:
-    return Disk(node, at(name), disk_id or f"disk-{node}")
+def disk(node: int, name: str, disk_id: str = "", file: int = 0) -> tuple[Place, NodeDirectory]:
+    identity = Identity(
+        group="g", cluster_id="c", node_id=node, disk_id=disk_id or f"disk-{node}", voters=(), sealed=True
+    )
+    return at(name), NodeDirectory(node, f"/node-{node}", identity, False, {}, file=file)
+
+
+def settle(
+    nodes: list[int], disks: list[tuple[Place, NodeDirectory]], machines: list[Machine], recorded: dict[int, Place]
+) -> dict[int, Place]:
+    answers = {up.place: Answer([found for place, found in disks if place == up.place], Ground()) for up in machines}
+    template = NodeSpec("g", 1, "", b"", Settings().replica_config(1))
+    return start_plan.settle(template, nodes, Survey(answers, machines), recorded)
 
 
 def test_each_node_comes_up_where_its_disk_is() -> None:
-    found = settle("g", [1, 2, 3], [disk(1, "c"), disk(2, "a"), disk(3, "b")], THREE, Placement(), {})
+    found = settle([1, 2, 3], [disk(1, "c"), disk(2, "a"), disk(3, "b")], THREE, {})
     assert found == {1: at("c"), 2: at("a"), 3: at("b")}
 
 
 def test_a_disk_that_was_carried_to_another_machine_is_followed() -> None:
-    assert settle("g", [1], [disk(1, "c")], THREE, Placement(), {1: at("a")}) == {1: at("c")}
+    assert settle([1], [disk(1, "c")], THREE, {1: at("a")}) == {1: at("c")}
 
 
 def test_a_node_whose_machine_is_away_waits_for_it_also_where_others_are_free() -> None:
     disks = [disk(1, "a"), disk(2, "b")]
     recorded = {1: at("a"), 2: at("b"), 3: at("z")}
-    assert settle("g", [1, 2, 3], disks, THREE, Placement(), recorded)[3] == at("z")
+    assert settle([1, 2, 3], disks, THREE, recorded)[3] == at("z")
 
 
 def test_a_node_whose_machine_is_here_without_its_disk_comes_up_there_and_will_say_so() -> None:
-    assert settle("g", [1, 2], [disk(1, "a")], THREE, Placement(), {1: at("a"), 2: at("b")})[2] == at("b")
+    assert settle([1, 2], [disk(1, "a")], THREE, {1: at("a"), 2: at("b")})[2] == at("b")
 
 
 def test_a_node_that_nobody_knows_gets_a_free_machine_or_none() -> None:
-    assert settle("g", [1, 2], [disk(1, "a")], THREE[:2], Placement(), {}) == {1: at("a"), 2: at("b")}
-    assert settle("g", [1, 2], [disk(1, "a")], THREE[:1], Placement(), {}) == {1: at("a")}
+    assert settle([1, 2], [disk(1, "a")], THREE[:2], {}) == {1: at("a"), 2: at("b")}
+    assert settle([1, 2], [disk(1, "a")], THREE[:1], {}) == {1: at("a")}
 
 
 def test_on_a_shared_file_system_each_node_goes_where_it_was_or_where_there_is_room() -> None:
     everywhere = [disk(node, name) for node in (1, 2, 3) for name in "abc"]
     recorded = {1: at("b"), 2: at("c"), 3: at("a")}
-    assert settle("g", [1, 2, 3], everywhere, THREE, Placement(), recorded) == recorded
-    assert len(set(settle("g", [1, 2, 3], everywhere, THREE, Placement(), {}).values())) == 3
+    assert settle([1, 2, 3], everywhere, THREE, recorded) == recorded
+    assert len(set(settle([1, 2, 3], everywhere, THREE, {}).values())) == 3
 
 
 def test_two_disks_of_one_node_are_refused() -> None:
     with pytest.raises(rayraft.WrongDirectory, match=r"node 1 .*\(a, b\)"):
-        settle("g", [1], [disk(1, "a", "one"), disk(1, "b", "two")], THREE, Placement(), {})
+        settle([1], [disk(1, "a", "one"), disk(1, "b", "two")], THREE, {})
 
 
 def test_a_copy_on_another_machine_is_no_shared_file_system() -> None:
     """If either of the two could start, the group might forget what it has acknowledged."""
-    copies = [Disk(1, at("a"), "one", file=7), Disk(1, at("b"), "one", file=8)]
-    assert settle("g", [1], copies, THREE, Placement(), {1: at("b")}) == {1: at("b")}
+    copies = [disk(1, "a", "one", file=7), disk(1, "b", "one", file=8)]
+    assert settle([1], copies, THREE, {1: at("b")}) == {1: at("b")}
     for recorded in ({}, {1: at("z")}):
         with pytest.raises(rayraft.WrongDirectory, match=r"node 1 .*\(a, b\)"):
-            settle("g", [1], copies, THREE, Placement(), recorded)
-    shared = [Disk(1, at("a"), "one", file=7), Disk(1, at("b"), "one", file=7)]
-    assert settle("g", [1], shared, THREE, Placement(), {})
+            settle([1], copies, THREE, recorded)
+    shared = [disk(1, "a", "one", file=7), disk(1, "b", "one", file=7)]
+    assert settle([1], shared, THREE, {})
 
 
 def test_a_node_that_moves_away_from_its_disk_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """This planted bug breaks rule 3: without the recorded place, the node of an absent machine starts elsewhere."""
     recorded = {3: at("z")}
-    assert settle("g", [3], [], THREE, Placement(), recorded) == {3: at("z")}
-    assert settle("g", [3], [], THREE, Placement(), {}) != {3: at("z")}
-    monkeypatch.setattr(placement, "plan", lambda *_: {3: at("a")})
-    assert settle("g", [3], [], THREE, Placement(), recorded) == {3: at("z")}
+    assert settle([3], [], THREE, recorded) == {3: at("z")}
+    assert settle([3], [], THREE, {}) != {3: at("z")}
+    monkeypatch.setattr(start_plan, "plan", lambda *_: {3: at("a")})
+    assert settle([3], [], THREE, recorded) == {3: at("z")}
 
 
 # --- on the machine ---------------------------------------------------------------------------------------------------

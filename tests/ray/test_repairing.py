@@ -13,7 +13,7 @@ from rayraft.errors import NoQuorum, RayraftError
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.operate import repairing
+from rayraft.ray.operate import actors, repairing
 from rayraft.ray.operate.repairing import is_stuck, retry_command, skip_command, stuck_command, wait_for_leader
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica.administration import Order, RepairEntry, TryAgain
@@ -74,7 +74,8 @@ class ScriptedGroup:
 
 @pytest.fixture(autouse=True)
 def answers_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repairing, "gather", lambda calls, timeout_s: calls)
+    for module in (actors, repairing):
+        monkeypatch.setattr(module, "gather", lambda calls, timeout_s: calls)
 
 
 def skipped(group: Any, **settings: Any) -> Stuck:

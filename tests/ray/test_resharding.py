@@ -16,7 +16,7 @@ import ray
 import rayraft
 from rayraft import BadConfiguration, KeyValue
 from rayraft.ray.names import list_groups, shards_in
-from rayraft.ray.operate import resuming
+from rayraft.ray.operate import launching
 from rayraft.ray.spread import balancer
 from rayraft.ray.spread.cluster import ShardedCluster, end_empty_groups
 from tests.ray.support import wait_until
@@ -33,7 +33,7 @@ def test_a_new_group_is_started_again_if_its_nodes_fail_meanwhile(
 ) -> None:
     kv = rayraft.start(KeyValue, shards=1, **options)
     kv.put("a", 1)
-    step, failed = resuming._on_every_node, list[str]()
+    step, failed = launching._on_every_node, list[str]()
 
     def fail_first(cluster: Any, nodes: Any, name: str, *rest: Any) -> Any:
         if name == "seal" and not failed:
@@ -41,7 +41,7 @@ def test_a_new_group_is_started_again_if_its_nodes_fail_meanwhile(
             raise rayraft.NoQuorum("a node was killed")
         return step(cluster, nodes, name, *rest)
 
-    monkeypatch.setattr(resuming, "_on_every_node", fail_first)
+    monkeypatch.setattr(launching, "_on_every_node", fail_first)
     kv.cluster.reshard(2)
     assert failed == ["spread#1"]
     assert shards_in(list_groups(), "spread") == [0, 1]

@@ -17,6 +17,7 @@ from typer.testing import CliRunner
 from rayraft.cli.common import app
 from rayraft.raft.types import SnapshotMeta
 from rayraft.ray import restore
+from rayraft.ray.operate.start_options import StartOptions
 from rayraft.storage.backup import BackupHeader, BackupWriter
 from rayraft.storage.snapshots import FileSnapshotStore
 
@@ -48,13 +49,12 @@ def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def started(monkeypatch: pytest.MonkeyPatch) -> list[type]:
     classes: list[type] = []
 
-    def start(machine: type, _: int | None) -> Any:
-        classes.append(machine)
+    def start(options: StartOptions, _: int | None) -> Any:
+        classes.append(options.cls)
         return SimpleNamespace(close=lambda: None)
 
-    monkeypatch.setattr(
-        restore, "check_arguments", lambda machine, *_, **__: machine
-    )  # the classes here have no methods
+    # The classes here have no methods.
+    monkeypatch.setattr(restore, "check_arguments", lambda cls, *_: StartOptions(None, cls, None, 3, 0))
     monkeypatch.setattr(restore, "bring_up", start)
     monkeypatch.setattr("rayraft.cli.backup.ray_session", lambda *_, **__: contextlib.nullcontext())
     return classes

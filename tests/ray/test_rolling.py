@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
@@ -20,9 +19,9 @@ from typer.testing import CliRunner
 import rayraft
 from rayraft.cli import app
 from rayraft.client.handle import Method
-from rayraft.raft.types import NO_NODE
 from rayraft.ray.names import find_nodes
-from rayraft.ray.operate.members import SOMEWHERE, Members
+from rayraft.ray.operate import members
+from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.spec import NodeReport
 from tests.ray.support import Ledger, Marker, assert_equal_states, wait_until
 
@@ -135,7 +134,8 @@ def test_a_group_grows_and_shrinks_step_by_step_under_load(start_group: Start) -
 @pytest.mark.slow
 def test_an_actor_that_an_interrupted_operator_left_is_ended(start_group: Start) -> None:
     handle = start_group(Ledger, "left", nodes=1)
-    Members(handle.cluster)._join(SOMEWHERE, NO_NODE, time.monotonic() + 60)  # without telling the group
+    with deadline(60):
+        members._start_node(handle.cluster, members.NewNode())  # without telling the group
     assert sorted(find_nodes("left")) == [1, 2]
     assert rayraft.connect("left").cluster.scale(3).voters == (1, 3, 4)
     assert sorted(find_nodes("left")) == [1, 3, 4]

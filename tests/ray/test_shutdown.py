@@ -53,9 +53,8 @@ def use(monkeypatch: pytest.MonkeyPatch) -> Callable[[Ray], Ray]:
         monkeypatch.setattr("rayraft.ray.operate.group.find_nodes", ray.find_nodes)
         for module in ("cluster", "operate.group", "operate.actors"):
             monkeypatch.setattr(f"rayraft.ray.{module}.gather", lambda calls, timeout_s: dict.fromkeys(calls))
-        monkeypatch.setattr(cluster, "ensure_ray", lambda: None)
-        monkeypatch.setattr(cluster, "_find_ray", lambda group: None)
-        monkeypatch.setattr("rayraft.ray.operate.group.POLL_SECONDS", 0.0)
+        monkeypatch.setattr(cluster, "find_ray", lambda group: None)
+        monkeypatch.setattr("rayraft.ray.operate.deadlines.POLL_SECONDS", 0.0)
         monkeypatch.setattr(cluster, "worker_names", lambda group: [])
         monkeypatch.setattr("ray.kill", ray.kill)
         monkeypatch.setattr("ray.nodes", list)

@@ -15,21 +15,15 @@ from rayraft.ray.supervision import (
     ABANDONED_SECONDS,
     HALFWAY_SECONDS,
     STRANGER_SECONDS,
-    Begin,
+    Action,
     Decision,
-    Dismiss,
-    Finish,
     GroupView,
     Health,
-    MakeWay,
     Member,
-    Restart,
-    Revive,
     Rules,
     Silence,
+    Step,
     Stranger,
-    Tell,
-    Withdraw,
     check,
     decide,
 )
@@ -65,16 +59,16 @@ def test_nothing_is_done_while_everybody_is_well() -> None:
 
 def test_a_node_that_stays_away_is_replaced_when_its_time_is_over() -> None:
     assert "replaced in 1 s" in notes(view(member(3, Health.AWAY, 99)))
-    assert step(view(member(3, Health.AWAY, 100))) == Begin(3)
+    assert step(view(member(3, Health.AWAY, 100))) == Step(Action.BEGIN, 3)
 
 
 def test_a_step_says_what_is_done() -> None:
-    assert str(Begin(3)) == "starting a new node to replace node 3"
-    assert str(Finish(3, 4)) == "replacing node 3 with node 4"
+    assert str(Step(Action.BEGIN, 3)) == "starting a new node to replace node 3"
+    assert str(Step(Action.FINISH, 3, 4)) == "replacing node 3 with node 4"
 
 
 def test_a_damaged_disk_has_a_shorter_time() -> None:
-    assert step(view(member(3, Health.DAMAGED, 10))) == Begin(3)
+    assert step(view(member(3, Health.DAMAGED, 10))) == Step(Action.BEGIN, 3)
     assert "replaced in" in notes(view(member(3, Health.DAMAGED, 9)))
 
 
@@ -85,7 +79,7 @@ def test_never_is_an_answer() -> None:
 
 def test_who_was_ill_first_comes_first() -> None:
     five = view(member(3), member(4, Health.AWAY, 150), member(5, Health.DAMAGED, 200))
-    assert step(five) == Begin(5)
+    assert step(five) == Step(Action.BEGIN, 5)
 
 
 def test_without_a_majority_that_is_well_nobody_is_replaced() -> None:
@@ -104,32 +98,32 @@ def test_a_change_of_somebody_else_is_waited_for() -> None:
 
 def test_a_replacement_is_finished_by_whoever_sees_it() -> None:
     learner = member(4, votes=False, replaces=3)
-    assert step(view(member(3, Health.AWAY, 500), learner)) == Finish(3, 4)
+    assert step(view(member(3, Health.AWAY, 500), learner)) == Step(Action.FINISH, 3, 4)
 
 
 def test_a_replacement_is_withdrawn_when_the_old_node_is_back_or_somebody_else_took_the_place() -> None:
-    assert step(view(member(3), member(4, votes=False, replaces=3))) == Withdraw(4)
-    assert step(view(member(4, replaces=3), member(5, votes=False, replaces=3))) == Withdraw(5)
+    assert step(view(member(3), member(4, votes=False, replaces=3))) == Step(Action.WITHDRAW, 4)
+    assert step(view(member(4, replaces=3), member(5, votes=False, replaces=3))) == Step(Action.WITHDRAW, 5)
     two = view(member(3, Health.AWAY, 500), member(4, votes=False, replaces=3), member(5, votes=False, replaces=3))
-    assert step(two) == Withdraw(5)
+    assert step(two) == Step(Action.WITHDRAW, 5)
 
 
 def test_a_replacement_that_does_not_come_up_is_given_up() -> None:
     old = member(3, Health.AWAY, 500)
     assert "does not answer" in notes(view(old, member(4, Health.AWAY, 5, votes=False, replaces=3)))
     slow = member(4, Health.AWAY, HALFWAY_SECONDS, votes=False, replaces=3)
-    assert step(view(old, slow)) == Withdraw(4)
+    assert step(view(old, slow)) == Step(Action.WITHDRAW, 4)
 
 
 def test_a_node_that_took_a_place_is_a_member_like_any_other() -> None:
     assert step(view(member(4, replaces=3))) is None
-    assert step(view(member(4, Health.AWAY, 500, replaces=3))) == Begin(4)
+    assert step(view(member(4, Health.AWAY, 500, replaces=3))) == Step(Action.BEGIN, 4)
 
 
 def test_an_actor_that_ray_gave_up_is_created_again_where_its_machine_is_up_also_without_a_leader() -> None:
-    assert step(view(member(3, Health.GONE))) == Revive(3)
-    assert step(view(member(3, Health.GONE), led=False)) == Revive(3)
-    assert step(view(member(3, Health.GONE, 500, machine_up=False))) == Begin(3)
+    assert step(view(member(3, Health.GONE))) == Step(Action.REVIVE, 3)
+    assert step(view(member(3, Health.GONE), led=False)) == Step(Action.REVIVE, 3)
+    assert step(view(member(3, Health.GONE, 500, machine_up=False))) == Step(Action.BEGIN, 3)
 
 
 def silent(node: int, seconds: float, ended: int = 0, **rest: object) -> Member:
@@ -137,8 +131,8 @@ def silent(node: int, seconds: float, ended: int = 0, **rest: object) -> Member:
 
 
 def test_a_process_that_answers_nobody_is_ended_also_without_a_leader() -> None:
-    assert step(view(silent(3, 20))) == Restart(3)
-    assert step(view(silent(3, 20), led=False)) == Restart(3)
+    assert step(view(silent(3, 20))) == Step(Action.RESTART, 3)
+    assert step(view(silent(3, 20), led=False)) == Step(Action.RESTART, 3)
     assert step(view(silent(3, 19))) is None
     assert step(view(silent(3, 20, machine_up=False))) is None
     assert step(view(silent(3, 20)), Rules(restart_after=None)) is None
@@ -146,19 +140,19 @@ def test_a_process_that_answers_nobody_is_ended_also_without_a_leader() -> None:
 
 def test_a_process_that_was_ended_gets_twice_the_time() -> None:
     assert step(view(silent(3, 39, ended=1))) is None
-    assert step(view(silent(3, 40, ended=1))) == Restart(3)
+    assert step(view(silent(3, 40, ended=1))) == Step(Action.RESTART, 3)
     assert step(view(silent(3, 99, ended=1000))) is None
 
 
 def test_a_node_that_hangs_again_and_again_is_replaced() -> None:
-    assert step(view(replace(silent(3, 5, ended=3), since=NOW - 100))) == Begin(3)
+    assert step(view(replace(silent(3, 5, ended=3), since=NOW - 100))) == Step(Action.BEGIN, 3)
 
 
 def test_a_removed_node_that_came_back_is_told() -> None:
     back = Stranger(3, was_member=True, since=NOW - STRANGER_SECONDS)
-    assert step(view(member(4), strangers=(back,))) == Dismiss(3)
+    assert step(view(member(4), strangers=(back,))) == Step(Action.DISMISS, 3)
     assert step(view(member(4), strangers=(replace(back, since=NOW),))) is None
-    assert step(view(member(4), forgotten=frozenset({3}))) == Tell(3)
+    assert step(view(member(4), unmarked=frozenset({3}))) == Step(Action.MARK_DISK, 3)
 
 
 def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_with_it() -> None:
@@ -166,32 +160,38 @@ def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_wi
     assert "an operator replaces node 3" in notes(view(member(3), new))
     assert "an operator replaces node 3" in notes(view(member(3, Health.AWAY, 500), new))
     old_order = replace(new, since=NOW - HALFWAY_SECONDS)
-    assert step(view(member(3), old_order)) == Finish(3, 4)
-    assert step(view(member(3), member(5, Health.AWAY, 500), member(6), old_order)) == Finish(3, 4), "then the next"
+    assert step(view(member(3), old_order)) == Step(Action.FINISH, 3, 4)
+    assert step(view(member(3), member(5, Health.AWAY, 500), member(6), old_order)) == Step(Action.FINISH, 3, 4), (
+        "then the next"
+    )
     assert step(view(member(4, replaces=3, ordered=True))) is None, "it is done"
 
 
 def test_a_node_that_is_joining_is_left_alone_unless_it_was_forgotten() -> None:
     joining = Stranger(4, was_member=False, since=NOW - HALFWAY_SECONDS)
     assert step(view(member(3), strangers=(joining,))) is None
-    assert step(view(member(3), strangers=(replace(joining, since=NOW - ABANDONED_SECONDS),))) == Dismiss(4)
-    assert step(view(member(3), strangers=(replace(joining, replaces=3),))) == Dismiss(4)
+    assert step(view(member(3), strangers=(replace(joining, since=NOW - ABANDONED_SECONDS),))) == Step(
+        Action.DISMISS, 4
+    )
+    assert step(view(member(3), strangers=(replace(joining, replaces=3),))) == Step(Action.DISMISS, 4)
 
 
 def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
     leaving = member(3, Health.LEAVING, machine_up=False)
-    assert step(view(leaving)) == Begin(3), "at once"
-    assert step(view(leaving, member(4, votes=False, replaces=3))) == Finish(3, 4)
-    assert step(view(member(3, Health.LEAVING), member(4, Health.LEAVING), member(5))) == Begin(3), "they serve"
+    assert step(view(leaving)) == Step(Action.BEGIN, 3), "at once"
+    assert step(view(leaving, member(4, votes=False, replaces=3))) == Step(Action.FINISH, 3, 4)
+    assert step(view(member(3, Health.LEAVING), member(4, Health.LEAVING), member(5))) == Step(Action.BEGIN, 3), (
+        "they serve"
+    )
     assert "no machine is free" in notes(view(replace(leaving, room=False)))
     assert "never replaced" in notes(view(leaving), Rules(replace_after=None))
 
 
 def test_another_node_leads_before_the_machine_of_the_leader_is_taken_away() -> None:
     leader = member(3, Health.LEAVING, leads=True)
-    assert step(view(leader)) == MakeWay(3, 1)
-    assert step(GroupView((member(1, may_lead=False), member(2), leader))) == MakeWay(3, 2)
-    assert step(GroupView((member(1, Health.LEAVING), member(2, Health.LEAVING), leader))) == Begin(1)
+    assert step(view(leader)) == Step(Action.TRANSFER, 3, 1)
+    assert step(GroupView((member(1, may_lead=False), member(2), leader))) == Step(Action.TRANSFER, 3, 2)
+    assert step(GroupView((member(1, Health.LEAVING), member(2, Health.LEAVING), leader))) == Step(Action.BEGIN, 1)
 
 
 # --- for every group --------------------------------------------------------------------------------------------------
@@ -256,7 +256,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def operators_disturbed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(supervision, "_may_be_tended", lambda *_: False)
+    monkeypatch.setattr(supervision, "_is_with_operator", lambda *_: False)
 
 
 def one_after_the_other_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,11 +15,12 @@ from ray.exceptions import WorkerCrashedError
 from rayraft.errors import BadConfiguration, DirectoryInUse, NoQuorum, WrongDirectory
 from rayraft.ray import survey as survey_module
 from rayraft.ray.ground import DirectoryUser, Ground
-from rayraft.ray.operate import homes as homes_module
-from rayraft.ray.operate.homes import Homes, find_homes, survey_disks
+from rayraft.ray.operate import start_plan
 from rayraft.ray.operate.start_options import StartOptions
+from rayraft.ray.operate.start_plan import StartPlan, plan_start, survey_disks
 from rayraft.ray.placement import MACHINE_LABEL, Machine, Place, Placement
 from rayraft.ray.settings import Settings
+from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import (
     Answer,
     NodeDirectory,
@@ -59,7 +60,7 @@ def unfinished(node: int, machine: str) -> NodeDirectory:
     return found(node, machine, voters=(), sealed=False)
 
 
-def homes_of(monkeypatch: pytest.MonkeyPatch, **machines: list[NodeDirectory]) -> Homes:
+def homes_of(monkeypatch: pytest.MonkeyPatch, **machines: list[NodeDirectory]) -> StartPlan:
     """Return which node starts where, given what is on these machines."""
     there = [Machine(at(name), f"ip-{name}", name, {MACHINE_LABEL: name}, (f"id-{name}",)) for name in machines]
     answers = {at(name): Answer(directories, Ground()) for name, directories in machines.items()}
@@ -74,14 +75,20 @@ def decided(
     placement: Placement,
     nodes: int = 3,
     group: str = "g",
-) -> Homes:
-    monkeypatch.setattr(homes_module, "alive_machines", lambda _: machines)
-    monkeypatch.setattr(homes_module, "survey", lambda *_: Survey(answers, machines))
-    monkeypatch.setattr(homes_module, "session_name", lambda: "session")
-    monkeypatch.setattr(homes_module, "is_own_ray", lambda: True)
+) -> StartPlan:
+    monkeypatch.setattr(start_plan, "alive_machines", lambda _: machines)
+    monkeypatch.setattr(start_plan, "survey", lambda *_: Survey(answers, machines))
+    monkeypatch.setattr(start_plan, "session_name", lambda: "session")
+    monkeypatch.setattr(start_plan, "is_own_ray", lambda: True)
     founding = FoundingClass("C", (), (), "", (3, 10))
-    wanted = StartOptions(group, nodes, 0, data_dir, b"", {}, founding, Settings(), placement)
-    return find_homes(wanted, survey_disks(wanted, 0.0), 0.0)
+    template = NodeSpec(group, 1, "", b"", Settings().replica_config(1), placement=placement, data_dir=data_dir)
+    options = StartOptions(template, object, founding, nodes, 0)
+    return plan_start(options, survey_disks(options))
+
+
+def misnamed(plan: StartPlan) -> dict[int, str]:
+    """Return the directories of the nodes that start under another node's name."""
+    return {spec.node_id: spec.directory for spec in plan.specs if Path(spec.directory).name != f"node-{spec.node_id}"}
 
 
 @pytest.mark.parametrize("leftover", [removed(4, "m5", {4: "m5"}), unfinished(4, "m5")], ids=["removed", "unfinished"])
@@ -166,7 +173,7 @@ def founded(directory: Path, node: int, group: str = "g", **how: Any) -> Identit
     return seal(directory)
 
 
-def resumed(monkeypatch: pytest.MonkeyPatch, data: Path, nodes: int = 3, group: str = "g") -> Homes:
+def resumed(monkeypatch: pytest.MonkeyPatch, data: Path, nodes: int = 3, group: str = "g") -> StartPlan:
     """Return the nodes that start, all on one machine, given what is under ``data``."""
     there = [Machine(at("m1"), "ip", "m1", {MACHINE_LABEL: "m1"}, ("id",))]
     answers = {at("m1"): examine(str(data))}
@@ -197,7 +204,7 @@ def test_a_new_disk_where_an_old_one_was_is_that_of_its_own_node(
         create_symlink(str(tmp_path), at("m1"), 4, str(tmp_path / "node-3"))
     homes = resumed(monkeypatch, tmp_path)
     assert set(homes.places) == {1, 2, 4}
-    assert homes.directories == ({} if linked else {4: str(tmp_path / "node-3")})
+    assert misnamed(homes) == ({} if linked else {4: str(tmp_path / "node-3")})
     assert homes.absent == {3: f"its disk is gone: {tmp_path / 'node-3'} contains that of node 4"}
 
 
@@ -230,7 +237,7 @@ def test_folders_that_were_swapped_are_told_apart(monkeypatch: pytest.MonkeyPatc
         founded(tmp_path / f"node-{folder}", node)
     homes = resumed(monkeypatch, tmp_path)
     assert set(homes.places) == set(FOUNDERS)
-    assert homes.directories == {1: str(tmp_path / "node-2"), 2: str(tmp_path / "node-1")}
+    assert misnamed(homes) == {1: str(tmp_path / "node-2"), 2: str(tmp_path / "node-1")}
 
 
 def test_a_copy_beside_its_original_is_refused_unless_its_name_says_so(
@@ -240,7 +247,7 @@ def test_a_copy_beside_its_original_is_refused_unless_its_name_says_so(
         founded(tmp_path / f"node-{node}", node)
     shutil.copytree(tmp_path / "node-1", tmp_path / "node-01")
     homes = resumed(monkeypatch, tmp_path)
-    assert (set(homes.places), homes.directories) == (set(FOUNDERS), {})
+    assert (set(homes.places), misnamed(homes)) == (set(FOUNDERS), {})
     assert homes.aside == {1: str(tmp_path / "node-01")}
     shutil.copytree(tmp_path / "node-1", tmp_path / "node-7")
     with pytest.raises(
@@ -327,7 +334,7 @@ def test_an_interrupted_founding_of_another_size_says_how_to_go_on(
 
 def test_a_disk_that_another_ray_cluster_uses_names_that_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """RocksDB's error about a lock file would not help the user."""
-    monkeypatch.setattr(homes_module, "RELEASE_SECONDS", 0.0)
+    monkeypatch.setattr(start_plan, "RELEASE_SECONDS", 0.0)
     disks = [found(node, f"m{node}") for node in FOUNDERS]
     held = msgspec.structs.replace(disks[0], holder=DirectoryUser("10.0.0.9:6379", "another"))
     ours = msgspec.structs.replace(disks[0], holder=DirectoryUser("10.0.0.1:6379", "session"))

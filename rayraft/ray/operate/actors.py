@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import secrets
 import threading
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from dataclasses import replace
 from functools import cache
 from typing import Any, TypeVar
 
 import ray
 
-from rayraft.raft.types import NodeId
+from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.names import NAMESPACE, Key, actor_name, host_name
 from rayraft.ray.node import Node, concurrency_groups
-from rayraft.ray.operate.limits import seconds
+from rayraft.ray.operate.deadlines import FOREVER, seconds_left
+from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import Host
 from rayraft.ray.spec import NodeSpec
+from rayraft.ray.survey import directory_of
 
 Item = TypeVar("Item")
 T = TypeVar("T")
@@ -35,7 +38,24 @@ WITHOUT_LINKS = {
 END_SECONDS = 15.0  # for a host to end a node
 AGAIN_SECONDS = 0.5  # after which a node that has not answered is called again
 AT_ONCE = 8  # groups that are started or changed at the same time
+# Of every named actor: it outlives its creator, and Ray starts it again whenever its process dies.
+DETACHED = {
+    "namespace": NAMESPACE,
+    "lifetime": "detached",
+    "max_restarts": -1,
+    "max_task_retries": 0,
+    "enable_task_events": False,
+}
 creating = threading.Lock()  # Ray cannot create one named actor from several threads
+
+
+def spec_like(template: NodeSpec, node: NodeId, home: Place) -> NodeSpec:
+    """Return what another node of ``template``'s group is started with."""
+    config = replace(template.config, raft=replace(template.config.raft, node_id=node))
+    directory = directory_of(template.data_dir, home, node)
+    return replace(
+        template, node_id=node, directory=directory, config=config, home=home, replaces=NO_NODE, ordered=False
+    )
 
 
 @cache
@@ -51,12 +71,8 @@ def create_actor(spec: NodeSpec) -> Any:
     """
     options = _actor_class(spec.links).options(
         name=actor_name(spec.group, spec.node_id),
-        namespace=NAMESPACE,
-        lifetime="detached",
-        max_restarts=-1,
-        max_task_retries=0,
         max_concurrency=8,
-        enable_task_events=False,
+        **DETACHED,
         **({} if spec.links else {"runtime_env": {"env_vars": WITHOUT_LINKS}}),
         **spec.home.options(),
     )
@@ -69,15 +85,8 @@ def create_host(specs: Sequence[NodeSpec]) -> dict[Key, HostedNode]:
 
     Raises ValueError if the name is taken.
     """
-    options = _host_class().options(
-        name=host_name((spec.group, spec.node_id) for spec in specs),
-        namespace=NAMESPACE,
-        lifetime="detached",
-        max_restarts=-1,
-        max_task_retries=0,
-        enable_task_events=False,
-        **specs[0].home.options(),
-    )
+    name = host_name((spec.group, spec.node_id) for spec in specs)
+    options = _host_class().options(name=name, **DETACHED, **specs[0].home.options())
     with creating:
         host = options.remote(specs, secrets.token_hex(8))
     return {(spec.group, spec.node_id): HostedNode(host, spec.group, spec.node_id) for spec in specs}
@@ -91,7 +100,7 @@ def _host_class() -> Any:
 def end_actor(node: Any) -> None:
     """End the actor of a node for good. A host goes on as long as it has other nodes."""
     if isinstance(node, HostedNode):
-        others = gather({node.node: node.host.end.remote(node.group, node.node)}, END_SECONDS)[node.node]
+        others = result_of(node.host.end.remote(node.group, node.node), END_SECONDS)
         if isinstance(others, int) and others:
             return
         node = node.host  # also if it does not answer: the supervisor starts its other nodes again
@@ -101,22 +110,17 @@ def end_actor(node: Any) -> None:
 def renew_process(node: Any) -> None:
     """End the process of a node that answers nobody. Another one is started."""
     if isinstance(node, HostedNode):
-        answer = gather({node.node: node.host.renew.remote(node.group, node.node)}, END_SECONDS)[node.node]
-        if not isinstance(answer, Exception):
+        if not isinstance(result_of(node.host.renew.remote(node.group, node.node), END_SECONDS), Exception):
             return
         node = node.host
     ray.kill(node, no_restart=False)
 
 
-def seconds_left(deadline: float, least: float = 1.0) -> float:
-    """Return the seconds until ``deadline``, but at least ``least``, so that a last question has a chance."""
-    return max(least, deadline - time.monotonic())
-
-
 def side_by_side(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
     """Return what ``work`` returns for each item, in order. It is done for some groups at the same time."""
+    context = copy_context()  # with the deadline
     with ThreadPoolExecutor(AT_ONCE, "rayraft-groups") as pool:
-        return list(pool.map(work, items))
+        return list(pool.map(lambda item: context.copy().run(work, item), items))
 
 
 def ask(
@@ -141,20 +145,35 @@ def ask(
     return gather(references, timeout_s)
 
 
-def gather(references: Mapping[NodeId, Any], timeout_s: float) -> dict[NodeId, Any]:
-    """Return the results by node. A call that failed, or took longer than ``timeout_s``, gives an exception."""
+def gather(references: Mapping[NodeId, Any], timeout_s: float = FOREVER) -> dict[NodeId, Any]:
+    """Return the results by node. A call that fails, or outlasts ``timeout_s`` or the deadline, gives an exception."""
     if not references:
         return {}
-    timeout_s = seconds(timeout_s)
+    timeout_s = seconds_left(timeout_s)
     ready, _ = ray.wait(list(references.values()), num_returns=len(references), timeout=timeout_s)
-    done = set(ready)
+    too_late = f"no answer within {timeout_s:.3g} s"
     results: dict[NodeId, Any] = {}
     for node, reference in references.items():
         try:
-            if reference in done:
-                results[node] = ray.get(reference)
-            else:
-                results[node] = TimeoutError(f"no answer within {timeout_s:.3g} s")
+            results[node] = ray.get(reference) if reference in ready else TimeoutError(too_late)
         except Exception as error:
             results[node] = error
     return results
+
+
+def result_of(reference: Any, timeout_s: float = FOREVER) -> Any:
+    """Return the result of one call, or an exception, as `gather` does."""
+    return gather({NO_NODE: reference}, timeout_s)[NO_NODE]
+
+
+def failures(results: Mapping[NodeId, object]) -> dict[NodeId, Exception]:
+    return {node: result for node, result in results.items() if isinstance(result, Exception)}
+
+
+def cause_of(error: Exception) -> str:
+    """Return what a node has raised, without Ray's traceback."""
+    return str(getattr(error, "cause", None) or error)
+
+
+def listed(reasons: Mapping[NodeId, object]) -> str:
+    return "; ".join(f"node {node}: {reason}" for node, reason in sorted(reasons.items()))

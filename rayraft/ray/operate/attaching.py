@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import logging
-import time
-from collections.abc import Collection
+from collections.abc import Mapping
 from pathlib import Path
 
 from rayraft.errors import GroupExists, NoQuorum, NoSuchGroup, UpgradeFailed
+from rayraft.machine.marks import marked_methods
+from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster, Found, Origin
-from rayraft.ray.names import find_nodes
-from rayraft.ray.operate.actors import seconds_left
-from rayraft.ray.operate.group import newest_of
+from rayraft.ray.operate.deadlines import expired, seconds_left
+from rayraft.ray.operate.group import answered, founders, newest_of
 from rayraft.ray.operate.members import places_of
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.start_options import StartOptions
@@ -24,72 +24,72 @@ SHOWN = 6  # at most so many parts of a class are named in a message
 ATTACH_SECONDS = 2.0  # between two checks whether a group that does not serve yet still exists
 
 
-def attach(wanted: StartOptions, deadline: float) -> Cluster | None:
+def attach(options: StartOptions) -> Cluster | None:
     """Return the group of this name that runs already, as soon as it serves; None if there is none, or if it ends.
 
     Raises GroupExists if it is a different group, NoQuorum if it does not serve in time.
     """
     while True:
         try:
-            cluster = Cluster(wanted.name, find_nodes(wanted.name))
+            cluster = Cluster(options.name)
         except NoSuchGroup:
             return None
-        if wanted.plant is not None:
+        if options.plant is not None:
             raise GroupExists(
-                f"{wanted.name!r} runs already: a backup is restored as a new group, under a name that is free"
+                f"{options.name!r} runs already: a backup is restored as a new group, under a name that is free"
             )
         try:
-            stuck = wait_for_leader(cluster, min(ATTACH_SECONDS, seconds_left(deadline, 0.1)))
+            stuck = wait_for_leader(cluster, ATTACH_SECONDS)
         except NoQuorum as error:
-            if time.monotonic() < deadline:
+            if not expired():
                 continue
             raise NoQuorum(
                 f"{error}\nA group of this name runs, but does not serve. If its start was interrupted, end it with "
-                f"`rayraft shutdown {wanted.name}` and start it again: no data is lost"
+                f"`rayraft shutdown {options.name}` and start it again: no data is lost"
             ) from None
-        reports = [report for report in cluster.reports().values() if isinstance(report, NodeReport)]
-        _check_same(cluster, reports, wanted)
-        cluster.found = Found(Origin.RUNNING, places_of(reports), {}, stuck=str(stuck or ""))
+        reports = answered(cluster.reports())
+        _check_same(cluster, reports, options)
+        cluster.found = Found(Origin.RUNNING, places_of(reports.values()), {}, stuck=str(stuck or ""))
         return cluster
 
 
-def _check_same(cluster: Cluster, reports: Collection[NodeReport], wanted: StartOptions) -> None:
-    running = newest_of({report.node_id: report for report in reports})
-    founders = {voter for report in reports if report.identity for voter in report.identity.voters}
-    if wanted.nodes not in (len(cluster.nodes), len(founders)):
+def _check_same(cluster: Cluster, reports: Mapping[NodeId, NodeReport], options: StartOptions) -> None:
+    running, first = newest_of(reports), founders(reports)
+    if options.nodes not in (len(cluster.nodes), len(first)):
         raise GroupExists(
-            f"a group {cluster.name!r} runs already, with {len(cluster.nodes)} nodes, not {wanted.nodes}: change that "
-            f"with rayraft.connect({cluster.name!r}).cluster.scale({wanted.nodes}), or choose another name for a new "
-            "group"
+            f"a group {cluster.name!r} runs already, with {len(cluster.nodes)} nodes, not {options.nodes}: change that "
+            f"with rayraft.connect({cluster.name!r}).cluster.scale({options.nodes}), or choose another name for a "
+            "new group"
         )
-    name = wanted.founding.name
-    if running.machine != name and running.methods != wanted.methods and not wanted.upgrade:
+    name = options.founding.name
+    methods = {method: mark.is_command for method, mark in marked_methods(options.cls).items()}
+    if running.machine != name and running.methods != methods and not options.upgrade:
         raise GroupExists(
             f"a group {cluster.name!r} runs already, with the class {running.machine} (methods: "
             f"{', '.join(sorted(running.methods))}), not {name}: choose another name, shut the group down with "
             f"rayraft.connect({cluster.name!r}).cluster.shutdown(), or upgrade it to a new version of its class with "
             f"rayraft.connect({cluster.name!r}).cluster.upgrade({name})"
         )
-    for report in reports:
-        expected = directory_of(wanted.data_dir, report.home, report.node_id)
-        if report.node_id in founders and Path(report.directory).parent != Path(expected).parent:
+    for report in reports.values():
+        expected = directory_of(options.data_dir, report.home, report.node_id)
+        if report.node_id in first and Path(report.directory).parent != Path(expected).parent:
             raise GroupExists(f"a group {cluster.name!r} runs already, in another data directory: {report.directory}")
 
 
-def reconcile_code(cluster: Cluster, before: Found, wanted: StartOptions, deadline: float) -> None:
+def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> None:
     """Upgrade a group that was founded earlier to the code that `start` was given, or warn that it runs other code.
 
     A group that was resumed is upgraded unless ``upgrade`` is False. One that runs already is upgraded only if it is
     True, because others use it; but also by default if it is stuck at a command, since it may be waiting for repaired
     code. Raises UpgradeFailed.
     """
-    name, upgrade = wanted.cls.__name__, wanted.upgrade
+    name, upgrade = options.cls.__name__, options.upgrade
     resumed, stuck = before.origin is not Origin.RUNNING, before.stuck
-    found = newest_of(cluster.quick_reports()) if stuck else cluster.leader_report(seconds_left(deadline, 0.1))[0]
-    takes = upgrade or (upgrade is None and (resumed or bool(stuck)))
+    found = newest_of(cluster.quick_reports()) if stuck else cluster.leader_report(seconds_left())[0]
+    may_upgrade = upgrade or (upgrade is None and (resumed or bool(stuck)))
     is_other = found.machine != name and not upgrade
-    changed = [] if is_other else differences(cluster, found.node_id, wanted.cls, wanted.machine)
-    if stuck and not (takes and changed):
+    changed = [] if is_other else differences(cluster, found.node_id, options.cls, options.template.machine)
+    if stuck and not (may_upgrade and changed):
         log.error(f"{cluster.name!r} runs, but does not serve: {stuck}")
     parts = ", ".join(changed[:SHOWN]) + (f" and {len(changed) - SHOWN} more" if len(changed) > SHOWN else "")
     if is_other:
@@ -97,11 +97,9 @@ def reconcile_code(cluster: Cluster, before: Found, wanted: StartOptions, deadli
             f"{cluster.name!r} goes on with its class {found.machine} (version {found.version}), not with {name}: to "
             f"change that, call handle.cluster.upgrade({name})"
         )
-    elif changed and takes:
+    elif changed and may_upgrade:
         try:
-            version = cluster.upgrade(
-                wanted.cls, without_absent=resumed and not stuck, timeout_s=seconds_left(deadline)
-            )
+            version = cluster.upgrade(options.cls, without_absent=resumed and not stuck, timeout_s=seconds_left())
         except UpgradeFailed as error:
             if not resumed or newest_of(cluster.reports()).version != found.version:  # somebody else was faster
                 raise

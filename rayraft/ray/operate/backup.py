@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,8 @@ import ray
 
 from rayraft.errors import BadConfiguration, DiskFailed, NoQuorum
 from rayraft.raft.types import NodeId
-from rayraft.ray.operate.actors import gather
+from rayraft.ray.operate.actors import cause_of, listed, result_of
+from rayraft.ray.operate.deadlines import expired, sets_deadline
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.process.backup_source import IDLE_SECONDS
 from rayraft.storage.backup import BackupHeader, BackupWriter
@@ -23,6 +23,7 @@ class _Unable(Exception):
     """This node cannot give a backup, but another one may."""
 
 
+@sets_deadline
 def take_backup(
     cluster: GroupActors, path: str | Path, *, timeout_s: float, progress: Callable[[int, int], None] | None = None
 ) -> BackupHeader:
@@ -32,28 +33,24 @@ def take_backup(
         raise BadConfiguration(f"{str(path)!r} is a directory: pass the path of the file to write the backup to")
     if not path.parent.is_dir():
         raise DiskFailed(f"{path} cannot be written, because there is no directory {path.parent}: create it first")
-    deadline = time.monotonic() + timeout_s
     failed: dict[NodeId, object] = {}
     leader = cluster.leader(min(timeout_s, LEADER_SECONDS))
     for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):  # ask the leader last, to spare it
         try:
-            return _fetch(cluster.actor(node), node, path, deadline, progress)
+            return _fetch(cluster.actor(node), path, progress)
         except _Unable as error:
             failed[node] = error
-    reasons = "; ".join(f"node {node}: {error}" for node, error in sorted(failed.items()))
+    reasons = listed(failed)
     raise NoQuorum(f"no node of {cluster.name!r} could give a backup ({reasons}): see `rayraft status {cluster.name}`")
 
 
-def _fetch(
-    actor: Any, node: NodeId, path: Path, deadline: float, progress: Callable[[int, int], None] | None
-) -> BackupHeader:
+def _fetch(actor: Any, path: Path, progress: Callable[[int, int], None] | None) -> BackupHeader:
     def ask(method: Any, *arguments: Any) -> Any:
-        left = deadline - time.monotonic()
-        if left <= 0:
+        if expired():
             raise _Unable("the time is over: pass a larger timeout_s")
-        answer = gather({node: method.remote(*arguments)}, min(left, 2 * IDLE_SECONDS))[node]
+        answer = result_of(method.remote(*arguments), 2 * IDLE_SECONDS)
         if isinstance(answer, Exception):
-            raise _Unable(" ".join(str(getattr(answer, "cause", None) or answer).split()))
+            raise _Unable(" ".join(cause_of(answer).split()))
         return answer
 
     ticket = ask(actor.backup_begin)
@@ -71,8 +68,7 @@ def _fetch(
                 held += len(data)
                 if progress is not None:
                     progress(held, header.snapshot_bytes)
-            written: BackupHeader = writer.commit()
-            return written
+            return writer.commit()
     finally:
         if ray.is_initialized():
             actor.backup_end.remote(ticket)

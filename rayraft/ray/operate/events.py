@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.operate.actors import gather
+from rayraft.ray.operate.actors import failures, gather
 from rayraft.storage.journal import Event
 
 ANSWER_SECONDS = 10.0
@@ -22,7 +22,7 @@ class Happened(NamedTuple):
 def events_of(cluster: Cluster) -> tuple[list[Happened], dict[NodeId, Exception]]:
     """Return the events of a group in order, and the nodes that have not told theirs."""
     answers = gather({node: cluster.actor(node).events.remote() for node in cluster.nodes}, ANSWER_SECONDS)
-    silent = {node: answer for node, answer in answers.items() if isinstance(answer, Exception)}
+    silent = failures(answers)
     return merge({node: answer for node, answer in answers.items() if node not in silent}), silent
 
 

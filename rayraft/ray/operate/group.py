@@ -4,26 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
 from ray.exceptions import ActorDiedError
 
+from rayraft.client.client import Client
+from rayraft.client.config import ClientConfig
 from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, StateDiverged
-from rayraft.raft.types import NO_NODE, NodeId
+from rayraft.raft.types import NO_NODE, Configuration, NodeId
+from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.names import find_nodes
-from rayraft.ray.operate.actors import ask as ask_nodes
-from rayraft.ray.operate.actors import gather
-from rayraft.ray.operate.limits import keeps_its_limit, limited, seconds, within
+from rayraft.ray.operate.actors import ask, cause_of, failures, gather, result_of
+from rayraft.ray.operate.deadlines import deadline, poll, seconds_left, sets_deadline
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.wire import check_version
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.divergence import Divergence
 
-POLL_SECONDS = 0.05
-FOREVER = float("inf")
 CLOSE_BEHIND = 100  # entries that a node under load may lack and still count as caught up
-QUICK_SECONDS = 0.5
 COMPARED_EVERY = 0.5  # seconds, while a state that differs may be replaced
 NOT_KNOWN = (
     "the command that caused it is not known (yet): `rayraft status` names it once it is found. A command must depend "
@@ -33,24 +32,13 @@ COMPARE_SECONDS = 10.0  # for the nodes to compare the states that they have sav
 Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
 
 
-def until(deadline: float, pause: float | None = None) -> Iterator[None]:
-    """Repeat a loop until ``deadline``, with pauses. The caller leaves the loop as soon as it has what it waits for.
-
-    The loop runs at least once, and once more after the deadline.
-    """
-    while True:
-        yield
-        if time.monotonic() > limited(deadline):
-            return
-        time.sleep(POLL_SECONDS if pause is None else pause)
-
-
 class GroupActors:
     """The nodes of one group, as Ray actors. They may change meanwhile: `look_again` finds them again."""
 
-    def __init__(self, name: str, handles: Mapping[NodeId, Any]) -> None:
+    def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None) -> None:
+        """Without ``handles``, Ray's head is asked for them. Raises NoSuchGroup."""
         self._name = name
-        self._handles = dict(handles)
+        self._handles = find_nodes(name) if handles is None else dict(handles)
 
     @property
     def name(self) -> str:
@@ -67,7 +55,8 @@ class GroupActors:
     def reports(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
         """Return what each node reports, or why it did not within ``timeout_s`` seconds."""
         reports = self._answers("report", timeout_s)
-        if _members(reports) in (set(), set(self._handles)):
+        leader = newest_leader(reports)
+        if leader is None or leader.configuration.members() == self.nodes:
             return reports
         self.look_again()  # somebody else has changed the members
         others = {node: handle.report.remote() for node, handle in self._handles.items() if node not in reports}
@@ -81,34 +70,29 @@ class GroupActors:
 
         Raise WrongVersion if a node has a rayraft that does not work together with this one.
         """
-
-        def ask() -> dict[NodeId, Any]:
-            answers = ask_nodes(self._handles, method, timeout_s, enough)
-            for answer in answers.values():
-                if isinstance(answer, NodeReport) and answer.replica is not None:  # else its restart is what is needed
-                    check_version(self._name, answer.protocol, answer.oldest_protocol, answer.host)
-            return answers
-
-        answers = ask()
-        if not _are_gone(answers):
-            return answers
-        self.look_again()
-        return ask()
+        answers = ask(self._handles, method, timeout_s, enough)
+        if _are_gone(answers):
+            self.look_again()
+            answers = ask(self._handles, method, timeout_s, enough)
+        for report in answered(answers).values():
+            if report.replica is not None:  # else its restart is what is needed
+                check_version(self._name, report.protocol, report.oldest_protocol, report.host)
+        return answers
 
     def status(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
         return self.reports(timeout_s)
 
-    @keeps_its_limit
+    @sets_deadline
     def leader(self, timeout_s: float = 30.0) -> NodeId:
         """Wait until a node leads and serves. Returns its id; raises NoQuorum after ``timeout_s`` seconds."""
         report, _ = self.leader_report(timeout_s)
         return report.node_id
 
-    @keeps_its_limit
+    @sets_deadline
     def leader_report(self, timeout_s: float = 30.0) -> tuple[NodeReport, ReplicaStatus]:
         """Do as `leader`, and return what that node has reported."""
-        timeout_s = seconds(timeout_s)
-        for _ in until(time.monotonic() + timeout_s):
+        timeout_s = seconds_left(timeout_s)
+        for _ in poll():
             reports = self._answers("report", enough=lambda reports: serving_leader(reports) is not None)
             leader = serving_leader(reports)
             if leader is not None:
@@ -116,23 +100,26 @@ class GroupActors:
             self.look_again()
         raise NoQuorum(f"no leader of {self._name!r} within {timeout_s:.3g} s:\n{_explain(reports)}")
 
+    def configuration(self) -> Configuration:
+        """Return who votes, learns, witnesses and is preferred as leader. Raises NoQuorum."""
+        _, status = self.leader_report()
+        return status.configuration
+
     def quick_reports(self) -> dict[NodeId, NodeReport | Exception]:
         """Return the reports of the nodes that answer at once. If none does, wait longer."""
-        return self._answers(
-            "report", enough=lambda reports: any(isinstance(each, NodeReport) for each in reports.values())
-        )
+        return self._answers("report", enough=lambda reports: bool(answered(reports)))
 
     def look_again(self) -> None:
         """Find the nodes again, because somebody else may have changed the members."""
         with contextlib.suppress(NoSuchGroup):
             self._handles = find_nodes(self._name)
 
-    @keeps_its_limit
+    @sets_deadline
     def digests(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
         """Return the applied index and the hash of the state of every node that answers and has a state."""
         return _digests_in(self._answers("digest", timeout_s))
 
-    @keeps_its_limit
+    @sets_deadline
     def wait_until_equal(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
         """Wait until every node has applied the same commands and has the same state; return the index and the hash.
 
@@ -142,11 +129,11 @@ class GroupActors:
         Raises StateDiverged if states differ all the same, and names the command if it is known. Raises CommandTimeout
         if nodes do not answer or have not applied the same after ``timeout_s`` seconds.
         """
-        compared, deadline = False, time.monotonic() + timeout_s
-        for _ in until(deadline):
-            answers = self._answers("digest", max(QUICK_SECONDS, deadline - time.monotonic()))
+        compared = False
+        for _ in poll():
+            answers = self._answers("digest", seconds_left())
             digests = _digests_in(answers)
-            if len(answers) < len(self._handles) or any(isinstance(answer, Exception) for answer in answers.values()):
+            if len(answers) < len(self._handles) or failures(answers):
                 self.look_again()
             elif len(set(digests.values())) <= 1:
                 return digests
@@ -163,7 +150,7 @@ class GroupActors:
         """Have the nodes compare their states soon: they do when the leader has saved its own."""
         leading = serving_leader(self.quick_reports())
         if leading is not None:
-            gather({leading.leader: self._handles[leading.leader].take_snapshot.remote()}, 5.0)
+            result_of(self._handles[leading.leader].take_snapshot.remote(), 5.0)
 
     def _divergences(self) -> list[Divergence]:
         """Return what the nodes know of differences that are not over."""
@@ -189,7 +176,7 @@ class GroupActors:
     def wait_until_all_have(self, timeout_s: float) -> None:
         """Wait until every node that answers has in its log what the leader has now, or the time is over."""
         goal = 0
-        for _ in until(time.monotonic() + timeout_s):
+        for _ in poll(timeout_s):
             reports = self.quick_reports()
             newest = newest_leader(reports)
             goal = goal or (newest.last_index if newest else 0)
@@ -202,28 +189,28 @@ class GroupActors:
         So there is always a majority that is not busy with it. After ``timeout_s`` seconds a node is left to finish
         alone. Returns the nodes that have not finished, and why.
         """
-        with within(timeout_s):
+        with deadline(timeout_s):
             leading = serving_leader(self.quick_reports())
         leader = leading.leader if leading is not None else NO_NODE
         failed: dict[NodeId, str] = {}
         goals: dict[NodeId, int] = {}
         for node in sorted(self._handles, key=lambda node: (node == leader, node)):
-            with within(timeout_s):
-                goal = gather({node: self._handles[node].take_snapshot.remote()}, 30.0)[node]
+            with deadline(timeout_s):
+                goal = result_of(self._handles[node].take_snapshot.remote(), 30.0)
                 if isinstance(goal, Exception):
-                    failed[node] = str(getattr(goal, "cause", None) or goal)
+                    failed[node] = cause_of(goal)
                     continue
-                for _ in until(FOREVER):
+                for _ in poll():
                     report = self._report(node)
                     if not _is_saving(report, goal):
                         break
             if _why_not_saved(report, goal):
                 goals[node] = goal
-        with within(timeout_s):
+        with deadline(timeout_s):
             return dict(sorted((failed | self._not_compared(goals)).items()))
 
     def _report(self, node: NodeId) -> NodeReport | Exception:
-        found: NodeReport | Exception = gather({node: self._handles[node].report.remote()}, 5.0)[node]
+        found: NodeReport | Exception = result_of(self._handles[node].report.remote(), 5.0)
         return found
 
     def _not_compared(self, goals: Mapping[NodeId, int]) -> dict[NodeId, str]:
@@ -231,19 +218,24 @@ class GroupActors:
 
         States are compared only when the leader, too, has saved its own.
         """
-        for _ in until(time.monotonic() + COMPARE_SECONDS):
+        for _ in poll(COMPARE_SECONDS):
             reasons = {node: _why_not_saved(self._report(node), goal) for node, goal in goals.items()}
             if not any(reasons.values()):
                 break
         return {node: reason for node, reason in reasons.items() if reason}
 
     def admit(self, node: NodeId, actor: Any) -> None:
-        """Add a node that `Members` has started."""
+        """Add a node that was just started."""
         self._handles[node] = actor
 
     def dismiss(self, node: NodeId) -> Any:
-        """Forget a node that `Members` ends. Returns its actor, if it has one."""
+        """Forget a node that is being ended. Returns its actor, if it has one."""
         return self._handles.pop(node, None)
+
+
+def client_of(group: GroupActors, config: ClientConfig | None = None) -> Client:
+    """Return a new client of the group. The caller closes it."""
+    return Client(RayEndpoints(group.name, group._handles), config or ClientConfig())
 
 
 # --- what the states say ----------------------------------------------------------------------------------------------
@@ -268,18 +260,22 @@ def _differing(digests: Mapping[NodeId, tuple[int, str]]) -> list[NodeId]:
 
 def _are_gone(answers: Mapping[NodeId, Any]) -> bool:
     """Return whether no node answered, and Ray knows that at least one actor is dead for good."""
-    return all(isinstance(answer, Exception) for answer in answers.values()) and any(
-        isinstance(answer, ActorDiedError) for answer in answers.values()
-    )
+    errors = failures(answers).values()
+    return len(errors) == len(answers) and any(isinstance(error, ActorDiedError) for error in errors)
+
+
+def answered(reports: Reports) -> dict[NodeId, NodeReport]:
+    return {node: report for node, report in reports.items() if isinstance(report, NodeReport)}
 
 
 def running(reports: Reports) -> dict[NodeId, ReplicaStatus]:
     """Return the status of each node that takes part."""
-    return {
-        node: report.replica
-        for node, report in reports.items()
-        if isinstance(report, NodeReport) and report.replica is not None
-    }
+    return {node: report.replica for node, report in answered(reports).items() if report.replica is not None}
+
+
+def founders(reports: Reports) -> set[NodeId]:
+    """Return the voters with which the group was founded."""
+    return {voter for report in answered(reports).values() if report.identity for voter in report.identity.voters}
 
 
 def newest_leader(reports: Reports) -> ReplicaStatus | None:
@@ -301,16 +297,10 @@ def serving_leader(reports: Reports) -> ReplicaStatus | None:
 
 def newest_of(reports: Reports) -> NodeReport:
     """Return the report of a node with the newest version of the class: others may be behind."""
-    found = [report for report in reports.values() if isinstance(report, NodeReport)]
+    found = answered(reports).values()
     if not found:
         raise NoQuorum(f"no node of the group answers:\n{_explain(reports)}")
     return max(found, key=lambda report: report.version)
-
-
-def _members(reports: Reports) -> set[NodeId]:
-    """Return the members as the leader of the newest term knows them; none if no leader answers."""
-    newest = newest_leader(reports)
-    return set(newest.configuration.members()) if newest is not None else set()
 
 
 def _is_saving(report: NodeReport | Exception, goal: int) -> bool:
@@ -340,7 +330,7 @@ def _why_not_saved(report: NodeReport | Exception, goal: int) -> str:
 
 
 def _explain(reports: Reports) -> str:
-    lines: Iterable[str] = (
+    return "\n".join(
         f"  node {node}: {report}"
         if isinstance(report, Exception)
         else f"  node {node}: {report.state.value}"
@@ -348,4 +338,3 @@ def _explain(reports: Reports) -> str:
         + (f", {report.error}" if report.error else "")
         for node, report in sorted(reports.items())
     )
-    return "\n".join(lines)

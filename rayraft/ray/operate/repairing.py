@@ -7,53 +7,46 @@ when it applies its log again much later.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass
 
-from rayraft.errors import NoQuorum, RayraftError, UpgradeFailed
+from rayraft.errors import NoQuorum, RayraftError
 from rayraft.machine.code.border import full_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.requests import Status
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
-from rayraft.ray.operate.actors import gather, seconds_left
-from rayraft.ray.operate.group import GroupActors, Reports, newest_leader, newest_log, running, serving_leader, until
-from rayraft.ray.operate.upgrades import with_new_attributes
+from rayraft.ray.operate.actors import failures, gather, listed, result_of
+from rayraft.ray.operate.deadlines import FOREVER, expired, poll, seconds_left, sets_deadline
+from rayraft.ray.operate.group import GroupActors, Reports, newest_leader, newest_log, running, serving_leader
+from rayraft.ray.operate.upgrades import refusal, with_new_attributes, with_state
 from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
 from rayraft.replica.status import Stuck
 
-LOOK_SECONDS = 2.0  # between two checks whether the nodes are stuck
+CHECK_SECONDS = 2.0  # between two checks whether the nodes are stuck
 ORDER_SECONDS = 10.0  # for one attempt to have an order carried out
 
 
-@dataclass(frozen=True, slots=True)
-class Standstill:
-    """A group in which all members that answer are stuck."""
-
-    stuck: Stuck  # of the node that got furthest
-    members: tuple[NodeId, ...]  # those that answer
-    survivors: tuple[NodeId, ...]  # those of them that have applied the command once, in an earlier process
+def _stuck_nodes(reports: Reports) -> dict[NodeId, Stuck]:
+    return {node: replica.stuck for node, replica in running(reports).items() if replica.stuck is not None}
 
 
 def stuck_command(reports: Reports) -> Stuck | None:
     """Return the command at which the node that got furthest is stuck; None if no node is stuck."""
-    found = [replica.stuck for replica in running(reports).values() if replica.stuck is not None]
-    return max(found, key=lambda stuck: stuck.index, default=None)
+    return max(_stuck_nodes(reports).values(), key=lambda stuck: stuck.index, default=None)
 
 
-def wait_for_leader(cluster: GroupActors, timeout_s: float) -> Stuck | None:
+def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck | None:
     """Wait as `GroupActors.leader` does; but a group that waits for an operator counts as started, too.
 
     Returns the command at which it is stuck, or None. Raises NoQuorum.
     """
-    deadline = time.monotonic() + timeout_s
+    end = time.monotonic() + timeout_s
     while True:
         try:
-            cluster.leader(min(LOOK_SECONDS, seconds_left(deadline, 0.1)))
+            cluster.leader(CHECK_SECONDS)
             return None
         except NoQuorum:
             reports = cluster.reports()
-            is_over = time.monotonic() > deadline
+            is_over = time.monotonic() > end or expired()
             # Until then a node may start that can apply the command.
             if is_stuck(reports) and (is_over or len(running(reports)) == len(reports)):
                 return stuck_command(reports)
@@ -69,6 +62,7 @@ def is_stuck(reports: Reports) -> bool:
     )
 
 
+@sets_deadline
 def skip_command(
     cluster: GroupActors, *, without_absent: bool = False, although_answered: bool = False, timeout_s: float = 120.0
 ) -> Stuck:
@@ -82,118 +76,109 @@ def skip_command(
 
     Raises RayraftError if nothing is stuck, or not all members are; NoQuorum if it is not done in time.
     """
-    deadline = time.monotonic() + timeout_s
-    standstill = _standstill(cluster, without_absent, deadline)
-    stuck = standstill.stuck
+    stuck, members = _wait_until_all_stuck(cluster, without_absent)
     if stuck.place is None:
         raise RayraftError(f"{stuck}. It cannot be skipped, because it is not known which command of the entry it is")
-    if standstill.survivors and not although_answered:
-        names = ", ".join(map(str, standstill.survivors))
+    survivors = [node for node, own in members.items() if own.reached >= stuck.index]  # in an earlier process
+    if survivors and not although_answered:
+        names = ", ".join(map(str, survivors))
         raise RayraftError(
             f"{stuck.command} (entry {stuck.index}) was applied once by node {names}, so its caller may have been told "
             "that it is done. Find out what has changed since then, such as a library or a machine, undo that, and try "
             "again (`rayraft retry`). although_answered=True skips the command all the same"
         )
-    _repair(cluster, stuck, Repair(stuck.index, skipped=stuck.place), deadline)
+    _repair(cluster, stuck, Repair(stuck.index, skipped=stuck.place))
     return stuck
 
 
-def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
+def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
     """Have the new class ``cls`` apply the command at which all nodes are stuck. Returns the new version.
 
     `Cluster.upgrade` would come too late: it is a command after the one that is stuck. Raises the same as
     `skip_command`, and UpgradeFailed if a node cannot load the class or migrate its state: then nothing is changed.
     """
     marked_methods(cls)
-    deadline = time.monotonic() + timeout_s
-    standstill = _standstill(cluster, without_absent, deadline)
-    packed = with_new_attributes(cluster, cls, standstill.members[0], deadline)
-    calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in standstill.members}
-    versions = gather(calls, seconds_left(deadline))
-    for node, answer in sorted(versions.items()):
-        if isinstance(answer, Exception):
-            reason = getattr(answer, "cause", None) or answer
-            raise UpgradeFailed(f"node {node} cannot upgrade to {full_name(cls)}, so nothing was changed: {reason}")
-    _repair(cluster, standstill.stuck, Repair(standstill.stuck.index, upgrade=packed), deadline)
+    stuck, members = _wait_until_all_stuck(cluster, without_absent)
+    packed = with_new_attributes(cluster, cls, min(members))
+    versions = gather({node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members})
+    if failed := failures(versions):
+        raise refusal(min(failed), full_name(cls), failed[min(failed)])
+    _repair(cluster, stuck, Repair(stuck.index, upgrade=packed))
     return int(max(versions.values())) + 1
 
 
+@sets_deadline
 def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
     """Have every stuck node try its command again, after a library or a machine was repaired. Returns the command.
 
     If it still ends the processes, the nodes are stuck again after a few more attempts. Raises the same as
     `skip_command`.
     """
-    deadline = time.monotonic() + timeout_s
-    found = {node: replica.stuck for node, replica in running(cluster.reports()).items() if replica.stuck is not None}
+    found = _stuck_nodes(cluster.reports())
     if not found:
         raise _nothing_stuck(cluster)
     orders = {node: encode_order(TryAgain(stuck.index)) for node, stuck in found.items()}
     gather({node: cluster.actor(node).order.remote(order) for node, order in orders.items()}, ORDER_SECONDS)
     stuck = max(found.values(), key=lambda stuck: stuck.index)
-    _wait_until_past(cluster, stuck, deadline)
+    _wait_until_past(cluster, stuck)
     return stuck
 
 
 # --- the steps --------------------------------------------------------------------------------------------------------
 
 
-def _standstill(cluster: GroupActors, without_absent: bool, deadline: float) -> Standstill:
-    """Wait until all members are stuck: before that, a node may start that can apply the command."""
-    for _ in until(deadline):
+def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[Stuck, dict[NodeId, Stuck]]:
+    """Return the `stuck_command`, and where each member that answers is stuck.
+
+    Until all of them are, a node may start that can apply the command.
+    """
+    for _ in poll():
         cluster.look_again()
         reports = cluster.reports()
         up, newest, stuck = running(reports), newest_log(reports), stuck_command(reports)
         if newest is None or stuck is None:
             raise _nothing_stuck(cluster)
-        members = [node for node in newest.configuration.members() if node not in newest.configuration.witnesses]
-        absent = {node: str(reports.get(node, "it has no actor")) for node in members if node not in up}
-        found = {node: up[node].stuck for node in members if node in up}
-        waiting = [node for node, one in found.items() if one is None]
+        members = with_state(newest.configuration)
+        absent = {node: reports.get(node, "it has no actor") for node in members if node not in up}
+        waiting = [node for node in members if node in up and up[node].stuck is None]
         if not waiting and (not absent or without_absent):
-            survivors = [node for node, one in found.items() if one is not None and one.reached >= stuck.index]
-            return Standstill(stuck, tuple(found), tuple(survivors))
-        reason = _why_not(stuck, waiting, absent)
-    raise RayraftError(reason)
-
-
-def _why_not(stuck: Stuck, waiting: list[NodeId], absent: Mapping[NodeId, str]) -> str:
-    text = f"nothing was decided about {stuck.command} (entry {stuck.index})"
+            return stuck, {node: own for node, own in _stuck_nodes(reports).items() if node in members}
+        text = f"nothing was decided about {stuck.command} (entry {stuck.index})"
     if waiting:
         names = ", ".join(map(str, waiting))
-        return f"{text}: node {names} may be able to apply it; the others then take over its state by themselves"
-    names = "; ".join(f"node {node}: {why}" for node, why in sorted(absent.items()))
-    return (
-        f"{text}, because a node that does not answer may have applied it ({names}). Bring it back or remove it; "
-        "without_absent=True goes on without it, and undoes what it has answered"
+        raise RayraftError(
+            f"{text}: node {names} may be able to apply it; the others then take over its state by themselves"
+        )
+    raise RayraftError(
+        f"{text}, because a node that does not answer may have applied it ({listed(absent)}). Bring it back or remove "
+        "it; without_absent=True goes on without it, and undoes what it has answered"
     )
 
 
-def _repair(cluster: GroupActors, stuck: Stuck, repair: Repair, deadline: float) -> None:
+def _repair(cluster: GroupActors, stuck: Stuck, repair: Repair) -> None:
     """Have the leader log ``repair``, and wait until it has helped. It may be repeated: equal repairs count once."""
-    if not any(_ask_leader(cluster, RepairEntry(repair), deadline) for _ in until(deadline)):
+    if not any(_ask_leader(cluster, RepairEntry(repair)) for _ in poll()):
         raise NoQuorum(f"no leader of {cluster.name!r} took the order in time: is a majority of its nodes up?")
-    _wait_until_past(cluster, stuck, deadline)
+    _wait_until_past(cluster, stuck)
     # So that a node which restarts does not apply the command again. Do not wait for a node that takes too long.
-    cluster.take_snapshot(seconds_left(deadline) / len(cluster.nodes))
+    cluster.take_snapshot(seconds_left() / len(cluster.nodes))
 
 
-def _ask_leader(cluster: GroupActors, order: Order, deadline: float) -> bool:
+def _ask_leader(cluster: GroupActors, order: Order) -> bool:
     """Return whether the leader has carried out ``order``, or has no need of it."""
     leading = newest_leader(cluster.reports())
     if leading is None:
         return False
-    leader, wait = leading.leader, min(ORDER_SECONDS, seconds_left(deadline))
-    answer = gather({leader: cluster.actor(leader).order.remote(encode_order(order))}, wait)[leader]
+    answer = result_of(cluster.actor(leading.leader).order.remote(encode_order(order)), ORDER_SECONDS)
     return isinstance(answer, bytes) and answer[0] in (Status.OK, Status.REFUSED)
 
 
-def _wait_until_past(cluster: GroupActors, before: Stuck, deadline: float) -> None:
+def _wait_until_past(cluster: GroupActors, before: Stuck) -> None:
     """Wait until a leader serves: it has then applied its whole log.
 
     Raises RayraftError if the nodes are stuck again, at another command.
     """
-    for _ in until(deadline):
+    for _ in poll():
         reports = cluster.reports()
         if serving_leader(reports) is not None:
             return

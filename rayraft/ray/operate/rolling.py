@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import ray
 from ray.exceptions import ActorDiedError
@@ -15,20 +15,19 @@ from rayraft.errors import MembershipRefused, NoQuorum, RayraftError
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.names import find_nodes, list_groups
-from rayraft.ray.operate.actors import gather, seconds_left
-from rayraft.ray.operate.group import CLOSE_BEHIND, GroupActors, Reports, running, until
-from rayraft.ray.operate.limits import in_its_own_time
-from rayraft.ray.operate.members import Members
+from rayraft.ray.operate import members
+from rayraft.ray.operate.actors import result_of
+from rayraft.ray.operate.deadlines import FOREVER, own_deadline, poll, seconds_left
+from rayraft.ray.operate.group import CLOSE_BEHIND, GroupActors, Reports, answered, running
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.settings import SIZES, bad_size
 from rayraft.ray.spec import NodeReport, NodeState
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
+from rayraft.replica import ReplicaStatus
+from rayraft.replica.administration import PreferLeaders
 
 PATIENCE_SECONDS = 5.0
 RECOVERY_SECONDS = 20.0
+PREFER_SECONDS = 60.0  # to find the leader, and to have it prefer the same nodes as before
 Progress: TypeAlias = Callable[[str], None]
 
 
@@ -36,10 +35,15 @@ def ignore(_: str) -> None:
     """Ignore progress."""
 
 
+def _healthy(reports: Reports) -> dict[NodeId, ReplicaStatus]:
+    """Return the status of each node that answers, and takes part with a correct state."""
+    return running({node: report for node, report in answered(reports).items() if report.state is NodeState.RUNNING})
+
+
 # --- the size ---------------------------------------------------------------------------------------------------------
 
 
-def scale(cluster: GroupActors, nodes: int, timeout_s: float, on_progress: Progress) -> Configuration:
+def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configuration:
     """Change the number of voters. Invariants:
 
     1. The voters change in one joint step, and only to voters a majority of whom answers and has caught up.
@@ -48,43 +52,40 @@ def scale(cluster: GroupActors, nodes: int, timeout_s: float, on_progress: Progr
     """
     if nodes not in SIZES:
         raise bad_size(nodes)
-    deadline = time.monotonic() + timeout_s
-    members = Members(cluster)
-    configuration, reports = members.configuration(), cluster.reports()
+    configuration, reports = cluster.configuration(), cluster.reports()
     if configuration.witnesses:
         raise MembershipRefused("a group with witnesses cannot be scaled: use add_node, remove_node and set_members")
-    stay = _who_stays(configuration, reports, nodes, cluster.leader(seconds_left(deadline)))
-    healthy = [node for node in stay if is_healthy(reports.get(node))]
-    coming = nodes - len(stay)
-    if len(healthy) + coming < majority(nodes):
+    stay, healthy = _who_stays(configuration, reports, nodes, cluster.leader(seconds_left())), _healthy(reports)
+    sick, coming = [node for node in stay if node not in healthy], nodes - len(stay)
+    if nodes - len(sick) < majority(nodes):
         raise MembershipRefused(
-            f"of {nodes} voters only {len(healthy) + coming} would answer, which is no majority: first bring nodes "
-            f"{', '.join(str(node) for node in stay if node not in healthy)} back, or replace them"
+            f"of {nodes} voters only {nodes - len(sick)} would answer, which is no majority: first bring nodes "
+            f"{', '.join(map(str, sick))} back, or replace them"
         )
-    learners = [node for node in configuration.learners if is_healthy(reports.get(node))][:coming]
-    kept = [node for node in configuration.learners if node not in learners]
+    learners = [node for node in configuration.learners if node in healthy][:coming]
+    still_learners = [node for node in configuration.learners if node not in learners]
     added: list[NodeId] = []
     try:
         while len(learners) + len(added) < coming:
             on_progress(f"starting node {len(stay) + len(learners) + len(added) + 1} of {nodes}")
-            added.append(members.add(learner=True, timeout_s=seconds_left(deadline)))
+            added.append(members.add(cluster, members.NewNode(), learner=True))
         wanted = sorted([*stay, *learners, *added])
         if set(wanted) != set(configuration.voters) or configuration.is_joint:
-            on_progress(_what(configuration, wanted))
-            _require_voters(members, configuration)
-            members.set(wanted, kept, seconds_left(deadline))
+            on_progress(_describe_change(configuration, wanted))
+            _require_voters(cluster, configuration)
+            members.set_members(cluster, wanted, still_learners)
     except BaseException:
         with suppress(Exception):
-            members.remove_learners(added)
+            members.remove_learners(cluster, added)
         raise
-    _end_leftovers(cluster, members)
+    _end_leftovers(cluster)
     on_progress(f"{len(wanted)} voters: {', '.join(map(str, wanted))}")
-    return members.configuration()
+    return cluster.configuration()
 
 
-def _require_voters(members: Members, before: Configuration) -> None:
+def _require_voters(cluster: GroupActors, before: Configuration) -> None:
     """Raise MembershipRefused if somebody else has changed the voters: their change must not be undone."""
-    now = members.configuration()
+    now = cluster.configuration()
     if set(now.voters) != set(before.voters):
         raise MembershipRefused(
             f"somebody else has changed the voters meanwhile, to {', '.join(map(str, now.voters))}: if that is not "
@@ -92,16 +93,16 @@ def _require_voters(members: Members, before: Configuration) -> None:
         )
 
 
-def _end_leftovers(cluster: GroupActors, members: Members) -> None:
+def _end_leftovers(cluster: GroupActors) -> None:
     """End actors that are left from an interrupted operator: a lower id than the highest never joins any more."""
-    configuration = members.configuration()
+    configuration = cluster.configuration()
     cluster.look_again()
     for node in set(cluster.nodes) - set(configuration.members()):
         if node <= configuration.highest_id:
-            members.end(node)
+            members.end(cluster, node)
 
 
-def _what(configuration: Configuration, wanted: list[NodeId]) -> str:
+def _describe_change(configuration: Configuration, wanted: list[NodeId]) -> str:
     come = [str(node) for node in wanted if node not in configuration.voters]
     go = [str(node) for node in configuration.voters if node not in wanted]
     parts = [f"nodes {', '.join(come)} catch up"] * bool(come) + [f"nodes {', '.join(go)} leave"] * bool(go)
@@ -110,33 +111,18 @@ def _what(configuration: Configuration, wanted: list[NodeId]) -> str:
 
 def _who_stays(configuration: Configuration, reports: Reports, nodes: int, leader: NodeId) -> list[NodeId]:
     """Return the voters that stay: sick ones leave first, the leader last, and before it those on crowded machines."""
-    stay = list(configuration.voters)
+    stay, healthy = list(configuration.voters), _healthy(reports)
+    homes = {node: str(report.home) for node, report in answered(reports).items()}
     while len(stay) > nodes:
-        crowd = Counter(_machine(reports.get(node)) for node in stay)
-
-        def dispensable(node: NodeId, crowd: Counter[str] = crowd) -> tuple[bool, bool, int, NodeId]:
-            report = reports.get(node)
-            return not is_healthy(report), node != leader, crowd[_machine(report)], node
-
-        stay.remove(max(stay, key=dispensable))
+        crowd = Counter(homes.get(node) for node in stay)
+        stay.remove(max(stay, key=lambda node: (node not in healthy, node != leader, crowd[homes.get(node)], node)))
     return stay
-
-
-def is_healthy(report: NodeReport | Exception | None) -> bool:
-    """Return whether the node answers, and takes part with a correct state."""
-    return isinstance(report, NodeReport) and report.state is NodeState.RUNNING and report.replica is not None
-
-
-def _machine(report: NodeReport | Exception | None) -> str:
-    return str(report.home) if isinstance(report, NodeReport) else ""
 
 
 # --- the processes ----------------------------------------------------------------------------------------------------
 
 
-def restart_nodes(
-    cluster: GroupActors, allow_downtime: bool, timeout_s: float, on_progress: Progress, renewed: set[Any] | None = None
-) -> None:
+def restart_nodes(cluster: GroupActors, allow_downtime: bool, on_progress: Progress, renewed: set[Any]) -> None:
     """Restart the nodes' processes, one after the other. A host restarts with all its nodes, those of other groups too.
 
     ``renewed`` has the hosts that were restarted already, and gets the others. Invariants:
@@ -145,66 +131,64 @@ def restart_nodes(
     2. The leader is restarted last, after it has handed over.
     3. No node is restarted if the version installed here could not run beside the others.
     """
-    deadline = time.monotonic() + timeout_s
-    members = Members(cluster)
-    renewed = set() if renewed is None else renewed
     cluster.reports()  # raises WrongVersion
-    with _nobody_preferred(members, deadline):
-        leader, done = cluster.leader(seconds_left(deadline)), set[NodeId]()
+    with _nobody_preferred(cluster):
+        leader, done = cluster.leader(seconds_left()), set[NodeId]()
         while True:
-            todo = [node for node in members.configuration().members() if node not in done and node in cluster.nodes]
+            todo = [node for node in cluster.configuration().members() if node not in done and node in cluster.nodes]
             if not todo:
                 return
             reports = cluster.reports()
             node = _next(todo, leader, reports)
             host = getattr(cluster.actor(node), "host", None)
             if host is None or host not in renewed:
-                if not allow_downtime:
-                    _wait_until_safe(cluster, members.configuration(), node)
-                _hand_over(cluster, members, node, deadline, on_progress)
-                _prepare_others(cluster, node, deadline, allow_downtime, on_progress)
+                for group, leaving in _sharing_a_process(cluster, node):
+                    if not allow_downtime:
+                        _wait_until_safe(group, group.configuration(), leaving)
+                    _hand_over(group, leaving, on_progress)
                 on_progress(f"restarting node {node} ({len(done) + 1} of {len(done) + len(todo)})")
-                _restart(cluster, members, node, reports.get(node), deadline)
+                _restart(cluster, node, reports.get(node))
                 renewed.add(host)
             done.add(node)
-            leader = cluster.leader(seconds_left(deadline))
+            leader = cluster.leader(seconds_left())
 
 
 def _next(todo: list[NodeId], leader: NodeId, reports: Reports) -> NodeId:
     """Choose the next node. Sick ones go first: the restart may help them, and does not weaken the group."""
-    return min(todo, key=lambda node: (node == leader, is_healthy(reports.get(node)), node))
+    return min(todo, key=lambda node: (node == leader, node in _healthy(reports), node))
 
 
 @contextmanager
-def _nobody_preferred(members: Members, deadline: float) -> Iterator[None]:
+def _nobody_preferred(cluster: GroupActors) -> Iterator[None]:
     """Prefer no leader for a while: a preferred one would lead again before it could be restarted."""
-    preferred = list(members.configuration().preferred)
+    preferred = cluster.configuration().preferred
     if preferred:
-        members.prefer([], seconds_left(deadline))
+        members.order(cluster, PreferLeaders([]))
     try:
         yield
     except BaseException:
-        with suppress(RayraftError):
-            _prefer_again(members, preferred, 30.0)
+        with suppress(RayraftError), own_deadline(PREFER_SECONDS):
+            _prefer_again(cluster, preferred)
         raise
-    _prefer_again(members, preferred, max(30.0, seconds_left(deadline)))
+    with own_deadline(max(PREFER_SECONDS, seconds_left())):
+        _prefer_again(cluster, preferred)
 
 
-@in_its_own_time()
-def _prefer_again(members: Members, preferred: list[NodeId], timeout_s: float) -> None:
+def _prefer_again(cluster: GroupActors, preferred: tuple[NodeId, ...]) -> None:
     """Restore the preferred leaders, without those that are no longer members."""
     if preferred:
-        there = members.configuration().members()
-        members.prefer([node for node in preferred if node in there], timeout_s)
+        there = cluster.configuration().members()
+        members.order(cluster, PreferLeaders([node for node in preferred if node in there]))
 
 
 def _wait_until_safe(cluster: GroupActors, configuration: Configuration, node: NodeId) -> None:
     """Raise NoQuorum unless a majority without ``node`` has caught up, now or after a short wait."""
-    for _ in until(time.monotonic() + PATIENCE_SECONDS):
+    for _ in poll(PATIENCE_SECONDS):
         reports = cluster.reports()
         commit = max((status.commit for status in running(reports).values()), default=0)
+        current = {other for other, status in _healthy(reports).items() if status.applied >= commit - CLOSE_BEHIND}
         for voters in (configuration.voters, configuration.outgoing):
-            up = [voter for voter in voters if voter != node and _is_current(reports.get(voter), commit)]
+            up = [voter for voter in voters if voter != node and voter in current]
             if node in voters and len(up) < majority(len(voters)):
                 break
         else:
@@ -221,48 +205,27 @@ def _wait_until_safe(cluster: GroupActors, configuration: Configuration, node: N
     )
 
 
-def _prepare_others(
-    cluster: GroupActors, node: NodeId, deadline: float, allow_downtime: bool, on_progress: Progress
-) -> None:
-    """See that the groups of the other nodes with the same host can do without these, too. Raises NoQuorum."""
-    if not isinstance(cluster.actor(node), HostedNode):
-        return
-    groups = list_groups()
-    for name, other in groups.beside(cluster.name, node):
-        group = GroupActors(name, find_nodes(name, groups))
-        if not allow_downtime:
-            _wait_until_safe(group, Members(group).configuration(), other)
-        _hand_over(group, Members(group), other, deadline, on_progress)
+def _sharing_a_process(cluster: GroupActors, node: NodeId) -> Iterator[tuple[GroupActors, NodeId]]:
+    """Yield the nodes that restart with ``node``, each with its group: itself, and the others of its host."""
+    yield cluster, node
+    if isinstance(cluster.actor(node), HostedNode):
+        groups = list_groups()
+        for name, other in groups.beside(cluster.name, node):
+            yield GroupActors(name, find_nodes(name, groups)), other
 
 
-def _is_current(report: NodeReport | Exception | None, commit: int) -> bool:
-    if not isinstance(report, NodeReport) or report.replica is None or not is_healthy(report):
-        return False
-    return report.replica.applied >= commit - CLOSE_BEHIND
-
-
-def _hand_over(cluster: GroupActors, members: Members, node: NodeId, deadline: float, on_progress: Progress) -> None:
+def _hand_over(cluster: GroupActors, node: NodeId, on_progress: Progress) -> None:
     """Have another node lead if ``node`` does, and another one can."""
-    if cluster.leader(seconds_left(deadline)) != node:
+    if cluster.leader(seconds_left()) != node:
         return
-    reports, configuration = cluster.reports(), members.configuration()
-    heirs = {
-        other: report.replica.applied
-        for other in configuration.voters
-        if other not in (node, *configuration.witnesses)
-        and isinstance(report := reports.get(other), NodeReport)
-        and is_healthy(report)
-        and report.replica is not None
-    }
-    if heirs:
-        heir = max(heirs, key=lambda other: (heirs[other], -other))
+    healthy, configuration = _healthy(cluster.reports()), cluster.configuration()
+    if heirs := (healthy.keys() & configuration.voters) - {node, *configuration.witnesses}:
+        heir = max(heirs, key=lambda other: (healthy[other].applied, -other))
         on_progress(f"node {node} hands over to node {heir}")
-        members.transfer(heir, seconds_left(deadline))
+        members.transfer(cluster, heir)
 
 
-def _restart(
-    cluster: GroupActors, members: Members, node: NodeId, before: NodeReport | Exception | None, deadline: float
-) -> None:
+def _restart(cluster: GroupActors, node: NodeId, before: NodeReport | Exception | None) -> None:
     """End the process of a node, and wait until its new one has caught up.
 
     Ray starts that under the same name, on the same machine. Does not wait for a node that somebody else removes
@@ -271,22 +234,22 @@ def _restart(
     actor = cluster.actor(node)
     ray.kill(actor, no_restart=False)
     old = before.pid if isinstance(before, NodeReport) else 0
-    goal, failing_since = 0, float("inf")
-    for _ in until(deadline):
-        report = gather({node: actor.report.remote()}, min(5.0, seconds_left(deadline)))[node]
+    goal, failing_since = 0, FOREVER
+    for _ in poll():
+        report = result_of(actor.report.remote(), 5.0)
         if isinstance(report, ActorDiedError):  # the actor has ended for good
-            actor = _next_actor(cluster, members, node)
+            actor = _next_actor(cluster, node)
             if actor is None:
                 return
         if isinstance(report, NodeReport) and report.pid != old:
             failing = report.state is NodeState.FAILED
-            failing_since = min(failing_since, time.monotonic()) if failing else float("inf")
+            failing_since = min(failing_since, time.monotonic()) if failing else FOREVER
             if time.monotonic() - failing_since > RECOVERY_SECONDS:  # until then it may recover by itself
                 raise NoQuorum(
                     f"node {node} of {cluster.name!r} cannot start, so no further node is restarted: {report.error}"
                 )
-            if not goal and is_healthy(report):
-                _, leader = cluster.leader_report(seconds_left(deadline))
+            if not goal and _healthy({node: report}):
+                _, leader = cluster.leader_report(seconds_left())
                 goal = leader.commit
             if goal and report.replica is not None and report.replica.applied >= goal:
                 return
@@ -296,7 +259,7 @@ def _restart(
     )
 
 
-def _next_actor(cluster: GroupActors, members: Members, node: NodeId) -> Any | None:
+def _next_actor(cluster: GroupActors, node: NodeId) -> Any | None:
     """Return the new actor of a node whose actor somebody has ended; None if the node was removed.
 
     Raises NoQuorum, NoSuchGroup.
@@ -304,7 +267,7 @@ def _next_actor(cluster: GroupActors, members: Members, node: NodeId) -> Any | N
     found = find_nodes(cluster.name).get(node)
     if found is not None:
         cluster.admit(node, found)
-    elif node in members.configuration().members():
+    elif node in cluster.configuration().members():
         raise NoQuorum(
             f"the actor of node {node} of {cluster.name!r} was ended while it was restarted, so no further node is "
             "restarted: try again when the supervisor has started the node again, or replace the node"

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import cloudpickle
 
@@ -17,76 +17,46 @@ from rayraft.errors import BadConfiguration
 from rayraft.machine.code.classes import attach_sources
 from rayraft.machine.code.unpicklable import pickles, stays_behind
 from rayraft.machine.marks import marked_methods
-from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.founding import describe, load_machine
-from rayraft.ray.names import check_group_name
-from rayraft.ray.operate.members import spec_like
-from rayraft.ray.placement import Place, Placement, PlacementLike, placement_of
+from rayraft.ray.founding import describe
+from rayraft.ray.names import SHARD_DIRECTORY, check_group_name, shard_name
+from rayraft.ray.placement import Placement
 from rayraft.ray.settings import MAX_NODES, Settings, bad_size
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.survey import directory_of
 from rayraft.storage.identity import IDENTITY_FILE, FoundingClass
-
-Plant: TypeAlias = Callable[[Cluster, float], None]
 
 
 @dataclass(frozen=True, slots=True)
 class StartOptions:
-    """The checked arguments of `start`, from which the `NodeSpec` of each node is made."""
+    """The checked arguments of `start`."""
 
-    name: str
+    template: NodeSpec  # of every node, but for its id, machine and directory
+    cls: type
+    founding: FoundingClass  # describes ``cls``
     nodes: int
     witnesses: int
-    data_dir: str
-    machine: bytes
-    methods: Mapping[str, bool]
-    founding: FoundingClass
-    settings: Settings
-    placement: Placement
-    cls: type = object
+    settings: Settings = field(default_factory=Settings)
     supervise: bool = False
-    upgrade: bool | None = None
     timeout_s: float = DEFAULT_TIMEOUT_S
     start_timeout_s: float = 120.0
-    plant: Plant | None = None  # gives new nodes their state, by a deadline (`restore`)
-    pattern: NodeSpec | None = None  # a node of another group of the same object
+    upgrade: bool | None = None
+    plant: Callable[[Cluster], None] | None = None  # gives new nodes their state (`restore`)
 
-    @classmethod
-    def like(cls, pattern: NodeSpec, name: str, data_dir: str, configuration: Configuration) -> StartOptions:
-        """Return what is wanted of another group of the same object."""
-        machine, *_ = load_machine(pattern.machine)
-        return cls(
-            name=name,
-            nodes=len(configuration.voters),
-            witnesses=len(configuration.witnesses),
-            data_dir=data_dir,
-            machine=pattern.machine,
-            methods={method: mark.is_command for method, mark in marked_methods(machine).items()},
-            founding=describe(machine),
-            settings=Settings(),
-            placement=pattern.placement,
-            pattern=pattern,
-        )
+    @property
+    def name(self) -> str:
+        return self.template.group
 
-    def spec(self, node: NodeId, home: Place) -> NodeSpec:
-        if self.pattern is not None:
-            pattern = replace(self.pattern, group=self.name, data_dir=self.data_dir, keep_class=False)
-            return spec_like(pattern, node, home, None, NO_NODE)
-        return NodeSpec(
-            group=self.name,
-            node_id=node,
-            directory=directory_of(self.data_dir, home, node),
-            machine=self.machine,
-            config=self.settings.replica_config(node),
-            fsync=self.settings.fsync,
-            niceness=self.settings.niceness,
-            links=self.settings.links and self.settings.channels,
-            link_ports=self.settings.link_ports,
-            home=home,
-            placement=self.placement,
-            data_dir=self.data_dir,
-        )
+    @property
+    def data_dir(self) -> str:
+        return self.template.data_dir
+
+    def with_template(self, **changes: Any) -> StartOptions:
+        return replace(self, template=replace(self.template, **changes))
+
+    def for_shard(self, number: int) -> StartOptions:
+        """Return the options of one group of this object."""
+        data_dir = f"{self.data_dir}/{SHARD_DIRECTORY}{number}"
+        return self.with_template(group=shard_name(self.name, number), data_dir=data_dir)
 
 
 def check_arguments(
@@ -97,20 +67,15 @@ def check_arguments(
     data_dir: str | Path,
     args: Sequence[Any],
     kwargs: Mapping[str, Any] | None,
-    placement: PlacementLike,
-    allow_colocated: bool,
-    supervise: bool,
+    placement: Placement,
     settings: Settings | None,
     timeout_s: float,
-    start_timeout_s: float,
-    upgrade: bool | None = None,
-    plant: Plant | None = None,
 ) -> StartOptions:
     """Check all that can be checked without asking a machine. Raises BadConfiguration."""
     settings = settings or Settings()
     if not isinstance(settings, Settings):
         raise BadConfiguration(f"settings must be made by rayraft.Settings(...), not {settings!r}")
-    methods = {method: mark.is_command for method, mark in marked_methods(cls).items()}
+    marked_methods(cls)
     check_group_name(name)
     directory = _directory(data_dir)
     if not isinstance(nodes, int) or nodes not in range(1, MAX_NODES + 1):
@@ -125,25 +90,21 @@ def check_arguments(
         raise BadConfiguration(
             f"witnesses must be 0 to {nodes // 2} of {nodes} nodes, not {witnesses!r}: a majority has to store the data"
         )
-    settings.replica_config(1)
-    return StartOptions(
-        name=name,
-        nodes=nodes,
-        witnesses=witnesses,
-        data_dir=str(directory),
+    template = NodeSpec(
+        group=name,
+        node_id=1,
+        directory="",
+        config=settings.replica_config(1),
         # With the text of the user's modules: the group keeps it, and applies its log by that.
         machine=attach_sources(_packed(cls, args, kwargs or {}), cls, tuple(args), dict(kwargs or {})),
-        methods=methods,
-        founding=describe(cls),
-        settings=settings,
-        placement=placement_of(placement, allow_colocated=allow_colocated),
-        cls=cls,
-        supervise=supervise,
-        upgrade=upgrade,
-        timeout_s=timeout_s,
-        start_timeout_s=start_timeout_s,
-        plant=plant,
+        fsync=settings.fsync,
+        niceness=settings.niceness,
+        links=settings.links and settings.channels,
+        link_ports=settings.link_ports,
+        placement=placement,
+        data_dir=str(directory),
     )
+    return StartOptions(template, cls, describe(cls), nodes, witnesses, settings, timeout_s=timeout_s)
 
 
 def _directory(data_dir: object) -> Path:

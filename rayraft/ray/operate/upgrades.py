@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import logging
-import time
 from typing import Any
 
-from rayraft.client.client import Client
-from rayraft.client.config import ClientConfig
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.border import full_name
@@ -19,16 +16,18 @@ from rayraft.machine.code.migration import hook_for
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE
-from rayraft.raft.types import NodeId
-from rayraft.ray.client.endpoints import RayEndpoints
+from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.notices import warn_once
-from rayraft.ray.operate.actors import gather, seconds_left
-from rayraft.ray.operate.group import GroupActors
+from rayraft.ray.operate.actors import cause_of, failures, gather, listed, result_of
+from rayraft.ray.operate.deadlines import own_deadline, seconds_left
+from rayraft.ray.operate.group import GroupActors, client_of
 
 log = logging.getLogger("rayraft")
 ASK_SECONDS = 10.0
+COMMAND_SECONDS = 1.0  # at least, for the command of an upgrade that was rehearsed
 
 
+@own_deadline(ASK_SECONDS)
 def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) -> list[str]:
     """Return the names of the parts of ``cls`` that differ from what ``node`` runs.
 
@@ -37,7 +36,7 @@ def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) 
     """
     kept = sources_attached(founding)
     sources = unpack_sources(kept.sources) if kept is not None else {}
-    answer = _ask(cluster, node, "code", list(sources), timeout_s=ASK_SECONDS)
+    answer = _ask(cluster, node, "code", list(sources))
     if isinstance(answer, Exception):
         log.debug("what %r runs could not be compared with %s: %s", cluster.name, full_name(cls), answer)
         return []
@@ -46,47 +45,46 @@ def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) 
     return [part.removeprefix(f"{cls.__name__}.") for part in parts] + [f"the module {module}" for module in gone]
 
 
-def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool, timeout_s: float) -> int:
+def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
     """Upgrade the group, as `Cluster.upgrade` does. Returns the version of the class: 1 after the first upgrade."""
     marked_methods(cls)
     if told := faults_warning(cls):
         warn_once(told, told)
-    deadline = time.monotonic() + timeout_s
-    leader = cluster.leader(seconds_left(deadline, 0.1))
-    packed = with_new_attributes(cluster, cls, leader, deadline)
-    _check_moved(cluster, cls, packed, leader, deadline)
-    return upgrade_to(cluster, packed, full_name(cls), without_absent=without_absent, deadline=deadline)
+    leader = cluster.leader(seconds_left())
+    packed = with_new_attributes(cluster, cls, leader)
+    _check_moved(cluster, cls, packed, leader)
+    return upgrade_to(cluster, packed, full_name(cls), without_absent=without_absent)
 
 
-def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent: bool, deadline: float) -> int:
+def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent: bool) -> int:
     """Upgrade the group to the class in ``packed``, as `upgrade` does."""
-    replaces = _rehearse(cluster, name, packed, without_absent, deadline)
-    client = Client(RayEndpoints(cluster.name, {node: cluster.actor(node) for node in cluster.nodes}), ClientConfig())
+    replaces = _rehearse(cluster, name, packed, without_absent)
+    client = client_of(cluster)
     try:
-        remaining = seconds_left(deadline)
+        remaining = max(COMMAND_SECONDS, seconds_left())
         version: int = client.command(encode_call(UPGRADE, (replaces, packed), {}), remaining).result(remaining)
     finally:
         client.close()
     # So that a node which restarts does not need the old class. Do not wait for a node that takes too long.
-    cluster.take_snapshot(seconds_left(deadline) / len(cluster.nodes))
+    cluster.take_snapshot(seconds_left() / len(cluster.nodes))
     return version
 
 
-def _ask(cluster: GroupActors, node: NodeId, method: str, *arguments: Any, timeout_s: float) -> Any:
+def _ask(cluster: GroupActors, node: NodeId, method: str, *arguments: Any) -> Any:
     """Return the answer of ``node``, or an exception; also if it runs an older rayraft without that method."""
     found = getattr(cluster.actor(node), method, None)
     if found is None:
         return AttributeError(f"node {node} runs an older version of rayraft")
-    return gather({node: found.remote(*arguments)}, timeout_s)[node]
+    return result_of(found.remote(*arguments))
 
 
-def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId, deadline: float) -> bytes:
+def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
     """Return the packed class, with values for attributes that the state of ``node`` lacks.
 
     They are chosen once, here, so that all nodes get the same. Raises UpgradeFailed.
     """
     packed = pack_class(cls)
-    found = _ask(cluster, node, "new_attributes", packed, timeout_s=seconds_left(deadline))
+    found = _ask(cluster, node, "new_attributes", packed)
     if isinstance(found, Exception):
         return packed  # the rehearsal reports what is wrong
     if found.others:
@@ -103,9 +101,9 @@ def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId, deadline:
     return with_values(packed, found.values)
 
 
-def _check_moved(cluster: GroupActors, cls: type, packed: bytes, node: NodeId, deadline: float) -> None:
+def _check_moved(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:
     """Raise UpgradeFailed if there are stored objects of a class that this program does not have."""
-    found = _ask(cluster, node, "left_behind", packed, timeout_s=seconds_left(deadline))
+    found = _ask(cluster, node, "left_behind", packed)
     missing = [] if isinstance(found, Exception) else [name for name in found if not is_here(name)]
     if missing:
         raise UpgradeFailed(
@@ -114,21 +112,18 @@ def _check_moved(cluster: GroupActors, cls: type, packed: bytes, node: NodeId, d
         )
 
 
-def _rehearse(cluster: GroupActors, name: str, packed: bytes, without_absent: bool, deadline: float) -> int:
+def _rehearse(cluster: GroupActors, name: str, packed: bytes, without_absent: bool) -> int:
     """Have every member load the class and migrate a copy of its state. Returns the leader's version of the class."""
-    report, status = cluster.leader_report(seconds_left(deadline, 0.1))
-    leader, configuration = report.node_id, status.configuration
-    members = [node for node in configuration.members() if node not in configuration.witnesses]
+    report, status = cluster.leader_report(seconds_left())
+    leader, members = report.node_id, with_state(status.configuration)
     calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members if node in cluster.nodes}
-    answers = gather(calls, seconds_left(deadline))
-    wrong: dict[int, Exception] = {node: NoQuorum("it has no actor") for node in members if node not in calls}
-    wrong |= {node: answer for node, answer in answers.items() if isinstance(answer, Exception)}
-    refusals = {node: error for node, error in wrong.items() if isinstance(error, (UpgradeFailed, ClassNotLoadable))}
-    if refusals:
-        node, error = next(iter(sorted(refusals.items())))
-        raise UpgradeFailed(f"node {node} cannot upgrade to {name}, so nothing was changed: {_reason(error)}") from None
+    answers = gather(calls)
+    wrong = {node: NoQuorum("it has no actor") for node in members if node not in answers} | failures(answers)
+    for node, error in sorted(wrong.items()):
+        if isinstance(error, (UpgradeFailed, ClassNotLoadable)):
+            raise refusal(node, name, error) from None
     if leader in wrong or (wrong and not without_absent):
-        absent = "; ".join(f"node {node}: {_reason(error)}" for node, error in sorted(wrong.items()))
+        absent = listed({node: cause_of(why) if isinstance(why, RayraftError) else why for node, why in wrong.items()})
         raise UpgradeFailed(
             f"nothing was changed, because some nodes could not be asked whether they can load {name}: "
             f"{absent}. Bring them back or remove them first; without_absent=True goes on without them, and any that "
@@ -137,7 +132,10 @@ def _rehearse(cluster: GroupActors, name: str, packed: bytes, without_absent: bo
     return int(answers[leader])
 
 
-def _reason(error: Exception) -> str:
-    """Return what the node raised, without Ray's traceback."""
-    cause = getattr(error, "cause", None)
-    return str(cause if isinstance(cause, RayraftError) else error)
+def with_state(configuration: Configuration) -> list[NodeId]:
+    """Return the members that apply commands."""
+    return [node for node in configuration.members() if node not in configuration.witnesses]
+
+
+def refusal(node: NodeId, name: str, error: Exception) -> UpgradeFailed:
+    return UpgradeFailed(f"node {node} cannot upgrade to {name}, so nothing was changed: {cause_of(error)}")

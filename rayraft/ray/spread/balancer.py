@@ -1,7 +1,8 @@
-"""Looks after an object that is spread over groups, as a whole; each group has a `Watcher` of its own beside that."""
+"""Looks after an object that is spread over groups, as a whole; each group has its `GroupSupervisor` besides."""
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 
@@ -25,35 +26,30 @@ class Balancer:
     def __init__(self, name: str, rules: Rules) -> None:
         """``name`` is that of the object."""
         self._name, self._rules = name, rules
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._table = (-1, 0.0)  # its version, and since when it has been so
         self._known: frozenset[Place] = frozenset()  # the machines for which the nodes are placed
         self._seen: tuple[frozenset[Place], float] = frozenset(), 0.0
-        self.error = ""
-        self._thread = threading.Thread(target=self._main, name="rayraft-keeper", daemon=True)
-        self._thread.start()
+        threading.Thread(target=self._main, name="rayraft-keeper", daemon=True).start()
 
     def stop(self) -> None:
         """Begin nothing more."""
-        self._over.set()
+        self._stopped.set()
 
     def _main(self) -> None:
         pause = LOOK_SECONDS
-        while not self._over.wait(pause):
+        while not self._stopped.wait(pause):
             pause = LOOK_SECONDS
-            try:
+            with contextlib.suppress(Exception):  # a group does not serve, or Ray's head is away: try again
                 if self.reconcile(time.monotonic()):
                     pause = CALM_SECONDS
-                self.error = ""
-            except Exception as error:  # a group does not serve, or Ray's head is away: look again
-                self.error = f"{type(error).__name__}: {error}"
 
     def reconcile(self, now: float) -> bool:
         """Do what there is to do. Return whether the next look can wait, because nothing is left."""
         cluster = ShardedCluster(self._name)
         table = cluster.table()
         if not table.settled:
-            if self._is_left(table, now):
+            if self._is_abandoned(table, now):
                 cluster.reshard(table.groups)
             return False
         end_empty_groups(self._name)
@@ -67,7 +63,7 @@ class Balancer:
             self._known = machines
         return machines == self._known and len(table.joined) == table.groups
 
-    def _is_left(self, table: Table, now: float) -> bool:
+    def _is_abandoned(self, table: Table, now: float) -> bool:
         """Return whether nobody seems to be resharding any more."""
         if table.version != self._table[0]:
             self._table = table.version, now

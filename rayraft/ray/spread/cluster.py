@@ -1,10 +1,9 @@
-"""Objects that are spread over several groups: start them, find them, and look after them as one."""
+"""Objects that are spread over several groups: find them, and look after them as one."""
 
 from __future__ import annotations
 
 import contextlib
 import re
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -12,7 +11,6 @@ from typing import Any, TypeVar
 
 import cloudpickle
 
-from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, NoSuchGroup, RayraftError
@@ -22,16 +20,16 @@ from rayraft.machine.moving import TABLE
 from rayraft.machine.routes import MAX_SHARDS, Route
 from rayraft.machine.table import Table
 from rayraft.raft.types import NodeId
-from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.cluster import Cluster, Found, Passed, end_supervisor, find_cluster
 from rayraft.ray.names import SHARD_DIRECTORY, find_nodes, list_groups, number_of, shard_name, shards_in
-from rayraft.ray.operate.actors import gather, seconds_left, side_by_side
-from rayraft.ray.operate.group import running
+from rayraft.ray.operate.actors import gather, side_by_side
+from rayraft.ray.operate.deadlines import deadline, seconds_left, sets_deadline
+from rayraft.ray.operate.group import GroupActors, answered, client_of, running
 from rayraft.ray.operate.members import places_of
 from rayraft.ray.operate.rolling import ignore, restart_nodes
-from rayraft.ray.placement import Place, Placement, eligible, evening_out, leaders_apart
+from rayraft.ray.placement import Place, eligible, evening_out, leaders_apart
 from rayraft.ray.spec import NodeReport, NodeSpec
-from rayraft.ray.spread.resharding import Resharding
+from rayraft.ray.spread.resharding import reshard
 from rayraft.ray.survey import alive_machines
 from rayraft.spread.handle import ShardedHandle, ShardedObject
 from rayraft.spread.resharding import OnProgress, stored
@@ -43,7 +41,7 @@ T = TypeVar("T")
 _BACKUP = re.compile(rf"{SHARD_DIRECTORY}\d+-of-(\d{{1,4}})\.backup")
 
 
-def groups_of(name: str, running: Mapping[str, Sequence[NodeId]] | None = None) -> list[str]:
+def groups_of(name: str, running: Mapping[str, Any] | None = None) -> list[str]:
     """Return the names of the groups that the object ``name`` has: more than one if it is spread over several.
 
     ``running`` is what `list_groups` has returned just now.
@@ -91,7 +89,7 @@ def end_empty_groups(name: str) -> None:
     table = cluster._newest_table()  # by an old one, a group with keys would be ended
     for number in numbers[::-1]:
         if table.settled and number >= table.groups:
-            group = Cluster(shard_name(name, number), find_nodes(shard_name(name, number)))
+            group = Cluster(shard_name(name, number))
             if not any(status.sessions for status in running(group.reports()).values()):
                 group.shutdown()
 
@@ -113,7 +111,7 @@ def check_routes(cls: type, shards: int) -> dict[str, Route]:
 def lead_apart(
     groups: Mapping[int, Cluster], homes: Mapping[int, Mapping[NodeId, Place]], timeout_s: float = 30.0
 ) -> None:
-    """Have each of these groups led on another machine, as far as there are enough."""
+    """Have each group that has ``homes`` led on another machine, as far as there are enough."""
     leaders = leaders_apart(homes)
     side_by_side(lambda number: groups[number].prefer_leader(leaders[number], timeout_s=timeout_s), leaders)
 
@@ -121,7 +119,7 @@ def lead_apart(
 def _homes(group: Cluster) -> dict[NodeId, Place]:
     """Return the machine of each voter of a group."""
     group.look_again()
-    places = places_of(report for report in group.reports().values() if isinstance(report, NodeReport))
+    places = places_of(answered(group.reports()).values())
     return {node: places[node] for node in group.configuration().voters if node in places}
 
 
@@ -136,20 +134,14 @@ def handle_of_all(name: str, handles: Sequence[Handle], routes: Mapping[str, Rou
 def _connect_group(spread: ShardedObject, number: int, config: ClientConfig, shared: bool) -> Handle:
     """Return a handle of one group, for a router that has learnt of it."""
     if not shared:
-        return _connect(spread.name, number, config)
+        return Cluster(shard_name(spread.name, number)).handle(config, DEFAULT_TIMEOUT_S)
     passed = Passed(shard_name(spread.name, number), spread.commands, spread.queries, config, spread.sealed)
     return Handle(passed.access(), passed)
 
 
-def _connect(name: str, number: int, config: ClientConfig) -> Handle:
-    group = shard_name(name, number)
-    return Cluster(group, find_nodes(group)).handle(config, DEFAULT_TIMEOUT_S)
-
-
 def _leaders_table(name: str, founded: int, timeout_s: float) -> Table:
     """Ask the leader of the first group who has which keys. Raises NoSuchGroup, NoQuorum."""
-    first = shard_name(name, 0)
-    client = Client(RayEndpoints(first, find_nodes(first)), ClientConfig())
+    client = client_of(GroupActors(shard_name(name, 0)))
     try:
         return stored(client.query(encode_call(TABLE, (), {}), timeout_s).result(), founded)
     finally:
@@ -268,54 +260,50 @@ class ShardedCluster:
         """
         check_number(shards)
         self.look_again()
-        deadline, name = time.monotonic() + timeout_s, self.name
-        Resharding(name, self._parts[1], deadline).run(shards, on_progress)
-        self.look_again()
-        follow_all(name)
-        self._lead_apart(deadline)
-        end_empty_groups(name)
+        with deadline(timeout_s):
+            reshard(self.name, self._parts[1], shards, on_progress)
+            self.look_again()
+            follow_all(self.name)
+            self._lead_apart()
+        end_empty_groups(self.name)
 
     def take_snapshot(self, timeout_s: float = 600.0) -> dict[int, dict[NodeId, str]]:
         """Have every node save its state and cut its log. Returns for each group who has not finished, and why."""
         return self._each(lambda group: group.take_snapshot(timeout_s))
 
+    @sets_deadline
     def rebalance(self, *, timeout_s: float = 3600.0) -> int:
         """Spread the nodes and leaders evenly over the machines that are up, and return how many nodes have moved.
 
         Call it when machines have come. One node moves at a time, while the object serves. Raises as
         `Cluster.replace_node`.
         """
-        deadline = time.monotonic() + timeout_s
         homes = {number: _homes(group) for number, group in self.groups.items()}
         moved = 0
         for number, node, place in evening_out(homes, self.machines()):
-            self._groups[number].replace_node(node, machine=place.value, timeout_s=seconds_left(deadline))
+            self._groups[number].replace_node(node, machine=place.value, timeout_s=seconds_left())
             moved += 1
-        self._lead_apart(deadline)
+        self._lead_apart()
         return moved
 
-    def _lead_apart(self, deadline: float) -> None:
+    def _lead_apart(self) -> None:
         groups = self.groups
-        lead_apart(groups, {number: _homes(group) for number, group in groups.items()}, seconds_left(deadline))
+        lead_apart(groups, {number: _homes(group) for number, group in groups.items()}, seconds_left())
 
     def machines(self) -> list[Place]:
-        """Return the machines that are up and where nodes may live."""
-        rules = self._placement()
-        return [machine.place for machine in eligible(alive_machines(rules.label), rules)]
-
-    def _placement(self) -> Placement:
-        """Return where the nodes may live. Every node knows it. Raises NoQuorum."""
+        """Return the machines that are up and where nodes may live. Raises NoQuorum."""
         for group in self:
-            found = gather({node: group.actor(node).spec.remote() for node in group.nodes}, 5.0)
-            if specs := [spec for spec in found.values() if isinstance(spec, NodeSpec)]:
-                return specs[0].placement
+            for spec in gather({node: group.actor(node).spec.remote() for node in group.nodes}, 5.0).values():
+                if isinstance(spec, NodeSpec):  # every node knows the rules
+                    return [machine.place for machine in eligible(alive_machines(spec.placement.label), spec.placement)]
         raise NoQuorum(f"no node of {self.name!r} answers")
 
     def restart_nodes(self, *, allow_downtime: bool = False, timeout_s: float = 600.0) -> None:
         """Restart the process of every node while the object serves, group after group."""
         renewed: set[Any] = set()
         for group in self:
-            restart_nodes(group, allow_downtime, timeout_s, ignore, renewed)
+            with deadline(timeout_s):
+                restart_nodes(group, allow_downtime, ignore, renewed)
 
     def upgrade(self, machine: type, *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
         """Replace the class in one group after another, and return its version. To call new methods, connect again.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
@@ -17,14 +17,15 @@ from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.cluster import Cluster, Found, Origin
 from rayraft.ray.installed import check_installed
-from rayraft.ray.names import Key, actor_name, held_by_others, host_name
+from rayraft.ray.names import Key, actor_name, held_by_others, host_name, is_shard
 from rayraft.ray.notices import announce
-from rayraft.ray.operate.actors import create_actor, create_host, end_actor, gather, seconds_left, side_by_side
-from rayraft.ray.operate.group import newest_log, running
-from rayraft.ray.operate.homes import Homes, find_homes, in_use, listed, survey_disks
-from rayraft.ray.operate.members import Members
+from rayraft.ray.operate import members
+from rayraft.ray.operate.actors import create_actor, create_host, end_actor, failures, gather, listed, side_by_side
+from rayraft.ray.operate.deadlines import own_deadline
+from rayraft.ray.operate.group import founders, newest_log, running
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.start_options import StartOptions
+from rayraft.ray.operate.start_plan import StartPlan, in_use, plan_start, survey_disks
 from rayraft.ray.placement import Place
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import Survey
@@ -34,25 +35,25 @@ MOST_NODES = 64  # of one host: its name has them all
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
-    """A group whose nodes have actors, and where they live. They were not asked for anything yet."""
+class Launch:
+    """A group whose nodes have actors, which were not asked for anything yet."""
 
-    homes: Homes
+    plan: StartPlan
     cluster: Cluster
 
 
-def begin(groups: Sequence[StartOptions], deadline: float, disks: Sequence[Survey] = ()) -> dict[str, Begun]:
+def launch(groups: Sequence[StartOptions], disks: Sequence[Survey] = ()) -> dict[str, Launch]:
     """Create the nodes' actors of groups that do not run. Return nothing if another program starts one of them, too.
 
     ``disks`` is what the machines have stored of each group, if that is known already. Raises as `survey_disks` and
-    `find_homes`.
+    `plan_start`.
     """
-    disks = disks or side_by_side(lambda wanted: survey_disks(wanted, deadline), groups)
-    homes = {wanted.name: find_homes(wanted, found, deadline) for wanted, found in zip(groups, disks, strict=True)}
+    disks = disks or side_by_side(survey_disks, groups)
+    plans = {options.name: plan_start(options, found) for options, found in zip(groups, disks, strict=True)}
     actors: dict[Key, Any] = {}
     names: list[str] = []
     try:
-        for together in hosts_for(spec for wanted in groups for spec in _specs_of(wanted, homes[wanted.name])):
+        for together in hosts_for(spec for plan in plans.values() for spec in plan.specs):
             keys = [(spec.group, spec.node_id) for spec in together]
             if len(together) > 1:
                 actors |= create_host(together)
@@ -60,7 +61,7 @@ def begin(groups: Sequence[StartOptions], deadline: float, disks: Sequence[Surve
             else:
                 actors[keys[0]] = create_actor(together[0])
                 names.append(actor_name(*keys[0]))
-        is_first = "#" not in groups[0].name or not held_by_others(actors.keys(), names)
+        is_first = not is_shard(groups[0].name) or not held_by_others(actors.keys(), names)
     except ValueError:  # one of the names is taken
         is_first = False
     if not is_first:
@@ -68,18 +69,9 @@ def begin(groups: Sequence[StartOptions], deadline: float, disks: Sequence[Surve
             ray.kill(actor, no_restart=True)
         return {}
     return {
-        name: Begun(found, Cluster(name, {node: actors[name, node] for node in found.places}))
-        for name, found in homes.items()
+        name: Launch(plan, Cluster(name, {node: actors[name, node] for node in plan.places}))
+        for name, plan in plans.items()
     }
-
-
-def _specs_of(wanted: StartOptions, homes: Homes) -> list[NodeSpec]:
-    """Return what each node of a group is started with."""
-    specs = [wanted.spec(node, home) for node, home in homes.places.items()]
-    return [
-        replace(spec, machine=homes.machine, directory=homes.directories.get(spec.node_id, spec.directory))
-        for spec in specs
-    ]
 
 
 def hosts_for(specs: Iterable[NodeSpec]) -> list[list[NodeSpec]]:
@@ -103,36 +95,40 @@ def hosts_for(specs: Iterable[NodeSpec]) -> list[list[NodeSpec]]:
     return hosts
 
 
-def end_begun(groups: Iterable[Begun]) -> None:
-    """End the nodes of groups that were not started after all."""
-    side_by_side(end_actor, [group.cluster.actor(node) for group in groups for node in group.cluster.nodes])
+def abort(launches: Iterable[Launch]) -> None:
+    """End the nodes of groups that are not started after all."""
+    with own_deadline():
+        side_by_side(end_actor, [each.cluster.actor(node) for each in launches for node in each.cluster.nodes])
 
 
-def finish(wanted: StartOptions, begun: Begun, deadline: float) -> Cluster:
+def finish(launched: Launch) -> Cluster:
     """Found the group, or resume it if it was founded before. If that fails, end its actors."""
-    cluster, homes = begun.cluster, begun.homes
+    cluster, plan, options = launched.cluster, launched.plan, launched.plan.options
     try:
-        reports = _first_reports(cluster, homes, deadline)
+        reports = _first_reports(cluster, plan)
         used = [report.directory for report in reports.values() if report.identity is not None]
-        if wanted.plant is not None and used:
+        if options.plant is not None and used:
             raise in_use(", ".join(used))
-        is_old = homes.origin is Origin.RESUMED or any(map(_is_sealed, reports.values()))
-        lost = (_resume if is_old else _found)(cluster, wanted, homes, reports, deadline)
+        is_new, lost = plan.is_new and not any(map(_is_sealed, reports.values())), {}
+        if is_new:
+            _found(cluster, options, reports)
+        else:
+            lost = _resume(cluster, plan, reports)
         here = [cluster.actor(node) for node in reports]
-        told = [here[0].campaign.remote(), *(actor.note_places.remote(homes.places) for actor in here)]
+        told = [here[0].campaign.remote(), *(actor.note_places.remote(plan.places) for actor in here)]
         gather(dict(enumerate(told)), 5.0)  # any of these may fail
-        stuck = wait_for_leader(cluster, seconds_left(deadline))
-        if is_old and stuck is None:
-            _dismiss_strangers(cluster, homes.absent)
+        stuck = wait_for_leader(cluster)
+        if not is_new and stuck is None:
+            _retire_strangers(cluster, plan.absent)
     except BaseException:
         with contextlib.suppress(Exception):
             cluster.shutdown()
         raise
-    places = {node: place for node, place in homes.places.items() if node in cluster.nodes}
-    origin = Origin.RESUMED if is_old else Origin.NEW
-    cluster.found = Found(origin, places, lost, homes.unfinished, wanted.data_dir, str(stuck or ""))
+    places = {node: place for node, place in plan.places.items() if node in cluster.nodes}
+    origin = Origin.NEW if is_new else Origin.RESUMED
+    cluster.found = Found(origin, places, lost, plan.unfinished, options.data_dir, str(stuck or ""))
     if not lost:  # else a warning reports everything
-        announce(f"{wanted.name!r}: {cluster.found}")
+        announce(f"{options.name!r}: {cluster.found}")
     return cluster
 
 
@@ -140,40 +136,34 @@ def _is_sealed(report: NodeReport) -> bool:
     return report.identity is not None and report.identity.sealed
 
 
-def _found(
-    cluster: Cluster, wanted: StartOptions, homes: Homes, reports: Mapping[NodeId, NodeReport], deadline: float
-) -> dict[NodeId, str]:
-    """Found the group: no node is sealed before all have their identities, and equal objects. Returns nothing."""
-    voters = tuple(range(1, wanted.nodes + 1))
-    witnesses = voters[wanted.nodes - wanted.witnesses :]
+def _found(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId, NodeReport]) -> None:
+    """Found the group: no node is sealed before all have their identities, and equal objects."""
+    voters = tuple(range(1, options.nodes + 1))
+    witnesses = voters[options.nodes - options.witnesses :]
     begun = (report.identity.cluster_id for report in reports.values() if report.identity is not None)
     cluster_id = next(begun, None) or new_cluster_id()
-    is_planted = wanted.plant is not None
-    formatted = _on_every_node(cluster, voters, "format", deadline, cluster_id, voters, witnesses, is_planted)
+    formatted = _on_every_node(cluster, voters, "format", cluster_id, voters, witnesses, options.plant is not None)
     for report in formatted.values():
         if report.error is not None:
             raise report.error
-    if wanted.plant is not None:
-        wanted.plant(cluster, deadline)
-    elif wanted.settings.digest_entries and len({report.initial for report in formatted.values()}) > 1:
+    if options.plant is not None:
+        options.plant(cluster)
+    elif options.settings.digest_entries and len({report.initial for report in formatted.values()}) > 1:
         raise BadConfiguration(
-            f"{wanted.founding.name}.__init__ is not deterministic: the nodes have created objects that differ, so the "
-            "group was not founded. Let __init__ depend only on its arguments, and pass times, random numbers and ids "
-            "in args or kwargs"
+            f"{options.founding.name}.__init__ is not deterministic: the nodes have created objects that differ, so "
+            "the group was not founded. Let __init__ depend only on its arguments, and pass times, random numbers and "
+            "ids in args or kwargs"
         )
-    _on_every_node(cluster, voters, "seal", deadline)
-    return {}
+    _on_every_node(cluster, voters, "seal")
 
 
-def _resume(
-    cluster: Cluster, wanted: StartOptions, homes: Homes, reports: Mapping[NodeId, NodeReport], deadline: float
-) -> dict[NodeId, str]:
+def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeReport]) -> dict[NodeId, str]:
     """Resume the group. Returns the voters that do not start, and why.
 
     Raises LostDisk if only the machines have seen its disks: it must never be founded again over missing ones.
     """
     if not any(map(_is_sealed, reports.values())):
-        reasons = homes.absent | {
+        reasons = plan.absent | {
             node: f"its directory {report.directory} "
             f"{f'cannot be used ({report.error})' if report.error else 'is empty'}"
             for node, report in reports.items()
@@ -184,29 +174,24 @@ def _resume(
         )
     formatted = [node for node, report in reports.items() if report.state is NodeState.FORMATTED]
     # The founding was interrupted between two of them. Others have not finished joining, and stay as they are.
-    founders = [node for node in formatted if (identity := reports[node].identity) and identity.voters]
-    if founders:
-        reports = {**reports, **_on_every_node(cluster, founders, "seal", deadline)}
-    return _check_disks(cluster, wanted.nodes, reports, homes.absent, homes.aside)
+    unsealed = [node for node in formatted if (identity := reports[node].identity) and identity.voters]
+    reports = {**reports, **_on_every_node(cluster, unsealed, "seal")}
+    return _check_disks(cluster.name, plan.options.nodes, reports, plan.absent, plan.aside)
 
 
-def _dismiss_strangers(cluster: Cluster, absent: Collection[NodeId]) -> None:
+@own_deadline()
+def _retire_strangers(cluster: Cluster, absent: Collection[NodeId]) -> None:
     """End the actors of nodes that were removed while they were down, or whose joining was interrupted."""
-    members = set(cluster.configuration().members())
-    strangers = set(cluster.nodes) - members
-    gather({node: cluster.actor(node).retire.remote() for node in strangers if node not in absent}, 5.0)
-    for node in strangers:
-        Members(cluster).end(node, ask=node not in absent)
+    configuration = cluster.configuration()
+    for node in cluster.nodes:
+        if not configuration.has_member(node):
+            members.retire(cluster, node, ask=node not in absent)
 
 
-def _on_every_node(
-    cluster: Cluster, nodes: Sequence[NodeId], step: str, deadline: float, *arguments: Any
-) -> dict[NodeId, NodeReport]:
+def _on_every_node(cluster: Cluster, nodes: Sequence[NodeId], step: str, *arguments: Any) -> dict[NodeId, NodeReport]:
     """Carry out one step of founding a group on all ``nodes``. Repeating a step changes nothing."""
-    calls = {node: getattr(cluster.actor(node), step).remote(*arguments) for node in nodes}
-    answers = gather(calls, seconds_left(deadline))
-    failed = {node: str(answer) for node, answer in answers.items() if isinstance(answer, Exception)}
-    if failed:
+    answers = gather({node: getattr(cluster.actor(node), step).remote(*arguments) for node in nodes})
+    if failed := failures(answers):
         raise NoQuorum(
             f"{cluster.name!r} could not be founded, because some nodes do not answer: {listed(failed)}. Start it "
             "again: it continues from here"
@@ -216,7 +201,7 @@ def _on_every_node(
 
 
 def _check_disks(
-    cluster: Cluster,
+    group: str,
     nodes: int,
     reports: Mapping[NodeId, NodeReport],
     absent: Mapping[NodeId, str],
@@ -226,12 +211,11 @@ def _check_disks(
 
     Raises LostDisk, NoQuorum.
     """
-    founders = {voter for report in reports.values() if report.identity for voter in report.identity.voters}
-    up, newest = running(reports), newest_log(reports)
-    configuration = newest.configuration if newest is not None else Configuration(voters=tuple(sorted(founders)))
+    up, newest, first = running(reports), newest_log(reports), founders(reports)
+    configuration = newest.configuration if newest is not None else Configuration(voters=tuple(sorted(first)))
     voters = configuration.all_voters()
-    if nodes not in (len(founders), len(voters)):
-        raise _other_size(cluster.name, len(voters), nodes)
+    if nodes not in (len(first), len(voters)):
+        raise _other_size(group, len(voters), nodes)
     lost = {node: reason for node, reason in absent.items() if node in voters}
     for node, report in reports.items():
         if node in voters and node not in up:
@@ -250,7 +234,7 @@ def _check_disks(
             reasons += ". If such a node was started with another directory=, put a link to that in this place"
         error = LostDisk if blank else NoQuorum
         raise error(
-            f"{cluster.name!r} cannot resume without a majority of its disks: {reasons}. Bring them back and start it "
+            f"{group!r} cannot resume without a majority of its disks: {reasons}. Bring them back and start it "
             "again; if they are lost for good, `rayraft recover` continues from those that are left"
         )
     return lost
@@ -287,13 +271,12 @@ def _raise_wrong(group: str, reports: Iterable[NodeReport]) -> None:
         raise failed[0]
 
 
-def _first_reports(cluster: Cluster, homes: Homes, deadline: float) -> dict[NodeId, NodeReport]:
+def _first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, NodeReport]:
     """Wait until all new actors have started, except on machines that are away, and return what they report."""
-    here = [node for node in cluster.nodes if node not in homes.absent]
-    answers = gather({node: cluster.actor(node).report.remote() for node in here}, seconds_left(deadline))
-    failed = {node: str(answer) for node, answer in answers.items() if isinstance(answer, Exception)}
-    if failed:
-        check_installed(home for node, home in homes.places.items() if isinstance(answers.get(node), ActorDiedError))
+    here = [node for node in cluster.nodes if node not in plan.absent]
+    answers = gather({node: cluster.actor(node).report.remote() for node in here})
+    if failed := failures(answers):
+        check_installed(home for node, home in plan.places.items() if isinstance(answers.get(node), ActorDiedError))
         raise NoQuorum(
             f"some nodes of {cluster.name!r} did not start in time: {listed(failed)}. If their machines are slow or "
             "overloaded, pass a larger start_timeout_s"

@@ -1,0 +1,285 @@
+"""Where the nodes of a group that does not run have to start, by what its machines have stored.
+
+This decides whether `start` founds the group or resumes it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import ray
+
+from rayraft.errors import BadConfiguration, DirectoryInUse, NoQuorum, NotEnoughMachines, WrongDirectory
+from rayraft.raft.types import NodeId
+from rayraft.ray.founding import check_founding, founding_machine
+from rayraft.ray.ground import IN_CONTAINER, Ground, is_in_job
+from rayraft.ray.names import is_shard, whole_of
+from rayraft.ray.notices import warn_once
+from rayraft.ray.operate.actors import listed, spec_like
+from rayraft.ray.operate.deadlines import poll, seconds_left
+from rayraft.ray.operate.start_options import StartOptions
+from rayraft.ray.placement import Machine, Place, plan
+from rayraft.ray.session import is_own_ray, session_name
+from rayraft.ray.settings import bad_size
+from rayraft.ray.spec import NodeSpec
+from rayraft.ray.survey import Disk, DiskKind, Survey, alive_machines, survey
+from rayraft.storage.identity import Identity
+
+RELEASE_SECONDS = 5.0  # for the processes of a Ray cluster that has just ended to release their disks
+
+
+@dataclass(frozen=True, slots=True)
+class StartPlan:
+    """Which nodes to start, and where."""
+
+    options: StartOptions
+    is_new: bool  # the group is to be founded: no disk shows that it was
+    specs: list[NodeSpec]
+    absent: dict[NodeId, str]  # the nodes that do not start now, and why
+    unfinished: dict[NodeId, str]  # the directories of nodes that never became members, and are not started
+    aside: Mapping[NodeId, str]  # see `Answer`
+
+    @property
+    def places(self) -> dict[NodeId, Place]:
+        return {spec.node_id: spec.home for spec in self.specs}
+
+
+def survey_disks(options: StartOptions) -> Survey:
+    """Ask the machines what they have stored of the group.
+
+    Raises DirectoryInUse if another Ray cluster runs it, and NoQuorum.
+    """
+    session, name = session_name(), options.name
+    for _ in poll(RELEASE_SECONDS, pause=0.5):
+        found = survey(options.data_dir, alive_machines(options.template.placement.label), seconds_left())
+        own = [disk for disk in found.all_of(DiskKind.MEMBER) if disk.identity and disk.identity.group == name]
+        held = [(disk.directory, disk.holder.address) for disk in own if disk.holder and disk.holder.session != session]
+        if not session or not held:
+            return found
+    directory, address = held[0]
+    raise DirectoryInUse(
+        f"{name!r} runs already, in another Ray cluster, at {address}, which uses {directory}: "
+        f'use it from here with ray.init(address="{address}") and then rayraft.connect({name!r}), or end it there '
+        f"with `rayraft shutdown {name} --address {address}`, and start it again"
+    )
+
+
+def plan_start(options: StartOptions, found: Survey) -> StartPlan:
+    """Decide by the disks whether to found or resume the group, and where its nodes start.
+
+    Raises WrongDirectory, BadConfiguration, NotEnoughMachines, and NoQuorum.
+    """
+    if is_shard(options.name) and found.in_whole:
+        raise is_whole(whole_of(options.name))
+    _check_owner(options, found)
+    planned = (_plan_resuming if found.best_of(DiskKind.MEMBER) else _plan_founding)(options, found)
+    used = {place: found.answers[place].ground for place in planned.places.values() if place in found.answers}
+    _warn_of_ground(options, used)
+    return planned
+
+
+def is_whole(name: str) -> BadConfiguration:
+    return BadConfiguration(
+        f"{name!r} is one group: start it without shards=. To spread it, write a backup, and restore that with "
+        "shards=, under another name and data_dir"
+    )
+
+
+def in_use(directories: str) -> WrongDirectory:
+    return WrongDirectory(
+        f"a backup can only be restored to empty directories, and these are in use: {directories}. Choose another "
+        "data_dir; or empty them on every machine, if they are left from a restore that was interrupted"
+    )
+
+
+def _check_owner(options: StartOptions, found: Survey) -> None:
+    """Raise WrongDirectory if a directory belongs to a group of another name."""
+    for disk in found.all_of(DiskKind.UNFINISHED, DiskKind.FOUNDING, DiskKind.MEMBER):
+        identity = disk.identity
+        if identity is not None and identity.group != options.name:
+            owner, name = whole_of(identity.group), whole_of(options.name)
+            raise WrongDirectory(
+                f"{disk.directory} belongs to node {identity.node_id} of the group {identity.group!r}, not to "
+                f"{options.name!r}, and a group keeps its name: start it with name={owner!r}, or choose another "
+                f"data_dir for a new group. To copy it under another name, while {owner!r} runs: "
+                f'rayraft.connect({owner!r}).cluster.backup("FILE"), then rayraft.restore("FILE", name={name!r}, '
+                "data_dir=...), with an empty directory"
+            )
+
+
+def _founding_class(options: StartOptions, found: Survey) -> bytes:
+    """Check the class that `start` was given, unless the group may have been upgraded to another one. Return it.
+
+    If only some nodes have kept the founding class, and it is another one, return that. Raises BadConfiguration.
+    """
+    disks = found.all_of(DiskKind.MEMBER)
+    founded = [disk.identity.founding for disk in disks if disk.identity and disk.identity.founding]
+    is_upgraded = any(disk.keeps_class for disk in found.all_of(DiskKind.MEMBER, DiskKind.REMOVED))
+    if is_upgraded or check_founding(options.name, options.founding, founded):
+        return options.template.machine
+    for disk in disks:
+        if disk.identity and disk.identity.founding and disk.identity.founding.kept:
+            task = ray.remote(num_cpus=0)(founding_machine).options(**disk.place.options())
+            machine: bytes | None = ray.get(task.remote(disk.directory), timeout=seconds_left())
+            if machine is not None:
+                return machine
+    raise NoQuorum(f"the class of {options.name!r} was kept by a node that is away by now: start it again")
+
+
+def _plan_founding(options: StartOptions, found: Survey) -> StartPlan:
+    """Place the nodes of a group that is to be founded. An earlier attempt may have been interrupted."""
+    if is_in_job(options.data_dir):
+        raise BadConfiguration(
+            f"data_dir is {options.data_dir}, in the working_dir of a Ray job: Ray creates a new folder for every "
+            "version of the code, so the next job would start without data. Choose a permanent directory, with its "
+            f'absolute path, as in data_dir="/var/lib/rayraft/{options.name}"'
+        )
+    if options.nodes % 2 == 0:
+        raise bad_size(options.nodes)
+    begun = _identities(found)
+    for identity in begun.values():
+        if len(identity.voters) != options.nodes:
+            raise BadConfiguration(
+                f"founding {options.name!r} with {len(identity.voters)} nodes was interrupted: start it with "
+                f"nodes={len(identity.voters)}, or remove {options.data_dir} on its machines, which contains no "
+                "data yet"
+            )
+    founders = range(1, options.nodes + 1)
+    leftovers = {
+        disk.node: f"its directory {disk.directory} is a leftover, move it out of the data_dir"
+        for disk in found.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)
+        if disk.node in founders
+    }
+    if leftovers:
+        raise NoQuorum(f"{options.name!r} cannot be founded: {listed(leftovers)}")
+    places = settle(options.template, sorted(begun), found, {})
+    rest = [node for node in founders if node not in places]
+    places |= plan(options.name, rest, found.machines, options.template.placement, places)
+    specs = [spec_like(options.template, node, places[node]) for node in founders]
+    return StartPlan(options, True, specs, {}, _unfinished(found, founders), {})
+
+
+def _plan_resuming(options: StartOptions, found: Survey) -> StartPlan:
+    """Place the nodes of a group that was founded before: each one where its disk is."""
+    if options.plant is not None:
+        raise in_use(options.data_dir)
+    template = replace(options.template, machine=_founding_class(options, found))
+    identities, recorded = _identities(found), found.recorded()
+    directories = {(disk.node, disk.place): disk.directory for disk in reversed(found.best)}
+    founders = {voter for identity in identities.values() for voter in identity.voters}
+    out = {disk.node for disk in found.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)}
+    # These live on a machine where no directory of theirs was found. There may be a leftover on another one.
+    unseen = {node for node, place in recorded.items() if (node, place) not in directories}
+    nodes = sorted((founders | identities.keys()) - out | unseen)
+    places = settle(template, nodes, found, recorded)
+    absent = {node: "no disk of it was found, and no machine is free" for node in nodes if node not in places}
+    specs = []
+    for node, place in places.items():
+        spec = spec_like(template, node, place)
+        spec = replace(spec, directory=directories.get((node, place), spec.directory))  # it may have another's name
+        if not any(machine.is_at(place) for machine in found.machines):
+            absent[node] = f"its machine {place} is away"
+        elif (tenant := _tenant(found, spec)) != node:
+            absent[node] = f"its disk is gone: {spec.directory} contains that of node {tenant}"
+            continue
+        specs.append(spec)
+    return StartPlan(options, False, specs, absent, _unfinished(found, nodes), found.aside)
+
+
+def _tenant(found: Survey, spec: NodeSpec) -> NodeId:
+    """Return the node whose disk is in the directory of ``spec``; the node of ``spec`` if there is none."""
+    there = [disk for disk in found.disks if disk.place == spec.home and disk.identity is not None]
+    return next((disk.node for disk in there if spec.directory in (disk.directory, *disk.also)), spec.node_id)
+
+
+def _unfinished(found: Survey, nodes: Collection[NodeId]) -> dict[NodeId, str]:
+    """Return the directories of nodes whose joining was interrupted, except for ``nodes``, which start."""
+    return {disk.node: disk.directory for disk in found.best_of(DiskKind.UNFINISHED) if disk.node not in nodes}
+
+
+def _identities(found: Survey) -> dict[NodeId, Identity]:
+    """Return the identities of the nodes that may start. Raises WrongDirectory unless they are of one group."""
+    disks = found.best_of(DiskKind.FOUNDING, DiskKind.MEMBER)
+    identities = {disk.node: disk.identity for disk in disks if disk.identity is not None}
+    clusters = {identity.cluster_id for identity in identities.values()}
+    if len(clusters) > 1:
+        each = ", ".join(f"node {node}: cluster {identity.cluster_id}" for node, identity in identities.items())
+        raise WrongDirectory(
+            f"the data directories belong to different groups of the same name ({each}): keep those of the group "
+            "that you want, whose logs were probably written last, and move the others out of the data_dir"
+        )
+    return identities
+
+
+def settle(
+    template: NodeSpec, nodes: Sequence[NodeId], found: Survey, recorded: Mapping[NodeId, Place]
+) -> dict[NodeId, Place]:
+    """Return the places of nodes that were started before: each one where its disk is.
+
+    A directory that several machines see is on a file system that they share. A node without a disk stays where it was
+    ``recorded``, whether that machine is up or away. A node that was never recorded gets a free machine, where it will
+    report that its disk is lost; it gets none if none is free.
+
+    Raises WrongDirectory if a node has two disks, or copies of one disk, unless it is recorded on which machine the
+    node lives: an old copy lacks what its node has promised since.
+    """
+    usable = found.best_of(DiskKind.UNREADABLE, DiskKind.FOUNDING, DiskKind.MEMBER)
+    homes: dict[NodeId, Place] = {}
+    choices: dict[NodeId, list[Machine]] = {}
+    for node in nodes:
+        disks, home = [disk for disk in usable if disk.node == node], recorded.get(node)
+        if len({disk.identity.disk_id for disk in disks if disk.identity is not None}) > 1:
+            raise _differ(template.group, node, disks, home)
+        seen_by = [machine for machine in found.machines if any(disk.place == machine.place for disk in disks)]
+        at_home = {machine.place for machine in seen_by if home is not None and machine.is_at(home)}
+        if at_home:
+            disks = [disk for disk in disks if disk.place in at_home]
+        if len({disk.file for disk in disks} - {0}) > 1:
+            raise _differ(template.group, node, disks, home)
+        if home is not None and (at_home or not seen_by):
+            homes[node] = home
+        elif len(seen_by) == 1:
+            homes[node] = seen_by[0].place
+        else:
+            choices[node] = seen_by or found.machines
+    for node, machines in choices.items():
+        with contextlib.suppress(NotEnoughMachines):
+            homes |= plan(template.group, [node], machines, template.placement, homes)
+    return homes
+
+
+def _differ(group: str, node: NodeId, disks: Iterable[Disk], home: Place | None) -> WrongDirectory:
+    disks = sorted(disks, key=lambda disk: (disk.place.value, disk.directory))
+    machines = list(dict.fromkeys(str(disk.place) for disk in disks))
+    several = f"a directory on several machines ({', '.join(machines)})"
+    has = several if len(machines) > 1 else f"several directories on machine {machines[0]}"
+    directories = ", ".join(dict.fromkeys(disk.directory for disk in disks))
+    remembered = f"the group's disks remember that it lives on {home}; " if home is not None else ""
+    return WrongDirectory(
+        f"node {node} of {group!r} has {has}, which differ: only one is right, the others are copies or leftovers "
+        f"({directories}). Move those out of the data_dir: {remembered}the log of the right one was written last "
+        "(compare the times of the files in it)"
+    )
+
+
+def _warn_of_ground(options: StartOptions, grounds: Mapping[Place, Ground]) -> None:
+    known = {"", IN_CONTAINER} if is_own_ray() else {""}  # who starts a Ray for one program is trying something
+    for reason in sorted({ground.volatile for ground in grounds.values()} - known):
+        warn_once(
+            reason,
+            f"{options.name!r} keeps its data in {options.data_dir}, which is not permanent "
+            f"({_where(reason, grounds)}): {reason}. Choose another data_dir for data that you want to keep",
+        )
+    for directory in sorted({ground.writable for ground in grounds.values()} - {""}):
+        warn_once(
+            directory,
+            f"other users can write to {directory} ({_where(directory, grounds)}), and the nodes of {options.name!r} "
+            f"run code from there: protect it with `chmod -R go-w {directory}`",
+        )
+
+
+def _where(said: str, grounds: Mapping[Place, Ground]) -> str:
+    places = [str(place) for place, ground in grounds.items() if said in (ground.volatile, ground.writable)]
+    return f"on {', '.join(sorted(places))}"
