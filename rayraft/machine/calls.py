@@ -19,7 +19,8 @@ import msgspec
 from rayraft import errors
 from rayraft.errors import BadCall, CommandFailed, RayraftError
 from rayraft.machine.arguments import PLAIN, PROTOCOL, cannot_travel, is_flat, pickled, seal
-from rayraft.machine.code.border import Name, loads_call, loads_result
+from rayraft.machine.code.border import loads_call, loads_result
+from rayraft.machine.code.former import Name
 from rayraft.machine.sealed import Sealed
 
 _SENT = PLAIN | {Sealed}

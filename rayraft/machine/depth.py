@@ -27,16 +27,19 @@ PER_CALL = 2048  # bytes of the stack, at most, that one call takes
 # 1,000 to 10,000 objects into each other, however large the stack is.
 ON_THE_HEAP = sys.version_info >= (3, 12)
 DEEPEST = 50_000_000  # calls that take no stack: the memory ends before
+PROTOCOL = cloudpickle.DEFAULT_PROTOCOL
+_PLAIN = {bool, bytes, dict, float, int, list, set, str, tuple, type(None)}
+_NO_DATA = (type, FunctionType, BuiltinFunctionType, ModuleType)
 _one_at_a_time = threading.Lock()
 _here = threading.local()
 
 
-def _forget() -> None:
+def _renew_lock() -> None:
     global _one_at_a_time
     _one_at_a_time = threading.Lock()  # a thread that is not in this copy of the process may have had it
 
 
-os.register_at_fork(after_in_child=_forget)
+os.register_at_fork(after_in_child=_renew_lock)
 
 
 def is_too_deep(error: BaseException) -> bool:
@@ -110,9 +113,8 @@ class _DeepPickler(pickle._Pickler):
         def save_reduce(*reduced: Any, obj: Any = None) -> None:
             pickle._Pickler.save_reduce(self, *reduced, obj=obj)  # type: ignore[attr-defined]
 
-        self.save_reduce = (
-            save_reduce  # a call of a method with *arguments would take stack, one of a function does not
-        )
+        # A call of a method with *arguments would take stack, one of a function does not.
+        self.save_reduce = save_reduce
 
     def reducer_override(self, obj: Any) -> Any:
         return NotImplemented if type(obj) in _PLAIN else self._reduce(obj)
@@ -142,8 +144,3 @@ def make_room() -> None:
         limit = int(str(error).partition("recursion depth ")[2].partition(":")[0]) + ROOM
     if limit != sys.getrecursionlimit():  # setting it visits all threads, and a node has many
         sys.setrecursionlimit(limit)
-
-
-PROTOCOL = cloudpickle.DEFAULT_PROTOCOL
-_PLAIN = {bool, bytes, dict, float, int, list, set, str, tuple, type(None)}
-_NO_DATA = (type, FunctionType, BuiltinFunctionType, ModuleType)

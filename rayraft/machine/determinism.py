@@ -7,6 +7,7 @@ environment variables, and values that a global variable has kept from earlier c
 
 from __future__ import annotations
 
+import inspect
 import io
 import os
 import pickle
@@ -17,38 +18,34 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from types import FunctionType
 from typing import Any, NamedTuple, TypeAlias
 
 import cloudpickle
 import msgspec
 
-from rayraft.errors import CommandFailed, StateDiverged
-from rayraft.machine.calls import decode_call, encode_call
+from rayraft.errors import BadCall, CommandFailed, StateDiverged
+from rayraft.machine.calls import Call, decode_call, encode_call
 from rayraft.machine.code.class_state import ClassState, explain
 from rayraft.machine.code.classes import unpack_class
-from rayraft.machine.depth import saved
+from rayraft.machine.depth import make_room, saved
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.moment import MOMENT
 from rayraft.machine.objects import UPGRADE, ObjectMachine
-from rayraft.machine.planned import planned_calls
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
     NEW_SESSION,
     CommandBatch,
     decode_batch,
     encode_batch,
-    encode_opening,
-    encode_request,
+    encode_due,
     pack,
     request_commands,
     request_header,
-    session_id,
 )
 from rayraft.raft.types import Entry, EntryKind
 
 PARTS = 32  # digests per pass: each pass searches one such part of the log, where the pass before found a difference
-TTL = 1 << 40  # of the session that makes the calls, in milliseconds
-Call: TypeAlias = "tuple[str, Sequence[Any]] | tuple[str, Sequence[Any], dict[str, Any]]"
+WrittenCall: TypeAlias = "tuple[str, Sequence[Any]] | tuple[str, Sequence[Any], dict[str, Any]]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +60,7 @@ class ReplayWork(NamedTuple):
     """The work of two processes."""
 
     path: list[str]
-    machine: bytes  # cloudpickle of (class, args, kwargs)
+    founding: bytes  # cloudpickle of (class, args, kwargs)
     evidence: Evidence
     span: tuple[int, int, int]  # from and to which command the states are compared, and after how many each
 
@@ -109,101 +106,6 @@ def first_difference(founding: bytes, evidence: Evidence, *, timeout_s: float = 
     return None
 
 
-def check_determinism(
-    machine: type, calls: Sequence[Call], *, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
-) -> None:
-    """Check in your own tests that a class is deterministic: make the same ``calls`` in two fresh processes.
-
-    Each call is (name, args) or (name, args, kwargs). Raises StateDiverged when the two objects differ, and names the
-    first command after which they do (or ``__init__``); also when a query changes the object, when commands keep state
-    in the class, and when the object is different after it was saved and restored, as snapshots do it. Raises BadCall
-    for a call that cannot be made: there is no such method, or it takes other arguments.
-    """
-    methods = marked_methods(machine)
-    planned = planned_calls(machine, methods, calls)
-    log = _log_of(planned, {name for name, mark in methods.items() if mark.is_command})
-    found = first_difference(cloudpickle.dumps((machine, tuple(args), kwargs or {})), Evidence(b"", log.entries))
-    if found is not None:
-        what, then = f"{machine.__name__}.__init__", "made the object"
-        if found.step:
-            number = log.commands[found.step - 1]
-            what, then = f"call {number} of {len(planned)}, {found.call},", "made the same calls"
-        raise StateDiverged(
-            f"{what} is not deterministic: two processes that {then} have different states after it. It may depend "
-            "only on the state and its arguments: pass times, random numbers and ids as arguments, and go through sets "
-            "in sorted order"
-        )
-    of_the_class = ClassState(machine)
-    try:
-        with_it = _check_here(ObjectMachine(machine, args, kwargs), log)
-        changed = {name for _, name in of_the_class.changed()}
-        of_the_class.replace({})
-        if changed:  # a cache may be there, so make the calls without it: answers and state must be the same
-            anew, answers = ReplicatedMachine(ObjectMachine(machine, args, kwargs)), []
-            for entry in log.entries:
-                answers.append(anew.apply(entry))
-                of_the_class.replace({})
-            if (answers, anew.machine.digest()) != with_it:
-                kept = {name: value for name, value in of_the_class.originals.items() if name in changed}
-                raise StateDiverged(explain(machine, kept))
-    finally:
-        of_the_class.replace({})  # the caller's process stays as it was
-        MOMENT.time = None
-
-
-class _Log(NamedTuple):
-    """Calls as a group would get them: commands in the entries of a log, queries in between."""
-
-    entries: list[Entry]
-    queries: dict[int, list[bytes]]  # by the index of the entry after which they are made
-    commands: list[int]  # which of the calls are commands, counted from 1
-
-
-def _log_of(calls: Iterable[tuple[str, tuple[Any, ...], dict[str, Any]]], commands: Collection[str]) -> _Log:
-    opening = encode_opening(1, TTL)
-    requests, session = [opening], session_id(request_header(opening).number, index=1, place=0)
-    numbers: list[int] = []
-    queries: dict[int, list[bytes]] = {}
-    for number, (method, args, kwargs) in enumerate(calls, 1):
-        call = encode_call(method, args, kwargs)
-        if method in commands:
-            requests.append(encode_request(session, len(numbers) + 1, len(numbers), [call]))
-            numbers.append(number)
-        else:
-            queries.setdefault(len(requests), []).append(call)
-    entries = [
-        Entry(index, 1, EntryKind.COMMAND, encode_batch(CommandBatch(index * 1000, [request])))
-        for index, request in enumerate(requests, 1)
-    ]
-    return _Log(entries, queries, numbers)
-
-
-def _check_here(machine: ObjectMachine, log: _Log) -> tuple[list[Any], bytes]:
-    """Check that queries change nothing, and that the object is the same after it was saved and restored.
-
-    Return the answers, and a hash of the state.
-    """
-    replicated, limit, answers = ReplicatedMachine(machine), sys.getrecursionlimit(), []
-    for entry in log.entries:
-        answers.append(replicated.apply(entry))
-        for query in log.queries.get(entry.index, ()):
-            found = machine.guard.changed_by([pack([query])]) if machine.guard is not None else {}
-            if changed := [name for names in found.values() for name in names]:
-                raise StateDiverged(
-                    f"the query {describe(query)} changed the object ({', '.join(changed)}). A query runs on one node "
-                    "only, so it must not change anything. Mark it with @rayraft.command, or let it work on a copy"
-                )
-    sys.setrecursionlimit(limit)  # `apply` sets it, and this is the process of the caller
-    before = machine.digest()
-    machine.restore(io.BytesIO(saved(machine.save)))
-    if machine.digest() != before:
-        raise StateDiverged(
-            "the object is different after it was saved and restored, as snapshots do it. Look at what its "
-            "__getstate__ leaves out, and for an attribute that is not equal once it was pickled and unpickled"
-        )
-    return answers, before
-
-
 def _count(entry: Entry) -> int:
     """Return how many commands an entry has; some may be repeats."""
     if entry.kind is not EntryKind.COMMAND or not entry.data:
@@ -213,9 +115,6 @@ def _count(entry: Entry) -> int:
         with suppress(msgspec.DecodeError):  # it was answered as malformed
             count += len(request_commands(request)) if request_header(request).session != NEW_SESSION else 0
     return count
-
-
-# --- the two processes ------------------------------------------------------------------------------------------------
 
 
 def _replay_twice(work: ReplayWork, timeout_s: float) -> list[tuple[ReplayedState, ReplayedState]]:
@@ -246,13 +145,13 @@ def _replay_twice(work: ReplayWork, timeout_s: float) -> list[tuple[ReplayedStat
     return list(zip(*states, strict=True))
 
 
-def _start(place: int) -> subprocess.Popen[bytes]:
+def _start(number: int) -> subprocess.Popen[bytes]:
     path = os.pathsep.join(filter(None, sys.path))
     return subprocess.Popen(
-        [sys.executable, "-m", "rayraft.machine.replay", str(place)],
+        [sys.executable, "-m", "rayraft.machine.replay", str(number)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        env={**os.environ, "PYTHONHASHSEED": str(place + 1), "PYTHONPATH": path},
+        env={**os.environ, "PYTHONHASHSEED": str(number + 1), "PYTHONPATH": path},
     )
 
 
@@ -272,3 +171,118 @@ def _short(value: Any, limit: int = 80) -> str:
     except Exception:
         text = object.__repr__(value)
     return text if len(text) <= limit else text[: limit - 1] + "…"
+
+
+# --- in the tests of a user -------------------------------------------------------------------------------------------
+
+
+def check_determinism(
+    machine: type, calls: Sequence[WrittenCall], *, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+) -> None:
+    """Check in your own tests that a class is deterministic: make the same ``calls`` in two fresh processes.
+
+    Each call is (name, args) or (name, args, kwargs). Raises StateDiverged when the two objects differ, and names the
+    first command after which they do (or ``__init__``); also when a query changes the object, when commands keep state
+    in the class, and when the object is different after it was saved and restored, as snapshots do it. Raises BadCall
+    for a call that cannot be made: there is no such method, or it takes other arguments.
+    """
+    marks = marked_methods(machine)
+    planned = _parse_calls(machine, marks, calls)
+    commands = {number: encode_call(*call) for number, call in enumerate(planned, 1) if marks[call.method].is_command}
+    entries = [_entry(number, command) for number, command in commands.items()]
+    found = first_difference(cloudpickle.dumps((machine, tuple(args), kwargs or {})), Evidence(b"", entries))
+    if found is not None:
+        what, then = f"{machine.__name__}.__init__", "made the object"
+        if found.step:
+            what, then = f"call {found.index} of {len(planned)}, {found.call},", "made the same calls"
+        raise StateDiverged(
+            f"{what} is not deterministic: two processes that {then} have different states after it. It may depend "
+            "only on the state and its arguments: pass times, random numbers and ids as arguments, and go through sets "
+            "in sorted order"
+        )
+    class_state, limit = ClassState(machine), sys.getrecursionlimit()
+    try:
+        outcome = _check_here(ObjectMachine(machine, args, kwargs), planned)
+        changed = {name for _, name in class_state.changed()}
+        class_state.replace({})
+        if changed:  # a cache may be there, so make the calls without it: answers and state must be the same
+            anew, answers = ObjectMachine(machine, args, kwargs), []
+            for number, command in commands.items():
+                answers.append(_apply(anew, number, command))
+                class_state.replace({})
+            if (answers, anew.digest()) != outcome:
+                originals = {name: value for name, value in class_state.originals.items() if name in changed}
+                raise StateDiverged(explain(machine, originals))
+    finally:  # the caller's process stays as it was
+        sys.setrecursionlimit(limit)
+        class_state.replace({})
+        MOMENT.time = None
+
+
+def _entry(number: int, command: bytes) -> Entry:
+    """Return the entry of a call: its number is the index, and the time in seconds. It needs no session."""
+    return Entry(number, 1, EntryKind.COMMAND, encode_batch(CommandBatch(number * 1000, [encode_due([command])])))
+
+
+def _apply(machine: ObjectMachine, number: int, command: bytes) -> bytes:
+    """Run a command as a node does for its `_entry`, and return the answer."""
+    MOMENT.time, MOMENT.founded, MOMENT.opened = number * 1000, 0, False
+    make_room()
+    return machine.apply(pack([command]))
+
+
+def _check_here(machine: ObjectMachine, calls: list[Call]) -> tuple[list[bytes], bytes]:
+    """Check that queries change nothing, and that the object is the same after it was saved and restored.
+
+    Return the answers to the commands, and a hash of the state.
+    """
+    MOMENT.time, answers = 0, []
+    for number, call in enumerate(calls, 1):
+        encoded = encode_call(*call)
+        if machine.methods[call.method]:
+            answers.append(_apply(machine, number, encoded))
+        elif machine.guard is not None and (found := machine.guard.changed_by([pack([encoded])])):
+            raise StateDiverged(
+                f"the query {describe(encoded)} changed the object ({', '.join(found[call.method])}). A query runs on "
+                "one node only, so it must not change anything. Mark it with @rayraft.command, or let it work on a copy"
+            )
+    before = machine.digest()
+    machine.restore(io.BytesIO(saved(machine.save)))
+    if machine.digest() != before:
+        raise StateDiverged(
+            "the object is different after it was saved and restored, as snapshots do it. Look at what its "
+            "__getstate__ leaves out, and for an attribute that is not equal once it was pickled and unpickled"
+        )
+    return answers, before
+
+
+def _parse_calls(cls: type, methods: Collection[str], calls: Iterable[Any]) -> list[Call]:
+    """Return ``calls`` with their arguments. One with a mistake must not pass: BadCall shows how to write it."""
+    if isinstance(calls, str) or not isinstance(calls, Iterable):
+        raise BadCall(f"calls must be a list such as [{_written('method', ('argument',))}], not {calls!r}")
+    return [_parse_call(cls, methods, f"call {number}", call) for number, call in enumerate(calls, 1)]
+
+
+def _parse_call(cls: type, methods: Collection[str], which: str, call: Any) -> Call:
+    name, *rest = call if isinstance(call, (tuple, list)) and call else (call,)
+    if callable(name) and (known := getattr(name, "__name__", None)) in methods:
+        raise BadCall(f"{which} must name its method with a string: {known!r}, not {name!r}")
+    if not isinstance(name, str) or name not in methods:
+        raise BadCall(f"{which}: {cls.__name__} has no command or query {name!r}: use {', '.join(methods)}")
+    keywords = rest.pop() if len(rest) > 1 and isinstance(rest[-1], dict) else {}
+    if len(rest) != 1 or not isinstance(rest[0], (tuple, list)):
+        only_names = len(rest) == 1 and isinstance(rest[0], dict) and not keywords
+        meant = _written(name, (), rest[0]) if only_names else _written(name, tuple(rest), keywords)
+        raise BadCall(f"{which}, {call!r}, must have its arguments in a tuple. Write {meant}")
+    args = tuple(rest[0])
+    owner = (None,) if isinstance(inspect.getattr_static(cls, name), FunctionType) else ()
+    signature = inspect.signature(getattr(cls, name), follow_wrapped=False)
+    try:
+        signature.bind(*owner, *args, **keywords)
+    except TypeError as error:  # it would not even begin, so nothing would be checked
+        raise BadCall(f"{which}, {_written(name, args, keywords)}, does not fit {name}{signature}: {error}") from None
+    return Call(name, args, keywords)
+
+
+def _written(name: str, args: tuple[Any, ...], kwargs: dict[str, Any] | None = None) -> str:
+    return f'("{name}", {args!r}, {kwargs!r})' if kwargs else f'("{name}", {args!r})'

@@ -9,8 +9,8 @@ from typing import Any
 
 import cloudpickle
 
-from rayraft.machine.caches import cached_names
 from rayraft.machine.depth import with_room
+from rayraft.machine.state import cached_names
 
 _SIZE = 16
 _BY_NAME = (type, FunctionType, BuiltinFunctionType)

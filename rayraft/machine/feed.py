@@ -123,18 +123,8 @@ class Feed:
 
     def since(self, after: int) -> list[Numbered]:
         """Return the events after number ``after``. This takes as long as there are such events."""
-        found: list[Numbered] = []
-        number = self.last
-        for topic, data in reversed(self.events):
-            if number <= after:
-                break
-            found.append((number, topic, data))
-            number -= 1
-        found.reverse()
-        return found
-
-    def dump(self) -> tuple[int, list[Event]]:
-        return self.last, list(self.events)
+        newest = zip(range(self.last, after, -1), reversed(self.events), strict=False)
+        return [(number, topic, data) for number, (topic, data) in newest][::-1]
 
     def load(self, last: int, events: list[Event], old: dict[int, bytes]) -> None:
         self.last, self.events, self.old = last, deque(events), dict(old)

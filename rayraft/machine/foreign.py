@@ -57,7 +57,7 @@ class Foreign:
         return hash(self.key)
 
     def __repr__(self) -> str:
-        return f"<{self._what()}, kept closed>"
+        return f"<{self._class().what}, kept closed>"
 
     def __getattr__(self, name: str) -> Any:
         """Let code that has got this in place of the object use it, where that is possible."""
@@ -65,26 +65,21 @@ class Foreign:
             raise AttributeError(name)
         return getattr(self.open(), name)
 
-    def _what(self) -> str:
-        return _kinds[self.kind].what if self.kind in _kinds else f"a {self.kind}"
+    def _class(self) -> ForeignClass:
+        return _kinds.get(self.kind) or ForeignClass(f"a {self.kind}", "what you need to find it again", bytes)
 
     def open(self) -> Any:
         """Return the object. Raise Unreadable if its system has ended."""
-        kind = _kinds.get(self.kind)
+        kind, cause = self._class(), None
         try:
             found = pickle.loads(self.data)
-            lives = kind is None or kind.lives(found)
+            if kind.lives(found):
+                return found
         except Exception as error:
-            raise self._lost() from error
-        if not lives:
-            raise self._lost()
-        return found
-
-    def _lost(self) -> Unreadable:
-        instead = _kinds[self.kind].instead if self.kind in _kinds else "what you need to find it again"
-        return Unreadable(
-            f"this is {self._what()} of a Ray cluster that has ended or is not the one here: store {instead}"
-        )
+            cause = error
+        raise Unreadable(
+            f"this is {kind.what} of a Ray cluster that has ended or is not the one here: store {kind.instead}"
+        ) from cause
 
 
 def open_if_possible(kind: str, key: bytes, data: bytes) -> Any:

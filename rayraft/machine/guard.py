@@ -10,23 +10,23 @@ from __future__ import annotations
 import io
 import logging
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import cloudpickle
 import msgspec
 
 from rayraft.machine.arguments import PLAIN
-from rayraft.machine.caches import cached_names, mere_caches
 from rayraft.machine.calls import Call, decode_calls, open_call
 from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.digest import digest_of
-from rayraft.machine.state import attributes_in, keeps_its_state_itself, object_state
+from rayraft.machine.marks import marked_methods
+from rayraft.machine.state import attributes_in, cached_names, keeps_its_state_itself, mere_caches, object_state
 
 log = logging.getLogger("rayraft")
 Method = Callable[..., Any]
-Run = Callable[[bytes], list[Any]]
 
 SIZED = frozenset({dict, list, set, bytearray, defaultdict, OrderedDict, Counter, deque})
 SMALL = 64 << 10  # bytes of a pickled state; it can be copied before and after a query in well under a millisecond
@@ -91,59 +91,57 @@ class QueryGuard:
         self._names = loaded.names
         self._object: Any = None
         self._attributes: dict[str, Any] = {}
-        self._seen: Outline | None = None  # still true, unless a query has changed the object
+        self._outline: Outline | None = None  # still true, unless a query has changed the object
         # Attributes that are no part of the state: caches, and what `__getstate__` leaves out, such as connections.
-        self._beside = {*mere_caches(loaded.cls)}
-        self._shared = cached_names(loaded.cls) - self._beside
-        self._by_commands: set[str] = set()  # those of `_shared` that a command has filled
-        self._cached: dict[str, Any] = {}  # the others, as queries have filled them since the last command
-        self._unchecked: dict[str, int] = {}  # how many calls of each query are still to be checked in full
+        self._transient = {*mere_caches(loaded.cls)}
+        self._shared_caches = cached_names(loaded.cls) - self._transient  # cached properties that commands read
+        self._to_hide: Set[str] = set()  # those of them that no command has filled
+        self._hidden: dict[str, Any] = {}  # their values, as queries have filled them since the last command
+        # How many calls of each query are still to be checked in full.
+        self._checks = {name: FIRST_CALLS for name, mark in marked_methods(loaded.cls).items() if not mark.is_command}
         self._packets = 0
         self._recent: deque[bytes] = deque(maxlen=REMEMBERED)
 
     def bind(self, obj: Any) -> None:
-        """Run the queries on ``obj`` from now on. ``methods`` must have an entry for each."""
+        """Run the queries on ``obj`` from now on."""
         self._object, self._attributes = obj, getattr(obj, "__dict__", {})
         self.forget()
-        self._check({name: self._unchecked.get(name, FIRST_CALLS) for name in self._methods})
+        self._set_checks(self._checks)
 
     def forget(self) -> None:
         """Expect changes: commands are about to run."""
-        self._seen = None
-        if self._cached:
-            self._cached.clear()
+        self._outline = None
+        if self._hidden:
+            self._hidden.clear()
 
     def _note_outline(self) -> Outline:
-        self._seen = seen = outline(self._attributes)
-        self._by_commands = seen.attributes.keys() & self._shared
-        return seen
+        self._to_hide = self._shared_caches - self._attributes.keys()
+        self._outline = outline(self._attributes)
+        return self._outline
 
-    def _check(self, unchecked: dict[str, int]) -> None:
-        self._unchecked = unchecked
-        for name in unchecked:
-            self._choose(name)
-
-    def _choose(self, name: str) -> None:
-        if hasattr(self._object, name):  # else it is a query of rayraft's own
-            check = self._unchecked[name] > 0 or name in self.named
-            self._methods[name] = self._checked(name) if check else getattr(self._object, name)
+    def _set_checks(self, checks: dict[str, int]) -> None:
+        """Let the next calls of each query, so many of them, go through `_checked`, and the others to the object."""
+        self._checks = checks
+        for name, count in checks.items():
+            check = count > 0 or name in self.named
+            self._methods[name] = partial(self._checked, name) if check else getattr(self._object, name)
 
     def check_next(self, calls: int) -> None:
         """Check the next ``calls`` calls of each query in full."""
-        self._check({name: max(calls, left) for name, left in self._unchecked.items()})
+        self._set_checks({name: max(calls, count) for name, count in self._checks.items()})
 
-    def answer(self, run: Run, packet: bytes) -> list[Any]:
+    def answer(self, run: Callable[[bytes], list[Any]], packet: bytes) -> list[Any]:
         """Return what ``run`` returns for a packet of queries. It calls the ``methods``."""
         self._packets += 1
         if self._packets % CHECK_EVERY == 0:
             self.check_next(1)
-        attributes, before = self._attributes, self._seen or self._note_outline()
-        if self._cached:
-            attributes.update(self._cached)
+        attributes, before = self._attributes, self._outline or self._note_outline()
+        if self._hidden:
+            attributes.update(self._hidden)
         try:
             results = run(packet)
         finally:
-            if self._shared:
+            if self._to_hide:
                 self._hide()
         if len(packet) <= SMALL:
             self._recent.append(packet)
@@ -155,52 +153,48 @@ class QueryGuard:
             pass
         if attributes is not self._attributes:  # a check has replaced the object by one with the old state
             return results
-        self._seen = None
+        self._outline = None
         if not self._changed(before):
             return results
         before.put_back(attributes)
-        unchecked = self._unchecked
-        self._check(dict.fromkeys(unchecked, len(packet)))  # more than it has calls
+        checks = self._checks
+        self._set_checks(dict.fromkeys(checks, len(packet)))  # more than it has calls
         try:
             return run(packet)
         finally:
-            self._check(unchecked)
+            self._set_checks(checks)
 
     def _hide(self) -> None:
-        for name in self._shared - self._by_commands:
-            if name in self._attributes:
-                self._cached[name] = self._attributes.pop(name)
+        for name in self._to_hide & self._attributes.keys():
+            self._hidden[name] = self._attributes.pop(name)
 
     def _changed(self, before: Outline) -> list[str]:
         """Return the changed attributes (`Outline.changed`) without those that are no part of the state."""
-        changed = [name for name in before.changed(self._attributes) if name not in self._beside]
+        changed = [name for name in before.changed(self._attributes) if name not in self._transient]
         if changed and keeps_its_state_itself(type(self._object)):
             state = object_state(self._object)
-            kept = state if isinstance(state, dict) else {}
-            self._beside.update(n for n in changed if n not in kept and self._attributes.get(n, self) is not state)
-        return [name for name in changed if name not in self._beside]
+            saved = state if isinstance(state, dict) else {}
+            self._transient.update(n for n in changed if n not in saved and self._attributes.get(n, self) is not state)
+        return [name for name in changed if name not in self._transient]
 
     # --- one call -----------------------------------------------------------------------------------------------------
 
-    def _checked(self, name: str) -> Method:
-        def run(*args: Any, **kwargs: Any) -> Any:
+    def _checked(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Run a query, and undo what it has changed."""
+        self._hide()
+        before = outline(self._attributes)
+        copy = self._copy(before, SMALL if name not in self.named else MORE * SMALL)
+        try:
+            result = getattr(self._object, name)(*args, **kwargs)
+            if copy is None and type(result) not in PLAIN and self._changed(before):
+                return cloudpickle.loads(cloudpickle.dumps(result))  # it may be a part of what is restored now
+            return result
+        finally:
             self._hide()
-            before = outline(self._attributes)
-            copy = self._copy(before, SMALL if name not in self.named else MORE * SMALL)
-            try:
-                result = getattr(self._object, name)(*args, **kwargs)
-                if copy is None and type(result) not in PLAIN and self._changed(before):
-                    return cloudpickle.loads(cloudpickle.dumps(result))  # it may be a part of what is restored now
-                return result
-            finally:
-                self._hide()
-                if changed := self._undo(before, copy):
-                    self.name(name, changed)
-                if self._unchecked[name]:
-                    self._unchecked[name] -= 1
-                    self._choose(name)
-
-        return run
+            if changed := self._undo(before, copy):
+                self._blame(name, changed)
+            if self._checks[name]:
+                self._set_checks({**self._checks, name: self._checks[name] - 1})
 
     def _copy(self, before: Outline, limit: int) -> bytes | None:
         """Return the pickled state, or None when that takes more than ``limit`` bytes."""
@@ -226,14 +220,14 @@ class QueryGuard:
                 self._replace(old)
         return changed
 
-    def name(self, query: str, changed: list[str]) -> None:
+    def _blame(self, query: str, changed: list[str]) -> None:
         """Warn once that ``query`` changes the object, and check each of its calls from now on."""
         if query not in self.named:
             self.named[query] = ", ".join(changed[:MAX_NAMES])
-            self._choose(query)
-            log.warning("%s", self.warning_about(query))
+            self._set_checks(self._checks)
+            log.warning("%s", self._warning_about(query))
 
-    def warning_about(self, query: str) -> str:
+    def _warning_about(self, query: str) -> str:
         return (
             f"the query {query} of {type(self._object).__name__} changes the object ({self.named[query]}). A query "
             "runs on one node only, so its changes have to be undone, which takes time at each call. Mark it with "
@@ -258,8 +252,8 @@ class QueryGuard:
         """Check each call of the queries that `find_culprits` found; return the warning about them, if any."""
         queries = msgspec.msgpack.decode(culprits, type=dict[str, list[str]])
         for query, changed in queries.items():
-            self.name(query, changed)
-        return "; ".join(map(self.warning_about, queries))
+            self._blame(query, changed)
+        return "; ".join(map(self._warning_about, queries))
 
     def changed_by(self, packets: Iterable[bytes]) -> dict[str, list[str]]:
         """Run queries, and return which of them change the object, and which attributes. The changes stay."""
@@ -277,9 +271,9 @@ class QueryGuard:
         return found
 
     def _calls_in(self, packets: Iterable[bytes]) -> dict[str, list[Call]]:
-        found: dict[str, list[Call]] = {name: [] for name in self._methods}
+        found: dict[str, list[Call]] = {name: [] for name in self._checks}
         for item in (item for packet in packets for item in decode_calls(packet)):
-            with suppress(Exception):  # such a call is answered with an error
+            with suppress(Exception):  # it is malformed, or no query of the class
                 call = open_call(item, self._names)
                 found[call.method].append(call)
         return found
@@ -288,11 +282,10 @@ class QueryGuard:
 class _Limited(io.BytesIO):
     def __init__(self, limit: int) -> None:
         super().__init__()
-        self._left = limit
+        self._limit = limit
 
     def write(self, data: Any) -> int:
-        self._left -= len(data)
-        if self._left < 0:
+        if self.tell() + len(data) > self._limit:
             raise ValueError("more bytes than the limit allows")
         return super().write(data)
 

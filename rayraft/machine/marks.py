@@ -89,10 +89,7 @@ def command(
             all keys together. It also gets those arguments of the call that it has parameters for. Without a key the
             call goes to every group.
     """
-
-    def mark(function: Method) -> Method:
-        return _marked(function, Mark(True, atomic, _route(function, key, keys, prefix, merge)))
-
+    mark = _marker(True, atomic, key, keys, prefix, merge)
     return mark if method is None else mark(method)
 
 
@@ -118,22 +115,18 @@ def query(
 
     The arguments are those of `command`.
     """
-
-    def mark(function: Method) -> Method:
-        return _marked(function, Mark(False, False, _route(function, key, keys, prefix, merge)))
-
+    mark = _marker(False, False, key, keys, prefix, merge)
     return mark if method is None else mark(method)
 
 
-def _route(function: Callable[..., Any], *described: Any) -> Route | None:
-    return Route.of(function, *described) if callable(function) else None  # `_marked` says what is wrong
+def _marker(is_command: bool, atomic: bool, *routing: Any) -> Callable[[Method], Method]:
+    def mark(method: Method) -> Method:
+        if isinstance(method, _NOT_PLAIN):
+            raise BadConfiguration(_must_be_plain(getattr(method, "__name__", "what is marked")))
+        setattr(method, _MARK, Mark(is_command, atomic, Route.of(method, *routing) if callable(method) else None))
+        return method
 
-
-def _marked(method: Method, mark: Mark) -> Method:
-    if isinstance(method, _NOT_PLAIN):
-        raise BadConfiguration(_must_be_plain(getattr(method, "__name__", "what is marked")))
-    setattr(method, _MARK, mark)
-    return method
+    return mark
 
 
 def marked_methods(cls: type) -> dict[str, Mark]:

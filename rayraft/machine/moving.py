@@ -6,15 +6,16 @@ repeated.
 
 from __future__ import annotations
 
-import io
 import pickle
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import cloudpickle
 
 from rayraft.errors import BadCall
-from rayraft.machine.code.border import Name, load
+from rayraft.machine.code.border import loads
+from rayraft.machine.code.former import Name
 from rayraft.machine.parting import check_parts, extract_keys, insert_keys, keys_of, present
 from rayraft.machine.services import Services
 from rayraft.machine.shards import Index, Shard
@@ -28,11 +29,29 @@ FORGET: Final = "__rayraft_forget__"  # ends the moves of a group
 JOIN: Final = "__rayraft_join__"  # gives them to another one
 
 
+def commands(services: Services, obj: Any, names: Mapping[Name, type]) -> dict[str, Callable[..., Any]]:
+    """Return these commands for an object. ``names`` has the classes that came with its class."""
+    return {
+        SHARD: partial(found, services),
+        TABLE: partial(swap_table, services),
+        SORT: partial(sort, services, obj),
+        LEAVE: partial(export_slots, services, obj),
+        FORGET: partial(forget, services),
+        JOIN: partial(import_slots, services, obj, names),
+    }
+
+
+def found(services: Services, number: int, of: int, empty: bool = False) -> dict[str, int]:
+    """Note that this group has part ``number`` of an object, unless it has one already. Return which it has."""
+    shard = services.shard
+    shard.found(number, of, empty=empty)
+    return {"number": shard.number, "of": shard.of, "last": shard.last}
+
+
 def swap_table(services: Services, version: int, table: bytes) -> bytes:
     """Store a table if that with the number ``version`` is stored now; 0: none. Return the one that is stored then."""
     shard = services.shard
-    present = decode_table(shard.table).version if shard.table else 0
-    if present == version:
+    if version == (decode_table(shard.table).version if shard.table else 0):
         shard.table = table
     return shard.table
 
@@ -51,8 +70,8 @@ def forget(services: Services, move: int) -> None:
     """Forget what was kept for moves, up to the one with this number, which has ended."""
     shard = services.shard
     shard.index = None
-    if shard.left is not None and shard.left.move <= move:
-        shard.left = None
+    if shard.exported is not None and shard.exported.move <= move:
+        shard.exported = None
 
 
 def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> bytes:
@@ -63,9 +82,9 @@ def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> b
     """
     shard = services.shard
     if not shard.begin(move):
-        if shard.left is None or shard.left.move != move:
+        if shard.exported is None or shard.exported.move != move:
             raise BadCall(f"move {move} is over")
-        return shard.left.part
+        return shard.exported.part
     if services.timers.waiting and not hasattr(obj, "__rayraft_leave__"):
         reason = "has ordered calls with rayraft.after, which cannot go with its keys: wait until they were made"
         return _refuse(shard, move, f"a {type(obj).__name__} {reason}")
@@ -74,7 +93,7 @@ def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> b
     keys = present(obj, shard.index.pop_slots(slots))
     part = extract_keys(obj, keys)
     try:
-        packed: bytes = cloudpickle.dumps((keys, part, services.fences()))
+        packed: bytes = cloudpickle.dumps((keys, part, services.fences))
     except Exception as error:
         insert_keys(obj, part)
         shard.index = None
@@ -94,11 +113,13 @@ def is_part(answer: bytes) -> bool:
     return answer.startswith(pickle.PROTO)
 
 
-def join(services: Services, obj: Any, names: Mapping[Name, type], move: int, slots: list[int], packed: bytes) -> None:
+def import_slots(
+    services: Services, obj: Any, names: Mapping[Name, type], move: int, slots: list[int], packed: bytes
+) -> None:
     """Add to the object what `export_slots` has returned."""
     shard = services.shard
     if shard.begin(move):
-        keys, part, fences = load(io.BytesIO(packed), names)
+        keys, part, fences = loads(packed, names)
         insert_keys(obj, part)
         services.join_fences(fences)
         shard.acquire(move, slots)

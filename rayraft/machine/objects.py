@@ -35,14 +35,13 @@ from rayraft.machine.code.classes import (
     Upgraded,
     lacks,
     load_class,
-    load_founding,
     sources_with,
     unpack_class,
 )
 from rayraft.machine.code.migration import migrate
 from rayraft.machine.code.modules import unpack_sources
-from rayraft.machine.code.unpicklable import find_unpicklable
-from rayraft.machine.depth import depth_of, dump, dumps, has_room, is_too_deep
+from rayraft.machine.code.unpicklable import why_not_saved
+from rayraft.machine.depth import dump, dumps, has_room, is_too_deep
 from rayraft.machine.digest import digest_of
 from rayraft.machine.guard import QueryGuard
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
@@ -50,7 +49,6 @@ from rayraft.machine.marks import command as command
 from rayraft.machine.marks import marked_methods, route_of
 from rayraft.machine.marks import query as query
 from rayraft.machine.moment import MOMENT
-from rayraft.machine.moving import FORGET, JOIN, LEAVE, SHARD, SORT, TABLE
 from rayraft.machine.requests import pack, unpack
 from rayraft.machine.services import Services
 from rayraft.machine.shards import EVERY, LATE, refuse
@@ -62,6 +60,7 @@ UPGRADE = "__rayraft_upgrade__"  # replaces the class
 LATER = "__rayraft_later__"  # makes a call that is due
 REFUSED = "__rayraft_refused__"  # stands for a call whose arguments the leader could not open
 MAX_PLACES = 16  # errors of one packet that say where they were raised
+_NOT_UPGRADED = Upgraded(0, b"")
 
 
 class ObjectMachine:
@@ -88,15 +87,10 @@ class ObjectMachine:
         self._queries: dict[str, Callable[..., Any]] = {}
         self.guard: QueryGuard | None = None
         self.services = Services()
-        self._adopt(self._founding, Upgraded(0, b""))
+        self._adopt(self._founding, _NOT_UPGRADED)
         with MOMENT.of_founding():
             self._object = cls(*args, **(kwargs or {}))
         self._bind()
-
-    @classmethod
-    def founded(cls, founding: bytes) -> ObjectMachine:
-        """Make the object from ``founding``, the cloudpickle of (class, args, kwargs)."""
-        return cls(*load_founding(founding))
 
     @property
     def cls(self) -> type:
@@ -127,7 +121,7 @@ class ObjectMachine:
         self._marks = marked_methods(loaded.cls)
         # Where the calls of each method go, if the object is spread over groups.
         self.routes = {name: route for name, mark in self._marks.items() if (route := route_of(mark)) is not None}
-        self._places_of_keys = {name: route.place for name, route in self.routes.items() if route.place}
+        self._key_positions = {name: route.key_position for name, route in self.routes.items() if route.key}
         ours = loaded.cls.__module__.startswith("rayraft.")  # the queries of rayraft's own classes change nothing
         self._class_state = self._class_states.setdefault(loaded.cls, ClassState(loaded.cls, empty=ours))
         self.guard = None if ours else QueryGuard(loaded, self._queries, self._replace)
@@ -140,38 +134,28 @@ class ObjectMachine:
         self._queries.clear()
         for name, mark in self._marks.items():
             methods = self._commands if mark.is_command else self._queries
-            methods[name] = self._atomic(name) if mark.atomic else getattr(self._object, name)
-        self._queries[LATE] = refuse
-        self._queries[EVERY] = self._ask_here
-        self._queries[TABLE] = lambda: self.services.shard.table
+            methods[name] = partial(self._atomic, name) if mark.atomic else getattr(self._object, name)
+        self._queries |= {LATE: refuse, EVERY: self._ask_here, moving.TABLE: lambda: self.services.shard.table}
+        self._commands |= {
+            UPGRADE: self._upgrade,
+            LATER: self._call_later,
+            FENCED: self._call_fenced,
+            REFUSED: lambda why: Raised.of(BadCall(why)),
+            LATE: refuse,
+            **moving.commands(self.services, self._object, self._loaded.names),
+        }
         if self.guard is not None:
             self.guard.bind(self._object)
-        self._commands[UPGRADE] = self._upgrade
-        self._commands[LATER] = self._call_later
-        self._commands[REFUSED] = _refuse
-        self._commands[FENCED] = self._call_fenced
-        self._commands[SHARD] = self._be_shard
-        self._commands[LATE] = refuse
-        self._commands[TABLE] = partial(moving.swap_table, self.services)
-        self._commands[SORT] = lambda count: moving.sort(self.services, self._object, count)
-        self._commands[FORGET] = partial(moving.forget, self.services)
-        self._commands[LEAVE] = lambda move, slots: moving.export_slots(self.services, self._object, move, slots)
-        self._commands[JOIN] = self._join
 
-    def _atomic(self, name: str) -> Callable[..., Any]:
-        """Return the command in a form that is rolled back when it raises."""
-
-        def run(*args: Any, **kwargs: Any) -> Any:
-            before = dumps(object_state(self._object))
-            present = self.services.present()
-            try:
-                return getattr(self._object, name)(*args, **kwargs)
-            except BaseException:
-                self._replace(cloudpickle.loads(before))
-                self.services.go_back(present)
-                raise
-
-        return run
+    def _atomic(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Run a command, and roll it back when it raises."""
+        before, checkpoint = dumps(object_state(self._object)), self.services.checkpoint()
+        try:
+            return getattr(self._object, name)(*args, **kwargs)
+        except BaseException:
+            self._replace(cloudpickle.loads(before))
+            self.services.roll_back(checkpoint)
+            raise
 
     def apply(self, packet: bytes) -> bytes:
         if self.guard is not None:
@@ -199,7 +183,7 @@ class ObjectMachine:
             raise msgspec.DecodeError(str(error)) from error
         if self.services.shard.owned is not None:
             held = keys() if (keys := getattr(self._object, "__rayraft_keys__", None)) is not None else ()
-            self.services.shard.select(calls, self._places_of_keys, self.routes, self._loaded.names, held)
+            self.services.shard.select(calls, self._key_positions, self.routes, self._loaded.names, held)
         return calls
 
     def _open(self, item: Any) -> Call:
@@ -285,21 +269,12 @@ class ObjectMachine:
             text = "a call of %s.%s that rayraft.after had ordered raised %s: %s"
             log.warning(text, self.cls.__name__, later.method, type(error).__name__, error)
 
-    def _be_shard(self, number: int, of: int, empty: bool = False) -> dict[str, int]:
-        """Note that this group has part ``number`` of an object, unless it has one already. Return which it has."""
-        shard = self.services.shard
-        shard.found(number, of, empty=empty)
-        return {"number": shard.number, "of": shard.of, "last": shard.last}
-
     def _ask_here(self, last: int, call: bytes) -> Any:
         """Answer a query for all groups, or for this one alone, where no keys have ever moved."""
         name, args, kwargs = self._open(decode_item(call))
         if name not in self._queries:
             raise BadCall(self._no_such(name))
         return self._queries[name](*args, **kwargs)
-
-    def _join(self, move: int, slots: list[int], part: bytes) -> None:
-        moving.join(self.services, self._object, self._loaded.names, move, slots, part)
 
     def _call_fenced(self, fence: str, token: int, call: bytes) -> Any:
         """Run a command for its caller, unless somebody with a newer token has come before."""
@@ -367,49 +342,24 @@ class ObjectMachine:
         except Exception as error:
             if is_too_deep(error) and not has_room():  # the caller tries again where there is (`with_room`)
                 raise
-            raise TypeError(self._why_not_saved(error)) from error
+            raise TypeError(why_not_saved(self._object, error)) from error
 
     def check_saves(self) -> None:
         """Raise BadConfiguration when the state cannot be pickled, because no snapshot could ever be saved."""
         try:
             dumps(object_state(self._object))
         except Exception as error:
-            raise BadConfiguration(self._why_not_saved(error)) from error
-
-    def _why_not_saved(self, error: Exception) -> str:
-        try:
-            culprit = find_unpicklable(object_state(self._object))
-        except Exception:  # `__getstate__` raises, and `error` says what
-            culprit = None
-        what = f"the attribute {culprit.attribute!r}" if culprit else "the state"
-        if is_too_deep(error):
-            return (
-                f"{what} of {self.cls.__name__} has objects inside of each other, {depth_of(self._object):,} deep, and "
-                f"this node has no room to follow them, so no snapshot can be saved ({error}). Keep them in a "
-                "dictionary by number, and let each have the numbers of its neighbours"
-            )
-        return (
-            f"{what} of {self.cls.__name__} cannot be pickled ({culprit or error}), so no snapshot can be saved. "
-            "Create it inside the method that needs it, or leave it out in __getstate__ and create it again in "
-            "__setstate__"
-        )
+            raise BadConfiguration(why_not_saved(self._object, error)) from error
 
     def restore(self, stream: BinaryIO) -> None:
         try:
-            self._load_state(stream)
+            first = load(stream, self._founding.names)
+            upgraded = first if isinstance(first, Upgraded) else _NOT_UPGRADED
+            if upgraded != self._upgraded:
+                self._adopt(self._load(upgraded.packed) if upgraded.version else self._founding, upgraded)
+            self._restore(load(stream, self._loaded.names) if upgraded.version else first)
         except (ImportError, AttributeError, MemoryError) as error:
             raise lacks(f"the stored state of {self.cls.__name__} cannot be opened", error) from error
-
-    def _load_state(self, stream: BinaryIO) -> None:
-        first = load(stream, self._founding.names)
-        if not isinstance(first, Upgraded):
-            if self.version:  # the snapshot is from before the first upgrade
-                self._adopt(self._founding, Upgraded(0, b""))
-            self._restore(first)
-            return
-        if first != self._upgraded:
-            self._adopt(self._load(first.packed), first)
-        self._restore(load(stream, self._loaded.names))
 
     def _restore(self, saved: Any) -> None:
         saved = self.services.unwrap(saved)
@@ -427,10 +377,6 @@ class ObjectMachine:
         state = object_state(self._object)
         used = self.services.summary()
         return digest_of((*self._upgraded, *used, state) if self.version or used else state)
-
-
-def _refuse(why: str) -> Raised:
-    return Raised.of(BadCall(why))
 
 
 def _why_refused(error: BaseException) -> str:

@@ -32,7 +32,7 @@ class SteppingMachine(ObjectMachine):
         self._last = (0, b"")  # the entry and the command that made the present state
         self.step = 0
         self.index = 0
-        self.marks: list[ReplayedState] = []
+        self.states: list[ReplayedState] = []
 
     def apply(self, packet: bytes) -> bytes:
         for command in unpack(packet):
@@ -40,18 +40,18 @@ class SteppingMachine(ObjectMachine):
             self._last = (self.index, command)
             self.step += 1
             if self._low < self.step <= self._high and (self.step - self._low) % self._stride == 0:
-                self.mark()
+                self.note_state()
         return encode_results([])
 
-    def mark(self) -> None:
-        if not self.marks or self.marks[-1].step != self.step:
+    def note_state(self) -> None:
+        if not self.states or self.states[-1].step != self.step:
             index, command = self._last
             call = describe(command) if command else "__init__"
-            self.marks.append(ReplayedState(self.step, index, call, self.digest()))
+            self.states.append(ReplayedState(self.step, index, call, self.digest()))
 
 
 def replay(work: ReplayWork, *, disturb: bool) -> list[ReplayedState]:
-    founding = load_founding(work.machine)
+    founding = load_founding(work.founding)
     if disturb:
         random.seed()  # this undoes a seed that the user's module has set
     stepping = SteppingMachine(founding, *work.span)
@@ -61,15 +61,15 @@ def replay(work: ReplayWork, *, disturb: bool) -> list[ReplayedState]:
         if disturb:
             random.seed()
     elif work.span[0] == 0:
-        stepping.mark()
+        stepping.note_state()
     for entry in work.evidence.entries:
         stepping.index = entry.index
         machine.apply(entry)
         if stepping.step >= work.span[1]:
             break
     if stepping.step:
-        stepping.mark()
-    return stepping.marks
+        stepping.note_state()
+    return stepping.states
 
 
 def become_different() -> None:

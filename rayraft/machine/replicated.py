@@ -65,10 +65,10 @@ class ReplicatedMachine:
         make_room()
         return list(map(self._apply_request, repeat(entry.index), count(), batch.requests))
 
-    def _apply_request(self, index: int, place: int, request: bytes) -> tuple[RequestKey, bytes]:
+    def _apply_request(self, index: int, position: int, request: bytes) -> tuple[RequestKey, bytes]:
         header = request_header(request)
         if header.session == NEW_SESSION:
-            session = session_id(header.number, index, place)
+            session = session_id(header.number, index, position)
             self.sessions.open(session, ttl=header.answered)
             return header[:2], reply(Status.OK, session.to_bytes(8, "little"))
         if header.session == TIMERS:

@@ -17,7 +17,7 @@ NEW_SESSION = 0
 LAST = 0  # the number of the request that ends its session
 TIMERS = (1 << 64) - 1  # stands for a session in the request by which a leader has calls made that are due
 _UNIQUE = 1 << 63  # is set in the nonce of an opening: see `session_id`
-_PLACE_BITS = 20
+_POSITION_BITS = 20
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
 _HEADER = struct.Struct("<QQQ")
@@ -78,14 +78,14 @@ def encode_ending(session: int) -> bytes:
     return _HEADER.pack(session, LAST, 0) + pack(())
 
 
-def session_id(nonce: int, index: int, place: int) -> int:
-    """Return the id of the session that request ``place`` of the entry at ``index`` opens with this nonce.
+def session_id(nonce: int, index: int, position: int) -> int:
+    """Return the id of the session that a request with this nonce opens, at ``position`` in the entry at ``index``.
 
-    The id is another one each time the opening is applied, and in each group. If it were made of index and place alone,
-    every new group would use the same ids. A client that still has a session of an older group of that name would then
-    be taken for a client of the new one. (A nonce without the mark `_UNIQUE` is from an old log.)
+    The id is another one each time the opening is applied, and in each group. If it were made of index and position
+    alone, every new group would use the same ids. A client that still has a session of an older group of that name
+    would then be taken for a client of the new one. (A nonce without the mark `_UNIQUE` is from an old log.)
     """
-    unique_here = index << _PLACE_BITS | place
+    unique_here = index << _POSITION_BITS | position
     return nonce ^ unique_here if nonce & _UNIQUE else unique_here
 
 

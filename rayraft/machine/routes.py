@@ -50,7 +50,8 @@ def at_slots(keys: Collection[Any], values: Sequence[int]) -> set[int]:
 
 def tag_of(text: str) -> str:
     """Return what stands in the first pair of braces, if anything does."""
-    return text.partition("{")[2].partition("}")[0] if "}" in text.partition("{")[2] else ""
+    tag, closed, _ = text.partition("{")[2].partition("}")
+    return tag if closed else ""
 
 
 def shard_of_slot(slot: int, shards: int) -> int:
@@ -119,11 +120,11 @@ class Route:
 
     def given(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], default: Any) -> Any:
         """Return an argument of a call."""
-        place = self.parameters.index(name)
-        return args[place] if place < len(args) else kwargs.get(name, default)
+        position = self.parameters.index(name)
+        return args[position] if position < len(args) else kwargs.get(name, default)
 
     @property
-    def place(self) -> int:
+    def key_position(self) -> int:
         """The position of the key in an encoded call, behind the name of the method; 0 if several keys may decide."""
         return self.parameters.index(self.key) + 1 if self.key else 0
 
@@ -158,7 +159,7 @@ class Route:
     ) -> dict[int, tuple[tuple[Any, ...], dict[str, Any]]]:
         """Cut a call whose argument has many keys. Return the arguments for each group that has some of them."""
         [name] = self.keys
-        given, place = self.given(name, args, kwargs, ()), self.parameters.index(name)
+        given, position = self.given(name, args, kwargs, ()), self.parameters.index(name)
         cut: dict[int, Any] = {}
         if isinstance(given, Mapping):
             for key, value in given.items():
@@ -166,8 +167,9 @@ class Route:
         else:
             for key in given:
                 cut.setdefault(owners[slot_of(key)], []).append(key)
-        if place < len(args):
-            return {shard: ((*args[:place], part, *args[place + 1 :]), dict(kwargs)) for shard, part in cut.items()}
+        if position < len(args):
+            before, after = args[:position], args[position + 1 :]
+            return {shard: ((*before, part, *after), dict(kwargs)) for shard, part in cut.items()}
         return {shard: (args, {**kwargs, name: part}) for shard, part in cut.items()}
 
     def joined(self, method: str, answers: list[Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:

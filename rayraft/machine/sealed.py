@@ -10,11 +10,12 @@ import pickle
 import struct
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any
 
 import cloudpickle
 
 from rayraft.errors import ClassNotLoadable
+from rayraft.machine.code.former import Name
 from rayraft.machine.digest import digest_of
 
 # Of Python itself, so that each node has them: they compare and count as they do for the caller.
@@ -29,8 +30,6 @@ _KNOWN = {
 # How `struct` calls the numbers of numpy.
 _NUMBERS = {"i1": "b", "i2": "h", "i4": "i", "i8": "q", "u1": "B", "u2": "H", "u4": "I", "u8": "Q"}
 _NUMBERS |= {"f2": "e", "f4": "f", "f8": "d", "b1": "?"}
-
-Name: TypeAlias = tuple[str, str]  # module, name
 
 
 class Sealed:
@@ -93,26 +92,18 @@ def _number(kind: Any, data: bytes) -> Any:
     return struct.unpack(("<" if order in "|=<" else ">") + _NUMBERS[code], data)[0]
 
 
-def _skeleton(kind: Any, name: str, bases: Any, attributes: dict[str, Any], *rest: Any) -> type:
-    return _stub(attributes.get("__module__", ""), name)
-
-
-def _skeleton_enum(bases: Any, name: str, qualname: str, members: Any, module: str, *rest: Any) -> type:
-    return _stub(module, qualname)
-
-
-# What cloudpickle writes for classes of scripts: their name is enough.
-_MAKERS: dict[str, Callable[..., Any]] = {
-    "_make_skeleton_class": _skeleton,
-    "_make_skeleton_enum": _skeleton_enum,
-    "_class_setstate": lambda cls, state: cls,
-}
-
-
 @lru_cache(10_000)
 def _stub(module: str, name: str) -> type[PickleOutline]:
     """Return what stands for a class, always the same one: a value may be a class itself."""
     return type(name.rpartition(".")[2], (PickleOutline,), {"of": (module, name)})
+
+
+# What cloudpickle writes for classes of scripts: their name is enough.
+_MAKERS: dict[str, Callable[..., Any]] = {
+    "_make_skeleton_class": lambda kind, name, bases, attributes, *rest: _stub(attributes.get("__module__", ""), name),
+    "_make_skeleton_enum": lambda bases, name, qualname, members, module, *rest: _stub(module, qualname),
+    "_class_setstate": lambda cls, state: cls,
+}
 
 
 class _Outliner(pickle.Unpickler):
@@ -131,7 +122,7 @@ class _Outliner(pickle.Unpickler):
         return _stub(module, name)
 
 
-class _Counter(_Outliner):
+class _NumberUnpickler(_Outliner):
     """Opens numbers and arrays, to count with them."""
 
     def find_class(self, module: str, name: str) -> Any:
@@ -143,14 +134,9 @@ class _Counter(_Outliner):
             raise ClassNotLoadable(f"a command counts with arrays, and this node lacks numpy ({error})") from error
 
 
-def outline(value: Any) -> Any:
-    """Return what is in a value, as far as every node can know it: objects of other classes as `PickleOutline`."""
-    return _Outliner(value.data).load() if type(value) is Sealed else value
-
-
 def number(value: Any) -> Any:
     """Return a value to count with: a number, a time, or an array of numpy."""
-    return _Counter(value.data).load() if type(value) is Sealed else value
+    return _NumberUnpickler(value.data).load() if type(value) is Sealed else value
 
 
 def same(held: Any, expected: Any) -> bool:
@@ -176,8 +162,11 @@ def same(held: Any, expected: Any) -> bool:
 
 
 def _comparable(value: Any) -> Any:
-    """Return the outline of any value. One that a version without `Sealed` has stored is a live object."""
+    """Return what is in a value, as far as every node can know it: objects of other classes as `PickleOutline`.
+
+    A value that a version without `Sealed` has stored is a live object.
+    """
     try:
-        return outline(value if type(value) is Sealed else Sealed(cloudpickle.dumps(value, 5)))
+        return _Outliner(value.data if type(value) is Sealed else cloudpickle.dumps(value, 5)).load()
     except Exception:  # equal to nothing but the same bytes
         return value

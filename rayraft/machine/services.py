@@ -28,25 +28,14 @@ class Services:
     2. A call with a fence is made only if no call with a newer token of the same fence was made before.
     """
 
-    __slots__ = ("_fences", "_last_token", "feed", "shard", "timers")
+    __slots__ = ("_last_token", "feed", "fences", "shard", "timers")
 
     def __init__(self) -> None:
         self.timers = Timers()
         self.feed = Feed()
         self._last_token = 0
         self.shard = Shard()
-        self._fences: dict[str, int] = {}  # by name: the newest token; least recently used first
-
-    def fences(self) -> dict[str, int]:
-        """Return the newest token of each fence."""
-        return dict(self._fences)
-
-    def join_fences(self, fences: Mapping[str, int]) -> None:
-        """Take over what another group knows, with a part of its object."""
-        for name, token in fences.items():
-            self._fences[name] = max(token, self._fences.pop(name, 0))
-        while len(self._fences) > MAX_FENCES:
-            del self._fences[next(iter(self._fences))]
+        self.fences: dict[str, int] = {}  # by name: the newest token; least recently used first
 
     def token(self, founded: int) -> int:
         """Return the next token of a group that was ``founded`` at this time of day.
@@ -57,44 +46,48 @@ class Services:
         self._last_token = max(self._last_token + 1, founded * TOKENS_A_SECOND)
         return self._last_token
 
+    def join_fences(self, fences: Mapping[str, int]) -> None:
+        """Take over what another group knows, with a part of its object."""
+        for name, token in fences.items():
+            self.fences[name] = max(token, self.fences.pop(name, 0))
+        while len(self.fences) > MAX_FENCES:
+            del self.fences[next(iter(self.fences))]
+
     def pass_fence(self, name: str, token: int) -> None:
         """Raise StaleFence if a call with a newer token has come before."""
-        newest = self._fences.pop(name, 0)
-        self._fences[name] = max(newest, token)
-        if len(self._fences) > MAX_FENCES:
-            del self._fences[next(iter(self._fences))]
+        newest = self.fences.pop(name, 0)
+        self.fences[name] = max(newest, token)
+        if len(self.fences) > MAX_FENCES:
+            del self.fences[next(iter(self.fences))]
         if token < newest:
             raise StaleFence(
                 f"this call was made under {name!r} with token {token}, and somebody with the newer token {newest} has "
                 "called since: the lock was lost meanwhile. The call has changed nothing"
             )
 
-    # --- going back, snapshots and digests ----------------------------------------------------------------------------
+    # --- rollbacks, snapshots and digests -----------------------------------------------------------------------------
 
-    def present(self) -> tuple[Any, ...]:
-        """Return what `go_back` needs to undo what a command does from now on."""
+    def checkpoint(self) -> tuple[Any, ...]:
+        """Return what `roll_back` needs to undo what a command does from now on."""
         return self.timers.last, dict(self.timers.waiting), self.feed.last, self._last_token
 
-    def go_back(self, present: tuple[Any, ...]) -> None:
-        last, waiting, events, self._last_token = present
+    def roll_back(self, checkpoint: tuple[Any, ...]) -> None:
+        last, waiting, events, self._last_token = checkpoint
         self.timers.replace(last, waiting)
         self.feed.cut(events)
-
-    def _used(self) -> dict[str, Any]:
-        used = {
-            "feed": self.feed.dump() if self.feed.last else None,
-            "old": self.feed.old,
-            "token": self._last_token,
-            "fences": self._fences,
-            "shard": self.shard.stored(),
-        }
-        return {name: value for name, value in used.items() if value}
 
     def wrap(self, saved: Any) -> Any:
         """Return ``saved``, a state, with that of the services. It stays as it is if no command has used them."""
         if self.timers.last:
             saved = WithTimers(self.timers.last, self.timers.waiting, saved)
-        used = self._used()
+        parts = {
+            "feed": (self.feed.last, list(self.feed.events)) if self.feed.last else None,
+            "old": self.feed.old,
+            "token": self._last_token,
+            "fences": self.fences,
+            "shard": self.shard.stored(),
+        }
+        used = {name: value for name, value in parts.items() if value}
         return WithServices(used, saved) if used else saved
 
     def unwrap(self, saved: Any) -> Any:
@@ -105,15 +98,15 @@ class Services:
         last, events = used.get("feed", (0, []))
         self.feed.load(last, events, used.get("old", {}))
         self._last_token = used.get("token", 0)
-        self._fences = dict(used.get("fences", {}))
+        self.fences = dict(used.get("fences", {}))
         self.shard = Shard(used.get("shard", {}))
         return saved
 
     def summary(self) -> tuple[Any, ...]:
         """Return what is equal on all nodes; empty if no command has used the services. Logs contain its digest."""
         found: tuple[Any, ...] = (self.timers.last, self.timers.summary()) if self.timers.last else ()
-        if self.feed.last or self._last_token or self._fences:
-            found = *found, "services", self.feed.last, self._last_token, self._fences
+        if self.feed.last or self._last_token or self.fences:
+            found = *found, "services", self.feed.last, self._last_token, self.fences
         if shard := self.shard.summary():
             found = *found, "shard", shard
         return found
@@ -121,4 +114,4 @@ class Services:
     def check(self) -> None:
         self.timers.check()
         self.feed.check()
-        assert max(self._fences.values(), default=0) >= 0, "2: tokens are numbers from 0 on"
+        assert max(self.fences.values(), default=0) >= 0, "2: tokens are numbers from 0 on"

@@ -9,14 +9,13 @@ import msgspec
 
 from rayraft.errors import BadCall
 from rayraft.machine.calls import FENCED, decode_item, open_call
-from rayraft.machine.code.border import Name
+from rayraft.machine.code.former import Name
 from rayraft.machine.feed import Poll
 from rayraft.machine.routes import SLOTS, Route, at_slots, shard_of_slot, slot_of, tag_of
 
 EVERY: Final = "__rayraft_every__"  # marks a call that goes to all groups: [EVERY, number of the last move, call]
 ONLY_HERE: Final = -1  # in place of that number: the call is about what this group has, whatever that is
 LATE: Final = "__rayraft_late__"  # stands for such a call if keys have come or gone since
-OURS: Final = "__rayraft_"
 
 
 class Elsewhere(Exception):
@@ -32,7 +31,7 @@ def for_every(call: bytes, last: int) -> bytes:
     return msgspec.msgpack.encode((EVERY, last, call)) if last else call
 
 
-class Left(NamedTuple):
+class Exported(NamedTuple):
     """A part that has left the object."""
 
     move: int
@@ -49,22 +48,22 @@ class Shard:
     4. A packet is carried out or refused as a whole.
     """
 
-    __slots__ = ("index", "last", "left", "number", "of", "owned", "table")
+    __slots__ = ("exported", "index", "last", "number", "of", "owned", "table")
 
     def __init__(self, stored: Mapping[str, Any] = {}) -> None:
         self.number: int = stored.get("number", 0)
         self.of: int = stored.get("of", 0)  # how many groups there were when it was founded; 0: it is the only one
         self.last: int = stored.get("last", 0)  # the last move in which it took part
         self.owned = bytearray(stored["owned"]) if "owned" in stored else None
-        self.left: Left | None = Left(*stored["left"]) if "left" in stored else None
+        self.exported = Exported(*stored["left"]) if "left" in stored else None
         self.table: bytes = stored.get("table", b"")  # in the first group: who has what (`rayraft.machine.table`)
         self.index: Index | None = None
 
     def stored(self) -> dict[str, Any]:
         """Return this for a snapshot."""
         found: dict[str, Any] = self.summary()
-        if self.left is not None:
-            found["left"] = tuple(self.left)
+        if self.exported is not None:
+            found["left"] = tuple(self.exported)
         if self.table:
             found["table"] = self.table
         return found
@@ -102,7 +101,7 @@ class Shard:
         assert self.owned is not None
         for slot in slots:
             self.owned[slot] = False
-        self.last, self.left = move, Left(move, part)
+        self.last, self.exported = move, Exported(move, part)
 
     def acquire(self, move: int, slots: Iterable[int]) -> None:
         assert self.owned is not None
@@ -123,40 +122,28 @@ class Shard:
     def select(
         self,
         calls: list[Any],
-        places: Mapping[str, int],
+        positions: Mapping[str, int],
         routes: Mapping[str, Route],
         names: Mapping[Name, type],
-        held: Container[Any] = (),
+        held: Container[Any],
     ) -> None:
         """Check that a packet is for this group, and take the marks off calls for all groups. Raises Elsewhere.
 
-        ``places`` is the `Route.place` of each method that has one. ``held`` has only keys that this group has, perhaps
-        not all.
+        ``positions`` is the `Route.key_position` of each method that has one. ``held`` has only keys that this group
+        has, perhaps not all.
         """
         try:
-            keys = [call[places[call[0]]] for call in calls]
+            keys = [call[positions[call[0]]] for call in calls]
         except (IndexError, KeyError, TypeError):  # one has several keys or none, or was pickled
-            keys = self._keys_of(calls, places, routes, names)
-        self._check(keys, held)
-
-    def _keys_of(
-        self, calls: list[Any], places: Mapping[str, int], routes: Mapping[str, Route], names: Mapping[Name, type]
-    ) -> list[Any]:
-        keys: list[Any] = []
-        for number, call in enumerate(calls):
-            if type(call) is list and len(call) > 1:
-                place = places.get(call[0], 0)
-                if 0 < place < len(call):
-                    keys.append(call[place])
-                    continue
-                if call[0] == EVERY:
-                    is_meant = call[1] in (self.last, ONLY_HERE)
-                    calls[number] = decode_item(call[2]) if is_meant else [LATE]
-                    continue
-            self._route_call(calls, number, routes, names, keys)
-        return keys
-
-    def _check(self, keys: list[Any], held: Container[Any]) -> None:
+            keys = []
+            for number, call in enumerate(calls):
+                method = call[0] if type(call) is list and len(call) > 1 else ""
+                if 0 < (position := positions.get(method, 0)) < len(call):
+                    keys.append(call[position])
+                elif method == EVERY:
+                    calls[number] = decode_item(call[2]) if call[1] in (self.last, ONLY_HERE) else [LATE]
+                else:
+                    keys += self._open_for_keys(calls, number, routes, names)
         assert self.owned is not None
         try:
             if self.index is None and all(map(held.__contains__, keys)):  # a third of the time of looking at slots
@@ -174,24 +161,22 @@ class Shard:
             for key in keys:
                 self.index.add(slot_of(key), key)
 
-    def _route_call(
-        self, calls: list[Any], number: int, routes: Mapping[str, Route], names: Mapping[Name, type], keys: list[Any]
-    ) -> None:
-        """Add the keys of a call that was pickled, or may have several."""
+    def _open_for_keys(
+        self, calls: list[Any], number: int, routes: Mapping[str, Route], names: Mapping[Name, type]
+    ) -> list[Any]:
+        """Return the keys of a call that was pickled, or may have several. It stays open in ``calls``."""
         try:
             call = calls[number] = open_call(calls[number], names)
             if call.method == FENCED:
                 call = open_call(decode_item(call.args[2]), names)
         except Exception:  # running it raises this again, for its caller
-            return
-        route = routes.get(call.method)
-        if route is None or call.method.startswith(OURS):
-            return
-        found = route.all_keys(call.args, call.kwargs)
-        if found is not None:
-            keys += found
-        elif self.last and not route.any_time:  # its sender does not know of the moves
+            return []
+        if (route := routes.get(call.method)) is None:
+            return []
+        keys = route.all_keys(call.args, call.kwargs)
+        if keys is None and self.last and not route.any_time:  # its sender does not know of the moves
             raise Elsewhere
+        return keys or []
 
 
 class Index:

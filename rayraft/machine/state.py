@@ -3,15 +3,29 @@
 from __future__ import annotations
 
 import copyreg
+import dis
+import inspect
+from collections.abc import Iterator
+from functools import cached_property, lru_cache
+from types import FunctionType
 from typing import Any
 
-from rayraft.machine.caches import mere_caches
+from rayraft.errors import BadConfiguration
+from rayraft.machine.code.functions import codes_in, functions_for, used_globals
+from rayraft.machine.marks import marked_methods
 
 
 def with_state(cls: type, state: Any) -> Any:
-    made: Any = object.__new__(cls)
-    set_object_state(made, state)
-    return made
+    """Make an object with the state that `object_state` returned, as pickle does."""
+    obj: Any = object.__new__(cls)
+    if state is not None and hasattr(obj, "__setstate__"):
+        obj.__setstate__(state)
+        return obj
+    attributes, slots = _parts_of(state)
+    getattr(obj, "__dict__", {}).update(attributes or {})
+    for name, value in (slots or {}).items():
+        setattr(obj, name, value)
+    return obj
 
 
 def object_state(obj: Any) -> Any:
@@ -50,16 +64,51 @@ def keeps_its_state_itself(cls: type) -> bool:
     return hasattr(cls, "__setstate__") or getattr(cls, "__getstate__", None) is not given
 
 
-def set_object_state(obj: Any, state: Any) -> None:
-    """Give an object the state that `object_state` returned, as pickle does."""
-    if state is None:
-        return
-    if hasattr(obj, "__setstate__"):
-        obj.__setstate__(state)
-        return
-    attributes, slots = _parts_of(state)
-    if hasattr(obj, "__dict__"):
-        obj.__dict__.clear()
-        obj.__dict__.update(attributes or {})
-    for name, value in (slots or {}).items():
-        setattr(obj, name, value)
+# --- cached properties ------------------------------------------------------------------------------------------------
+
+
+@lru_cache(maxsize=1024)
+def cached_names(cls: type) -> frozenset[str]:
+    """Return the attributes in which a class keeps the values of its cached properties."""
+    names = {name for base in cls.__mro__ for name, member in vars(base).items() if isinstance(member, cached_property)}
+    return frozenset(name for name in names if isinstance(inspect.getattr_static(cls, name), cached_property))
+
+
+@lru_cache(maxsize=1024)
+def mere_caches(cls: type) -> frozenset[str]:
+    """Return the cached properties that no command reads, as far as the code of the class shows.
+
+    They are no part of the state: queries fill them on one node only, and they can be computed again. A cached property
+    that a command reads may hold data that cannot (`self.orders[number] = order`, where ``orders`` is a cached property
+    that begins as an empty dictionary), so it is kept like any other attribute.
+    """
+    names = cached_names(cls)
+    return names - _read_by_commands(cls) if names else names
+
+
+def _read_by_commands(cls: type) -> set[str]:
+    """Return the names that anything but a query may read: commands, ``__init__`` and its like, and what they call."""
+    try:
+        commands = {name for name, mark in marked_methods(cls).items() if mark.is_command}
+    except BadConfiguration:  # not a class that a group can run
+        return set(dir(cls))
+    read: set[str] = set()
+    new = commands | {name for name in dir(cls) if name.startswith("__")}
+    while new:
+        read |= new
+        functions = [function for name in new for function in functions_for(cls, name)]
+        for function in functions:  # grows as it is read
+            called = [each for each in used_globals(function).values() if isinstance(each, FunctionType)]
+            functions += [each for each in called if each.__module__ == function.__module__ and each not in functions]
+        new = {name for function in functions for name in _read_by(function, cls)} - read
+    return read
+
+
+def _read_by(function: FunctionType, cls: type) -> Iterator[str]:
+    """Yield the attributes that a function reads; setting or deleting one is not reading it."""
+    for code in codes_in(function.__code__):
+        for instruction in dis.get_instructions(code):
+            if instruction.opname.startswith(("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER")):
+                yield str(instruction.argval)
+        if "getattr" in code.co_names or "attrgetter" in code.co_names:  # it may read any
+            yield from cached_names(cls)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from operator import attrgetter
 from statistics import fmean
 from typing import Final
 
@@ -52,15 +51,11 @@ def average(steps: Sequence[LeaderSteps]) -> LeaderSteps:
 
 
 def _mean(name: str, steps: Sequence[LeaderSteps] | Sequence[FollowerSteps]) -> float:
-    return fmean(list(map(attrgetter(name), steps)))
-
-
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(LeaderSteps)
+    return fmean(getattr(one, name) for one in steps)
 
 
 def put_before(steps: LeaderSteps, answer: bytes) -> bytes:
-    encoded = _encoder.encode(steps)
+    encoded = msgspec.msgpack.encode(steps)
     return b"".join((_SIZE.pack(len(encoded)), encoded, answer))
 
 
@@ -68,4 +63,4 @@ def cut_off(answer: bytes) -> tuple[LeaderSteps, bytes]:
     """Undo `put_before`."""
     (size,) = _SIZE.unpack_from(answer)
     end = _SIZE.size + size
-    return _decoder.decode(answer[_SIZE.size : end]), answer[end:]
+    return msgspec.msgpack.decode(answer[_SIZE.size : end], type=LeaderSteps), answer[end:]

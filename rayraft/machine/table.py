@@ -7,6 +7,7 @@ from array import array
 from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
+from typing import Any
 
 import msgspec
 
@@ -41,7 +42,8 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def first(cls, groups: int) -> Table:
         """Return the table of an object in which no key was moved."""
-        return cls(0, groups, _packed([shard_of_slot(slot, groups) for slot in range(SLOTS)]), [0] * groups)
+        owners = array("H", [shard_of_slot(slot, groups) for slot in range(SLOTS)])
+        return cls(0, groups, owners.tobytes(), [0] * groups)
 
     @property
     def settled(self) -> bool:
@@ -57,12 +59,11 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
 
     def to_move(self) -> int:
         """Return how many slots still have to go to another group."""
-        return sum(max(0, count) for count in self._over(array("H", self.owners).tolist()).values())
+        return sum(max(0, count) for count in self._surplus().values())
 
     def next_move(self, most: int) -> Move | None:
         """Return the move of up to ``most`` slots that evens out the groups; None if they are even."""
-        owners = array("H", self.owners).tolist()
-        over = self._over(owners)
+        owners, over = array("H", self.owners), self._surplus()
         source, target = max(over, key=over.__getitem__), min(over, key=over.__getitem__)
         count = min(over[source], -over[target], most)
         if count <= 0:
@@ -70,27 +71,30 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         slots = islice((slot for slot in range(SLOTS - 1, -1, -1) if owners[slot] == source), count)
         return Move(self.last + 1, source, target, list(slots))
 
-    def _over(self, owners: Sequence[int]) -> dict[int, int]:
+    def _surplus(self) -> dict[int, int]:
         """Return how many slots each group has beyond its share. The largest ones keep what cannot be divided."""
         counts = Counter(dict.fromkeys(range(max(self.groups, len(self.joined))), 0))
-        counts.update(owners)
+        counts.update(array("H", self.owners))
         share, more = divmod(SLOTS, self.groups)
         staying = sorted(range(self.groups), key=lambda group: -counts[group])
-        shares = {group: share + (place < more) for place, group in enumerate(staying)}
+        shares = {group: share + (rank < more) for rank, group in enumerate(staying)}
         return {group: count - shares.get(group, 0) for group, count in counts.items()}
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
+    def _next(self, **changes: Any) -> Table:
+        return msgspec.structs.replace(self, version=self.version + 1, **changes)
+
     def resized(self, groups: int) -> Table:
         """Return the table for another number of groups. New ones are to be started, and then `with_groups`."""
-        return msgspec.structs.replace(self, version=self.version + 1, groups=groups)
+        return self._next(groups=groups)
 
     def with_groups(self, last_moves: Sequence[int]) -> Table:
         """Return the table with new groups. They have no keys now, but may have had some before their last moves."""
-        return msgspec.structs.replace(self, version=self.version + 1, joined=[*self.joined, *last_moves])
+        return self._next(joined=[*self.joined, *last_moves])
 
     def begun(self, move: Move) -> Table:
-        return msgspec.structs.replace(self, version=self.version + 1, move=move)
+        return self._next(move=move)
 
     def ended(self) -> Table:
         """Return the table after the move that is under way."""
@@ -100,9 +104,7 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         for slot in move.slots:
             owners[slot] = move.target
         joined[move.source] = joined[move.target] = move.number
-        return msgspec.structs.replace(
-            self, version=self.version + 1, owners=owners.tobytes(), joined=joined, last=move.number, move=None
-        )
+        return self._next(owners=owners.tobytes(), joined=joined, last=move.number, move=None)
 
     def cancelled(self) -> Table:
         """Return the table after a move for which the source has refused to give the keys."""
@@ -110,25 +112,17 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         assert move is not None
         joined = list(self.joined)
         joined[move.source] = move.number
-        return msgspec.structs.replace(self, version=self.version + 1, joined=joined, last=move.number, move=None)
+        return self._next(joined=joined, last=move.number, move=None)
 
     def without_the_empty(self) -> Table:
         """Return the table without the last groups, which have given away all they had."""
-        return msgspec.structs.replace(self, version=self.version + 1, joined=self.joined[: self.groups])
-
-
-def _packed(owners: Sequence[int]) -> bytes:
-    return array("H", owners).tobytes()
-
-
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Table)
+        return self._next(joined=self.joined[: self.groups])
 
 
 def encode_table(table: Table) -> bytes:
     """Neighbouring slots mostly have the same owner, so this takes a hundredth of the bytes."""
-    return zlib.compress(_encoder.encode(table), 1)
+    return zlib.compress(msgspec.msgpack.encode(table), 1)
 
 
 def decode_table(data: bytes) -> Table:
-    return _decoder.decode(zlib.decompress(data))
+    return msgspec.msgpack.decode(zlib.decompress(data), type=Table)

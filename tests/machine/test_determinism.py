@@ -16,7 +16,16 @@ import pytest
 import rayraft
 from rayraft.errors import BadCall, CommandFailed, StateDiverged
 from rayraft.machine import determinism
+from rayraft.machine.calls import encode_call
 from rayraft.machine.determinism import Evidence, ReplayedState, check_determinism, first_difference
+from rayraft.machine.requests import (
+    CommandBatch,
+    encode_batch,
+    encode_opening,
+    encode_request,
+    request_header,
+    session_id,
+)
 from rayraft.raft.types import Entry, EntryKind
 
 random.seed(1)  # a module may seed it, which does not make commands deterministic
@@ -219,13 +228,13 @@ def test_a_process_that_dies_or_hangs_ends_the_search() -> None:
 
 
 def log_of(calls: list[tuple[str, tuple[Any, ...]]]) -> list[Entry]:
-    requests = [determinism.encode_opening(1, determinism.TTL)]
-    session = determinism.session_id(determinism.request_header(requests[0]).number, index=1, place=0)
+    requests = [encode_opening(1, 1 << 40)]
+    session = session_id(request_header(requests[0]).number, index=1, position=0)
     for number, (name, args) in enumerate(calls, 1):
-        call = determinism.encode_call(name, args, {})
-        requests.append(determinism.encode_request(session, number, 0, [call]))
+        call = encode_call(name, args, {})
+        requests.append(encode_request(session, number, 0, [call]))
     return [
-        Entry(index, 1, EntryKind.COMMAND, determinism.encode_batch(determinism.CommandBatch(0, [request])))
+        Entry(index, 1, EntryKind.COMMAND, encode_batch(CommandBatch(0, [request])))
         for index, request in enumerate(requests, 1)
     ]
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rayraft.errors import Unreadable
-from rayraft.machine import calls, digest, objects, sessions, state
+from rayraft.machine import calls, digest, objects, sessions
 from rayraft.machine.requests import RequestHeader
 from rayraft.machine.sessions import SessionTable
 from tests.machine import test_digest, test_objects, test_replicated, test_sessions
@@ -173,9 +173,7 @@ def test_results_that_are_not_frozen_are_caught(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_roll_back_on_the_same_object_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        objects.ObjectMachine, "_replace", lambda self, content: state.set_object_state(self._object, content)
-    )
+    monkeypatch.setattr(objects.ObjectMachine, "_replace", lambda self, state: vars(self._object).update(state))
     caught_by(lambda: test_objects.test_rolling_back_removes_attributes_that_the_command_made(test_objects.Drafts))
 
 

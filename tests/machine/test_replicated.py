@@ -99,7 +99,7 @@ def test_an_opening_that_is_applied_twice_opens_two_sessions() -> None:
 
 
 def test_sessions_of_a_log_that_was_written_before_keep_their_ids() -> None:
-    assert session_id(5, index=3, place=2) == 3 << 20 | 2
+    assert session_id(5, index=3, position=2) == 3 << 20 | 2
 
 
 def test_many_commands_travel_in_one_request_and_one_that_fails_does_not_stop_the_others() -> None:

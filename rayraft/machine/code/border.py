@@ -11,33 +11,29 @@ from __future__ import annotations
 import io
 import pickle
 import sys
-from collections.abc import Iterator, Mapping
-from types import FunctionType
-from typing import Any, BinaryIO, Protocol, TypeAlias
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, BinaryIO
 from weakref import WeakSet, WeakValueDictionary
 
 import cloudpickle
 
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.machine.code.fingerprint import code_digest
-from rayraft.machine.code.former import former_names, here, how_to_find
+from rayraft.machine.code.former import Name, former_names, here, how_to_find
 from rayraft.machine.code.modules import MAIN, World
 from rayraft.machine.foreign import OLD_HANDLE, old_builtin, open_if_possible
 
-Name: TypeAlias = tuple[str, str]  # module, name
 _MADE = b"_make_skeleton_"  # in every pickle that has a class by value
 _CLOSED = ("rayraft.machine.foreign", "Foreign")
 _FOREIGN = _CLOSED[0].encode()
 _PICKLER = "cloudpickle.cloudpickle"
 _MAX_KNOWN = 1000
+_defined: WeakValueDictionary[str, type] = WeakValueDictionary()  # by its definition, the class that stands for all
+_noted: WeakSet[type] = WeakSet()  # the classes that were ever in there
 
 
 def full_name(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
-
-
-class Names(Protocol):
-    def get(self, name: Name, /) -> Any: ...
 
 
 class OwnNames(dict[Name, type]):
@@ -50,7 +46,7 @@ class OwnNames(dict[Name, type]):
 
     def __bool__(self) -> bool:
         """Return whether an ordinary unpickler would lack any of these classes."""
-        return bool(len(self)) or (self.world is not None and not self.world.is_in_place)
+        return bool(len(self)) or (self.world is not None and self.world is not World.current)
 
     def get(self, name: Name, default: Any = None) -> Any:
         found = super().get(name)
@@ -59,39 +55,33 @@ class OwnNames(dict[Name, type]):
         return default if found is None else found
 
 
-def load(stream: BinaryIO, names: Names) -> Any:
+def load(stream: BinaryIO, names: Mapping[Name, type]) -> Any:
     """Unpickle, using the class in ``names`` wherever the pickle has one of that module and name."""
-    unpickler = BorderUnpickler(stream, names)
+    unpickler = BorderUnpickler(stream, names.get)
     found = unpickler.load()
     for made in unpickler.made.values():
         note_class(made, of_state=True)
     return found
 
 
-class _Asked(set[Name]):
-    """Notes for which classes and functions it is asked, and has none."""
-
-    def get(self, name: Name, /) -> None:
-        self.add(name)
-
-
 def classes_in(state: bytes) -> set[Name]:
     """Return the names of all classes and functions that a pickled state refers to."""
-    asked = _Asked()
-    BorderUnpickler(io.BytesIO(state), asked).load()
+    asked: set[Name] = set()
+    BorderUnpickler(io.BytesIO(state), asked.add).load()
     return asked
 
 
-def loads(data: bytes, names: Names) -> Any:
+def loads(data: bytes, names: Mapping[Name, type]) -> Any:
     return load(io.BytesIO(data), names)
 
 
-def loads_call(data: bytes, names: Names) -> Any:
+def loads_call(data: bytes, names: Mapping[Name, type]) -> Any:
     """Unpickle a call. Its objects are of the classes in ``names``, or of those that came by value."""
     if _MADE in data or OLD_HANDLE in data or names:
-        unpickler = CallUnpickler(io.BytesIO(data), names)
+        unpickler = CallUnpickler(io.BytesIO(data), names.get)
         call = unpickler.load()
-        return CallUnpickler(io.BytesIO(data), names).load() if unpickler.found_equal() else call
+        replaced = sum(map(note_class, unpickler.made.values()))  # by classes that were here before: read it with these
+        return CallUnpickler(io.BytesIO(data), names.get).load() if replaced else call
     return pickle.loads(data)
 
 
@@ -119,30 +109,12 @@ def loads_result(data: bytes) -> Any:
         ) from error
 
 
-def check_pickles(value: Any, names: Names) -> None:
-    """Raise what pickling ``value`` would raise once the classes in ``names`` are the imported ones."""
-    _NamingPickler(names).dump(value)
-
-
-class _NamingPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles the classes and functions in ``names`` by name, though an import finds others at the moment."""
-
-    def __init__(self, names: Names) -> None:
-        super().__init__(io.BytesIO(), 5)
-        self._names = names
-
-    def reducer_override(self, obj: Any) -> Any:
-        if isinstance(obj, (type, FunctionType)) and self._names.get((obj.__module__, obj.__qualname__)) is obj:
-            return str, (obj.__qualname__,)
-        return super().reducer_override(obj)
-
-
 class BorderUnpickler(pickle.Unpickler):
-    """Uses the classes in ``names`` where it can. ``made`` holds the classes that it had to make."""
+    """Uses the classes that ``find`` returns for their names. ``made`` holds the classes that it had to make."""
 
-    def __init__(self, stream: BinaryIO, names: Names) -> None:
+    def __init__(self, stream: BinaryIO, find: Callable[[Name], Any] = lambda name: None) -> None:
         super().__init__(stream)
-        self._names = names
+        self._find = find
         self.made: dict[Name, type] = {}
 
     def find_class(self, module: str, name: str) -> Any:
@@ -150,7 +122,7 @@ class BorderUnpickler(pickle.Unpickler):
             return {"_make_skeleton_class": self._class, "_make_skeleton_enum": self._enum}.get(name, self._fill)
         if module == _PICKLER and name == "_builtin_type":
             return old_builtin
-        known = self._names.get((module, name))
+        known = self._find((module, name))
         return super().find_class(module, name) if known is None else known
 
     def _class(self, kind: Any, name: str, bases: Any, attributes: dict[str, Any], *rest: Any) -> Any:
@@ -162,7 +134,7 @@ class BorderUnpickler(pickle.Unpickler):
         return self._make((module, name), make, bases, name, qualname, members, module, *rest)
 
     def _make(self, name: Name, make: Any, *args: Any) -> Any:
-        known = self._names.get(name)
+        known = self._find(name)
         return self._unknown(name, make, *args) if known is None else known
 
     def _unknown(self, name: Name, make: Any, *args: Any) -> Any:
@@ -170,7 +142,7 @@ class BorderUnpickler(pickle.Unpickler):
         return made
 
     def _fill(self, cls: type, state: Any) -> type:
-        if cls in self.made.values():  # a class from ``names`` is complete already
+        if cls in self.made.values():  # one that was found is complete already
             cloudpickle.cloudpickle._class_setstate(cls, state)
         return cls
 
@@ -183,16 +155,9 @@ class CallUnpickler(BorderUnpickler):
     What a node uses depends on the log and the state alone, for equal definitions do the same.
     """
 
-    _defined: WeakValueDictionary[str, type] = WeakValueDictionary()  # noqa: RUF012
-    _noted: WeakSet[type] = WeakSet()  # noqa: RUF012
-
     def _unknown(self, name: Name, make: Any, *args: Any) -> Any:
         known = cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(args[-2])
-        return known if known in self._noted else super()._unknown(name, make, *args)
-
-    def found_equal(self) -> bool:
-        """Let the next reading use the classes that were here before; return whether there are any."""
-        return sum(map(note_class, self.made.values())) > 0
+        return known if known in _noted else super()._unknown(name, make, *args)
 
 
 def note_class(cls: type, *, of_state: bool = False) -> bool:
@@ -206,9 +171,9 @@ def note_class(cls: type, *, of_state: bool = False) -> bool:
     members = [(name, member._value_) for name, member in getattr(cls, "_member_map_", {}).items()]
     fields = list(vars(cls).get("__annotations__", ()))
     key = repr((full_name(cls), [full_name(base) for base in cls.__bases__], fields, members, code))
-    known = CallUnpickler._defined.get(key, cls)
-    CallUnpickler._defined[key] = stays = cls if of_state else known
-    CallUnpickler._noted.add(stays)
+    known = _defined.get(key, cls)
+    _defined[key] = stays = cls if of_state else known
+    _noted.add(stays)
     if known is cls:
         return False
     tracker = cloudpickle.cloudpickle
@@ -222,12 +187,10 @@ def note_class(cls: type, *, of_state: bool = False) -> bool:
 # --- the caller's side ------------------------------------------------------------------------------------------------
 
 
-class Imported:
-    """The classes that this process has imported. ``__main__`` does not count: it is another script in each process."""
-
-    def get(self, name: Name, /) -> Any:
-        found = getattr(sys.modules.get(name[0]), name[1], None) if name[0] != MAIN else None
-        return found if isinstance(found, type) else here.get(name)
+def _imported(name: Name) -> Any:
+    """Return a class that this process has imported. ``__main__`` does not count: each process has another script."""
+    found = getattr(sys.modules.get(name[0]), name[1], None) if name[0] != MAIN else None
+    return found if isinstance(found, type) else here.get(name)
 
 
 class ResultUnpickler(BorderUnpickler):
@@ -243,7 +206,7 @@ class ResultUnpickler(BorderUnpickler):
     _own: dict[str, tuple[Any, type | None]] = {}  # noqa: RUF012
 
     def __init__(self, data: bytes) -> None:
-        super().__init__(io.BytesIO(data), Imported())
+        super().__init__(io.BytesIO(data), _imported)
         self._new: dict[str, type] = {}
         self.sought: Name = ("", "")  # the last class that was looked for
 

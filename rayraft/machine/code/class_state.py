@@ -7,7 +7,6 @@ snapshots include these attributes.
 from __future__ import annotations
 
 import ast
-import io
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from types import FunctionType, MappingProxyType, ModuleType
@@ -16,6 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 import cloudpickle
 
 from rayraft.machine.code.functions import source_of
+from rayraft.machine.code.travelling import dumps_visiting
 from rayraft.machine.digest import digest_of
 from rayraft.machine.guard import SIZED
 from rayraft.machine.marks import marked_methods
@@ -79,8 +79,12 @@ class ClassState:
         self.replace({key: values[key[1]] for key in self._originals if key[1] in values})
 
     def _can_be_saved(self, value: Any) -> bool:
+        def refuse_own_objects(obj: Any) -> None:
+            if type(obj) is self._cls:  # a list of all of them, say, would save the whole state a second time
+                raise TypeError
+
         try:
-            _WithoutObjectsOf(self._cls).dump(value)
+            dumps_visiting(value, refuse_own_objects)
         except Exception:
             return False
         return True
@@ -99,19 +103,6 @@ class ClassState:
                     setattr(base, name, cloudpickle.loads(self._originals[key].pickled))
 
 
-class _WithoutObjectsOf(cloudpickle.Pickler):  # type: ignore[misc]
-    """Refuses objects of the class: a list of all of them, say, would save the whole state a second time."""
-
-    def __init__(self, cls: type) -> None:
-        super().__init__(io.BytesIO())
-        self._cls = cls
-
-    def reducer_override(self, obj: Any) -> Any:
-        if type(obj) is self._cls:
-            raise TypeError
-        return super().reducer_override(obj)
-
-
 def _data_of(cls: type) -> Iterator[tuple[Key, Any]]:
     for base in cls.__mro__:
         for name, value in vars(base).items():
@@ -126,9 +117,7 @@ def _data_of(cls: type) -> Iterator[tuple[Key, Any]]:
 def class_state_warning(cls: type) -> str:
     """Return a warning about containers of the class that its commands change; empty if none, or without source."""
     changed = _changed_by_methods(cls)
-    if not changed:
-        return ""
-    return explain(cls, changed)
+    return explain(cls, changed) if changed else ""
 
 
 def explain(cls: type, changed: Mapping[str, Any]) -> str:

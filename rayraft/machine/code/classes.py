@@ -6,8 +6,8 @@ the files where the class is loaded (`rayraft.machine.code.modules`). If there i
 made by hand or was edited since it was imported, the class travels by value, with all that it uses of its module.
 
 A class of a script or a notebook always travels by value, and each process that runs the script has its own copy.
-Pickles that cross between callers and nodes find the group's own classes by name (`Names`). Of other such classes one
-copy stands for all that are defined alike.
+Pickles that cross between callers and nodes find the group's own classes by name (`OwnNames`). Of other such classes
+one copy stands for all that are defined alike.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from rayraft.machine.code.modules import (
     unpack_sources,
     world_of,
 )
-from rayraft.machine.code.travelling import by_value
+from rayraft.machine.code.travelling import by_value, dumps_visiting
 from rayraft.machine.code.unpicklable import stays_behind
 from rayraft.machine.marks import marked_methods
 from rayraft.versions import pickled_as
@@ -67,13 +67,11 @@ class PackedClass(msgspec.Struct, frozen=True, array_like=True):
     sources: bytes = b""
     values: bytes = b""  # the attributes that the old state lacks, pickled (`rayraft.machine.code.migration`)
 
-    def content(self) -> tuple[bytes, bytes, bytes]:
-        return self.pickle, self.named, self.sources
+    def checksum(self) -> int:
+        return zlib.crc32(self.pickle + self.named + self.sources + self.values)
 
-    def sealed(self) -> bytes:
-        """Return the class as bytes, with the checksum of its present content."""
-        crc = zlib.crc32(b"".join(self.content()) + self.values)
-        return msgspec.msgpack.encode(msgspec.structs.replace(self, crc=crc))
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(msgspec.structs.replace(self, crc=self.checksum()))
 
 
 class AttachedSources(msgspec.Struct, frozen=True, array_like=True):
@@ -110,72 +108,65 @@ _sources: WeakKeyDictionary[type, Sources] = WeakKeyDictionary()  # the text tha
 # --- packing ----------------------------------------------------------------------------------------------------------
 
 
-class NotingPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Notes the modules of everything that it pickles."""
-
-    def __init__(self, stream: io.BytesIO) -> None:
-        super().__init__(stream, 5)
-        self.modules: dict[str, None] = {}
-
-    def reducer_override(self, obj: Any) -> Any:
-        with suppress(Exception):  # reading an attribute may raise anything
-            module = obj.__name__ if isinstance(obj, ModuleType) else obj.__module__
-            if isinstance(module, str):
-                self.modules[module] = None
-        return super().reducer_override(obj)
-
-
 def _pickled(cls: type, content: Any) -> tuple[bytes, Iterable[str], Sources]:
     """Pickle ``content``, and return also which modules it names, and the text of those that it needs.
 
     These are the modules that the user wrote, and what they import.
     """
-    stream = io.BytesIO()
-    pickler = NotingPickler(stream)
-    pickler.dump(content)
+    modules: dict[str, None] = {}
+
+    def note_module(obj: Any) -> None:
+        with suppress(Exception):  # reading an attribute may raise anything
+            module = obj.__name__ if isinstance(obj, ModuleType) else obj.__module__
+            if isinstance(module, str):
+                modules[module] = None
+
+    data = dumps_visiting(content, note_module)
     marked = marked_methods(cls).keys()
     bases = [base for base in cls.__mro__ if base is cls or not marked.isdisjoint(vars(base))]
     packages = {base.__module__.partition(".")[0] for base in bases} - {MAIN, "builtins", "rayraft"}
-    sources = sources_of([*pickler.modules, *(base.__module__ for base in bases)], packages)
-    if MAIN in pickler.modules and (script := main_source()) is not None:
+    sources = sources_of([*modules, *(base.__module__ for base in bases)], packages)
+    if MAIN in modules and (script := main_source()) is not None:
         sources[MAIN] = script
-    return stream.getvalue(), pickler.modules, sources
+    return data, modules, sources
 
 
 def pack_class(cls: type) -> bytes:
     """Return the class as bytes, with the code that it has now. Raise UpgradeFailed when it cannot be serialised."""
-    wrong: list[Exception] = []
-    named = by_value = b""
+    errors: list[Exception] = []
+    named = whole = b""
     sources: Sources = {}
     try:
         named, modules, sources = _pickled(cls, cls)
         if not _is_all_there(modules, sources):
             named = b""
     except Exception as error:
-        wrong.append(error)
+        errors.append(error)
+    package = cls.__module__.partition(".")[0]
+    own = {base.__module__ for base in cls.__mro__ if base.__module__.partition(".")[0] == package != "rayraft"}
     try:
-        with _by_value(cls):
-            by_value = cloudpickle.dumps(cls, 5)
+        with by_value(sorted(own)):
+            whole = cloudpickle.dumps(cls, 5)
     except Exception as error:
-        wrong.append(error)
-    if not named and not by_value:
+        errors.append(error)
+    if not named and not whole:
         raise UpgradeFailed(
             f"the class {full_name(cls)} cannot be sent to the nodes: {stays_behind(cls) or 'what it uses'} cannot be "
-            f"serialised ({wrong[-1]}). Create such a thing inside the method that needs it"
-        ) from wrong[-1]
-    if by_value == named:  # it is a class of a script
-        by_value = b""
-    return PackedClass(full_name(cls), PYTHON, by_value, 0, named, pack_sources(sources)).sealed()
+            f"serialised ({errors[-1]}). Create such a thing inside the method that needs it"
+        ) from errors[-1]
+    if whole == named:  # it is a class of a script
+        whole = b""
+    return PackedClass(full_name(cls), PYTHON, whole, 0, named, pack_sources(sources)).encode()
 
 
 def with_values(packed: bytes, values: bytes) -> bytes:
     """Return the same class with ``values`` for the attributes that the old state lacks."""
-    return msgspec.structs.replace(unpack_class(packed), values=values).sealed()
+    return msgspec.structs.replace(unpack_class(packed), values=values).encode()
 
 
 def pack_bytes(founding: bytes) -> bytes:
     """Return a founding class as bytes for a file: `unpack_class` returns it as ``pickle``."""
-    return PackedClass("", PYTHON, founding).sealed()
+    return PackedClass("", PYTHON, founding).encode()
 
 
 def _is_all_there(modules: Iterable[str], sources: Sources) -> bool:
@@ -191,20 +182,13 @@ def _is_all_there(modules: Iterable[str], sources: Sources) -> bool:
     return True
 
 
-def _by_value(cls: type) -> AbstractContextManager[None]:
-    """While the context is open, the modules of ``cls``, and of its bases in the same package, are pickled by value."""
-    package = cls.__module__.partition(".")[0]
-    modules = {base.__module__ for base in cls.__mro__ if base.__module__.partition(".")[0] == package}
-    return by_value(sorted(modules) if package != "rayraft" else ())
-
-
 def unpack_class(packed: bytes) -> PackedClass:
     """Decode a class. Raise UpgradeFailed when its bytes are damaged: they are the same on every node."""
     try:
         found = msgspec.msgpack.decode(packed, type=PackedClass)
     except msgspec.DecodeError as error:
         raise UpgradeFailed(f"the bytes of the class cannot be decoded: {error}") from error
-    if zlib.crc32(b"".join(found.content()) + found.values) != found.crc:
+    if found.checksum() != found.crc:
         raise UpgradeFailed("the bytes of the class are damaged: they fail their checksum")
     return found
 
@@ -217,17 +201,12 @@ def load_class(packed: bytes, stand_in: type) -> LoadedClass:
     found = unpack_class(packed)
     pickles = [data for data in (found.named, found.pickle) if data]
     fitting = tuple(data for data in pickles if found.python == PYTHON or _CODE not in data)
-    if not fitting:
-        return LoadedClass(_same_class(found, stand_in), values=found.values)
-    return replace(load_first(found.name, fitting, found.sources), values=found.values)
-
-
-def _same_class(found: PackedClass, stand_in: type) -> type:
-    """Return ``stand_in`` if it is the class in ``found``. Raise ClassNotLoadable otherwise."""
-    script, other = (sources.get(MAIN) for sources in (unpack_sources(found.sources), sources_with(stand_in)))
-    if found.name == full_name(stand_in) and is_same_text(stand_in.__name__, script, other):
-        return stand_in
-    raise ClassNotLoadable(needs_python(found.name, found.python))
+    if fitting:
+        return replace(load_first(found.name, fitting, found.sources), values=found.values)
+    scripts = unpack_sources(found.sources).get(MAIN), sources_with(stand_in).get(MAIN)
+    if found.name != full_name(stand_in) or not is_same_text(stand_in.__name__, *scripts):
+        raise ClassNotLoadable(needs_python(found.name, found.python))
+    return LoadedClass(stand_in, values=found.values)
 
 
 @lru_cache(maxsize=4)  # some modules cannot be made twice
@@ -261,7 +240,7 @@ def needs_python(name: str, python: tuple[int, int]) -> str:
 
 def _load(data: bytes, sources: Sources) -> LoadedClass:
     world = world_of(sources)
-    unpickler = BorderUnpickler(io.BytesIO(data), {})
+    unpickler = BorderUnpickler(io.BytesIO(data))
     with world.in_place():
         cls = unpickler.load()
     _sources[cls] = sources
@@ -282,7 +261,7 @@ def load_founding(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
     If the text of their modules follows the pickle, it is used in place of the files until the process ends or the
     class is upgraded.
     """
-    kept, unpickler = sources_attached(founding), BorderUnpickler(io.BytesIO(founding), {})
+    kept, unpickler = sources_attached(founding), BorderUnpickler(io.BytesIO(founding))
     if kept is None:
         cls, args, kwargs = unpickler.load()
         return cls, args, kwargs, OwnNames(unpickler.made)

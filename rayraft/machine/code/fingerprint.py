@@ -5,16 +5,16 @@ from __future__ import annotations
 import ast
 import dis
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from functools import cached_property
+from functools import cache, cached_property
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-from rayraft.machine.code.functions import functions_of, outer_values, parse, used_globals
-from rayraft.machine.code.modules import MAIN, Source
+from rayraft.machine.arguments import PLAIN
+from rayraft.machine.code.functions import codes_in, functions_of, outer_values, parse, used_globals
+from rayraft.machine.code.modules import MAIN, Source, from_import
 from rayraft.machine.digest import digest_of
 from rayraft.versions import pickled_as
 
-PLAIN = frozenset({int, str, bytes, float, bool, type(None)})
 Part: TypeAlias = tuple[str, str]  # (hash of a function or value, hash of the text that makes the value)
 MANY = 10_000  # items; a larger value is compared by its text, if there is one
 _MADE_BY_PYTHON = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
@@ -100,7 +100,7 @@ class _ClassWalk:
         self._home = home
         self._modules = modules
         self._sources = sources
-        self._texts: dict[str, _Text] = {}
+        self._text = cache(lambda module: _Text(sources[module]))
         self._inner: set[int] = set()  # ids of functions that only other functions refer to, such as a decorated one
         self.parts: dict[str, Part] = {}
 
@@ -128,7 +128,7 @@ class _ClassWalk:
 
     def _add_member(self, cls: type, key: str, member: Any) -> None:
         name = f"{self._name_of(cls)}.{key}"
-        if any(True for _ in functions_of(member)):
+        if any(functions_of(member)):
             self._add_functions(name, member)
         elif self._is_own(member):
             self.visit(member)
@@ -146,10 +146,10 @@ class _ClassWalk:
         yield _hash(_function(function))
         for value in outer_values(function).values():
             yield self._note_value(value, function, is_inner=True)
-        module, package = (function.__globals__.get(key) or "" for key in ("__name__", "__package__"))
+        module = function.__globals__.get("__name__") or ""
         for name, value in used_globals(function).items():
             yield name, self._note(module, name, value, function)
-        for name in _imported_in(function.__code__, package):
+        for name in _imported_in(function):
             if name in self._sources:  # by its text, because the module itself is loaded only where it was used
                 self.parts[name] = "", self._text(name).hash
 
@@ -179,7 +179,7 @@ class _ClassWalk:
     def _note_module(self, module: ModuleType, user: FunctionType) -> Any:
         if module.__name__ not in self._modules:
             return module.__name__
-        used = sorted(_names_in(user.__code__) & vars(module).keys())
+        used = sorted({name for code in codes_in(user.__code__) for name in code.co_names} & vars(module).keys())
         return [self._note(module.__name__, each, vars(module)[each], user) for each in used]
 
     def _note_functions(self, value: Any, functions: list[FunctionType], is_inner: bool) -> Any:
@@ -194,11 +194,6 @@ class _ClassWalk:
         self._add_functions(name, value)
         return name
 
-    def _text(self, module: str) -> _Text:
-        if module not in self._texts:
-            self._texts[module] = _Text(self._sources[module])
-        return self._texts[module]
-
     def _value(self, module: str, name: str, value: Any) -> Part:
         text = self._text(module).values.get(name, "") if module in self._sources else ""
         many = text and hasattr(value, "__len__") and not isinstance(value, (str, bytes)) and len(value) > MANY
@@ -212,24 +207,14 @@ def _hash(value: Any) -> str:
         return type(value).__name__
 
 
-def _names_in(code: CodeType) -> set[str]:
-    inner = [_names_in(item) for item in code.co_consts if isinstance(item, CodeType)]
-    return set(code.co_names).union(*inner)
-
-
-def _imported_in(code: CodeType, package: str) -> Iterator[str]:
+def _imported_in(function: FunctionType) -> Iterator[str]:
     """Yield the modules that a function imports when it is called."""
-    before: list[Any] = [None, None]
-    for step in dis.get_instructions(code):
+    package = function.__globals__.get("__package__") or ""
+    steps = [step for code in codes_in(function.__code__) for step in dis.get_instructions(code)]
+    steps = [step for step in steps if step.opname != "EXTENDED_ARG"]  # as in a function with hundreds of names
+    for level, names, step in zip(steps, steps[1:], steps[2:], strict=False):
         if step.opname == "IMPORT_NAME":
-            level, names = before[-2:]
-            above = package.rsplit(".", level - 1)[0] if level else ""
-            base = ".".join(filter(None, (above, step.argval)))
-            yield from (base, *(f"{base}.{name}" for name in names or ()))
-        before = [before[-1], step.argval]
-    for item in code.co_consts:
-        if isinstance(item, CodeType):
-            yield from _imported_in(item, package)
+            yield from from_import(package, level.argval, step.argval, names.argval or ())
 
 
 def _is_doc(statement: ast.stmt) -> bool:
@@ -297,17 +282,10 @@ def is_as_written(module: ModuleType, text: str) -> bool:
     """Whether a loaded module has the functions in ``text``, the present content of its file, which may be newer."""
     file = getattr(module, "__file__", None) or ""
     try:
-        written = {_hash(_code(code)) for code in _codes_in(compile(text, file, "exec", dont_inherit=True))}
+        written = {_hash(_code(code)) for code in codes_in(compile(text, file, "exec", dont_inherit=True))}
     except (SyntaxError, ValueError):
         return False
     own = [value for value in vars(module).values() if getattr(value, "__module__", None) == module.__name__]
     members = [member for value in own for member in (vars(value).values() if isinstance(value, type) else [value])]
     found = [function.__code__ for member in members for function in functions_of(member)]
     return all(_hash(_code(code)) in written for code in found if code.co_filename == file)
-
-
-def _codes_in(code: CodeType) -> Iterator[CodeType]:
-    for item in code.co_consts:
-        if isinstance(item, CodeType):
-            yield item
-            yield from _codes_in(item)

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any
 
 import cloudpickle
@@ -40,6 +40,20 @@ def functions_of(member: Any) -> Iterator[FunctionType]:
         yield member
     if (wrapped := getattr(member, "__wrapped__", None)) is not None:  # by a decorator, staticmethod or classmethod
         yield from functions_of(wrapped)
+
+
+def functions_for(cls: type, name: str) -> Iterator[FunctionType]:
+    """Yield the functions that run for an attribute of ``cls``."""
+    for base in cls.__mro__:  # `super()` reaches each of them
+        yield from functions_of(vars(base).get(name))
+
+
+def codes_in(code: CodeType) -> Iterator[CodeType]:
+    """Yield ``code``, and that of the functions, classes and comprehensions in it."""
+    yield code
+    for item in code.co_consts:
+        if isinstance(item, CodeType):
+            yield from codes_in(item)
 
 
 def used_globals(function: FunctionType) -> dict[str, Any]:

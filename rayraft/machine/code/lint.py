@@ -20,11 +20,10 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
-from rayraft.machine.caches import members
-from rayraft.machine.code.functions import functions_of, outer_values, source_of
+from rayraft.machine.code.functions import functions_for, functions_of, outer_values, source_of
 from rayraft.machine.code.modules import is_own
 from rayraft.machine.code.outside import AT_START, OUTSIDE, Why, why_not
-from rayraft.machine.code.setorder import Texts, name_of
+from rayraft.machine.code.setorder import StringSets, name_of
 from rayraft.machine.marks import marked_methods
 
 log = logging.getLogger("rayraft")
@@ -63,7 +62,7 @@ class _CommandWalk:
         self._seen: set[Any] = set()  # functions, and classes of which commands make objects
         bases = filter(self._is_users, cls.__mro__)
         functions = [each for base in bases for member in vars(base).values() for each in functions_of(member)]
-        self._texts = Texts(map(source_of, functions))
+        self._sets = StringSets(map(source_of, functions))
 
     def _is_users(self, what: Any) -> bool:
         """Return whether a class or function is of the module of the class, or of another one that is the user's."""
@@ -76,7 +75,7 @@ class _CommandWalk:
             yield from self._member(self._cls, name, f"{self._cls.__name__}.{name}")
 
     def _member(self, cls: type, name: str, method: str) -> Iterator[str]:
-        for function in members(cls, name):
+        for function in functions_for(cls, name):
             yield from self._function(function, cls, method)
 
     def _function(self, function: FunctionType, cls: type | None, method: str) -> Iterator[str]:
@@ -85,17 +84,17 @@ class _CommandWalk:
         self._seen.add(function)
         scope, code = Scope(function), function.__code__
         file, before = Path(code.co_filename).name, code.co_firstlineno - 1
-        places = {node: f"{method}, line {before + getattr(node, 'lineno', 1)} of {file}" for node in scope.used()}
-        self._texts.begin(scope.tree)
-        for node, place in places.items():
-            for what, why in (*scope.faults(node), *self._texts.faults(node, scope.nodes_above)):
-                yield _describe(place, what, why)
-        for node, place in places.items():
+        locations = {node: f"{method}, line {before + getattr(node, 'lineno', 1)} of {file}" for node in scope.used()}
+        self._sets.begin(scope.tree)
+        for node, where in locations.items():
+            for what, why in (*scope.faults(node), *self._sets.faults(node, scope.nodes_above)):
+                yield _describe(where, what, why)
+        for node, where in locations.items():
             if isinstance(node, (ast.Name, ast.Attribute)):
-                yield from self._called(node, scope, cls, method, place)
+                yield from self._called(node, scope, cls, method, where)
 
     def _called(
-        self, node: ast.Name | ast.Attribute, scope: Scope, cls: type | None, method: str, place: str
+        self, node: ast.Name | ast.Attribute, scope: Scope, cls: type | None, method: str, where: str
     ) -> Iterator[str]:
         """Follow a name or an attribute to the functions that it stands for."""
         if isinstance(node, ast.Attribute) and cls is not None and scope.is_self(node.value):
@@ -106,12 +105,12 @@ class _CommandWalk:
             yield from self._function(found, None, method)
         elif isinstance(found, type) and found not in self._seen and self._is_users(found):
             self._seen.add(found)
-            yield from self._made(found, method, place)
+            yield from self._made(found, method, where)
         elif found is _UNKNOWN and isinstance(node, ast.Attribute):
             for helper in [each for each in self._seen if isinstance(each, type)]:  # commands may have made the object
                 yield from self._member(helper, node.attr, method)
 
-    def _made(self, helper: type, method: str, place: str) -> Iterator[str]:
+    def _made(self, helper: type, method: str, where: str) -> Iterator[str]:
         """Look at what runs when an object of ``helper`` is made."""
         for name in ("__init__", "__new__", "__post_init__"):
             yield from self._member(helper, name, method)
@@ -120,12 +119,12 @@ class _CommandWalk:
             if isinstance(factory, FunctionType):
                 yield from self._function(factory, None, method)
             elif factory is not dataclasses.MISSING and (why := why_not(factory, 0)):
-                yield _describe(place, f"{helper.__name__}.{field.name}, made by {factory.__name__}(),", why)
+                yield _describe(where, f"{helper.__name__}.{field.name}, made by {factory.__name__}(),", why)
 
 
-def _describe(place: str, what: str, why: Why) -> str:
-    why = why._replace(remedy=AT_START) if ".__init__, line " in place else why
-    return f"{place}: {what} {why}"
+def _describe(where: str, what: str, why: Why) -> str:
+    why = why._replace(remedy=AT_START) if ".__init__, line " in where else why
+    return f"{where}: {what} {why}"
 
 
 class Scope:

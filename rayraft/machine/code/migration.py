@@ -13,20 +13,22 @@ import dis
 import inspect
 import textwrap
 from collections.abc import Iterable, Mapping
+from types import FunctionType
 from typing import Any, NamedTuple
 
 import cloudpickle
 
 from rayraft.errors import UpgradeFailed
-from rayraft.machine.code.border import check_pickles, full_name, loads
+from rayraft.machine.arguments import PLAIN
+from rayraft.machine.code.border import OwnNames, full_name, loads
 from rayraft.machine.code.classes import LoadedClass, lacks
 from rayraft.machine.code.functions import source_of
+from rayraft.machine.code.travelling import dumps_visiting
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.state import attributes_in, keeps_its_state_itself, object_state, with_state
 from rayraft.versions import pickled_as
 
 MIGRATE = "__rayraft_migrate__"  # a class method that makes the first object of the new class from the old object
-_PLAIN = (int, str, bytes, float, bool, type(None))
 
 
 @pickled_as("rayraft.machine.attributes")
@@ -46,10 +48,7 @@ def new_attributes(state: Any, loaded: LoadedClass, founding: bytes) -> NewAttri
     of the user, so imports must find the new modules.
     """
     cls = loaded.cls
-    if MIGRATE in vars(cls) or keeps_its_state_itself(cls):
-        return NONE
-    old = attributes_in(state)
-    if old is None:
+    if MIGRATE in vars(cls) or keeps_its_state_itself(cls) or (old := attributes_in(state)) is None:
         return NONE
     try:
         _, args, kwargs = loads(founding, loaded.names)
@@ -65,7 +64,7 @@ def new_attributes(state: Any, loaded: LoadedClass, founding: bytes) -> NewAttri
 
 
 def _is_plain(value: Any) -> bool:
-    if isinstance(value, _PLAIN):
+    if isinstance(value, tuple(PLAIN)):
         return True
     if type(value) is tuple:
         return all(map(_is_plain, value))
@@ -93,7 +92,7 @@ def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
             new = with_state(loaded.cls, content)
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 object.__setattr__(new, name, value)
-        check_pickles(object_state(new), loaded.names)  # otherwise no snapshot could ever be saved again
+        _check_pickles(object_state(new), loaded.names)  # otherwise no snapshot could ever be saved again
     except (ImportError, MemoryError) as error:  # perhaps only this node has the problem
         raise lacks(f"the state cannot be migrated to {full_name(loaded.cls)}", error) from error
     except BaseException as error:
@@ -102,6 +101,16 @@ def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
             f"{type(error).__name__}: {error}"
         ) from error
     return new
+
+
+def _check_pickles(value: Any, names: OwnNames) -> None:
+    """Raise what pickling ``value`` would raise once the classes in ``names`` are the imported ones."""
+
+    def by_name(obj: Any) -> tuple[Any, ...] | None:
+        is_own = isinstance(obj, (type, FunctionType)) and names.get((obj.__module__, obj.__qualname__)) is obj
+        return (str, (obj.__qualname__,)) if is_own else None
+
+    dumps_visiting(value, by_name)
 
 
 def hook_for(cls: type, others: Iterable[str]) -> str:

@@ -23,7 +23,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 import msgspec
 
@@ -121,15 +121,13 @@ def _text_in(file: str) -> str | None:
 
 def _file_of(name: str) -> tuple[str, bool]:
     """Return the file of a module, empty if it has none, and whether it is a package. Imports nothing."""
-    module = sys.modules.get(name)
-    if module is not None:
-        file = getattr(module, "__file__", None) or ""
-        return (file if file.endswith(".py") else ""), hasattr(module, "__path__")
-    spec = _find(name)
-    if spec is None:
+    if (module := sys.modules.get(name)) is not None:
+        file, package = getattr(module, "__file__", None), hasattr(module, "__path__")
+    elif (spec := _find(name)) is not None:
+        file, package = spec.origin if spec.has_location else None, spec.submodule_search_locations is not None
+    else:
         return "", False
-    file = spec.origin if spec.has_location and spec.origin else ""
-    return (file if file.endswith(".py") else ""), spec.submodule_search_locations is not None
+    return (file if file and file.endswith(".py") else ""), package
 
 
 def _find(name: str) -> ModuleSpec | None:
@@ -161,8 +159,7 @@ def _is_own(name: str, file: str, packages: Collection[str]) -> bool:
     if top in packages:
         return True
     if not file:
-        module = sys.modules.get(name)
-        paths = list(getattr(module, "__path__", ())) if module is not None else []
+        paths = list(getattr(sys.modules.get(name), "__path__", ()))
         return bool(paths) and all(_is_own(name, f"{path}/", packages) for path in paths)
     return _INSTALLED.isdisjoint(Path(file).parts) and not any(file.startswith(f"{path}/") for path in _STANDARD)
 
@@ -175,11 +172,16 @@ def _imported_by(text: str, name: str, *, package: bool) -> list[str]:
         if modules:
             found += _DOTTED.findall(modules)
             continue
-        level = len(base) - len(base.lstrip("."))
-        above = here.rsplit(".", level - 1)[0] if level else ""
-        base = ".".join(filter(None, (above, base[level:])))
-        found += [base, *(f"{base}.{each}" for each in _DOTTED.findall(names))]
+        module = base.lstrip(".")
+        found += from_import(here, len(base) - len(module), module, _DOTTED.findall(names))
     return [each for each in found if each]
+
+
+def from_import(package: str, level: int, module: str, names: Iterable[str]) -> list[str]:
+    """Return what ``from module import names`` in ``package`` may import, with ``level`` dots before the module."""
+    above = package.rsplit(".", level - 1)[0] if level else ""
+    base = ".".join(filter(None, (above, module)))
+    return [base, *(f"{base}.{name}" for name in names)]
 
 
 def _hash(text: str) -> str:
@@ -200,27 +202,36 @@ class World:
     moment, and again at each replay. And a migration that fails must leave the old object as it was.
     """
 
+    current: ClassVar[World | None] = None  # the one that is in place
+
     def __init__(self, sources: Mapping[str, Source]) -> None:
         self.sources = {name: source for name, source in sources.items() if name != MAIN}
-        self._modules: dict[str, ModuleType] | None = None
-        self._aside: dict[str, ModuleType] = {}
-
-    @property
-    def is_in_place(self) -> bool:
-        return _places.world is self
+        self._modules: dict[str, ModuleType] | None = None  # its own, while they are not in `sys.modules`
+        self._displaced: dict[str, ModuleType] = {}  # those of the files, while it is in place
 
     def install(self) -> None:
         """Put this world in place until another one is."""
-        if _places.world is self:
+        if World.current is self:
             return
         use_files()
-        _places.world = self
-        self._enter()
+        World.current = self
+        self._displaced = self._imported()
+        if self._modules is None:
+            same = all(_is_made_of(module, self.sources[name]) for name, module in self._displaced.items())
+            self._modules = self._displaced if same else {}
+        sys.meta_path.insert(0, self)
+        self._exchange(self._modules)
+
+    def uninstall(self) -> None:
+        sys.meta_path.remove(self)
+        self._modules = self._imported()
+        World.current = None
+        self._exchange(self._displaced)
 
     @contextlib.contextmanager
     def in_place(self) -> Iterator[None]:
         """Put this world in place while the context is open. No other thread may import or unpickle meanwhile."""
-        before = _places.world
+        before = World.current
         self.install()
         try:
             yield
@@ -234,7 +245,7 @@ class World:
         """Return what is called ``name`` in one of the modules, or None when there is no such module or name."""
         if module not in self.sources:
             return None
-        found: Any = (self._modules or {}).get(module) if not self.is_in_place else sys.modules.get(module)
+        found: Any = self._module(module)
         if found is None:
             with self.in_place():
                 found = importlib.import_module(module)
@@ -244,32 +255,28 @@ class World:
 
     def members(self) -> Iterator[Any]:
         """Yield what is in the modules that were imported."""
+        for module in filter(None, map(self._module, self.sources)):
+            yield from list(vars(module).values())
+
+    def _module(self, name: str) -> ModuleType | None:
+        return (sys.modules if World.current is self else self._modules or {}).get(name)
+
+    def _imported(self) -> dict[str, ModuleType]:
+        return {name: sys.modules[name] for name in self.sources if name in sys.modules}
+
+    def _exchange(self, modules: Mapping[str, ModuleType]) -> None:
+        """Make imports find ``modules`` for the names in ``sources``, also as attributes of their packages."""
         for name in self.sources:
-            module = sys.modules.get(name) if self.is_in_place else (self._modules or {}).get(name)
-            yield from list(vars(module).values()) if module is not None else ()
-
-    def _enter(self) -> None:
-        there = {name: sys.modules[name] for name in self.sources if name in sys.modules}
-        if self._modules is None:
-            same = all(_is_made_of(there[name], self.sources[name]) for name in there)
-            self._modules = there if same else {}
-        self._aside = there
-        _exchange(there, self._modules)
-        sys.meta_path.insert(0, self)
-        self._offer_classes()
-
-    def _exit(self) -> None:
-        sys.meta_path.remove(self)
-        self._modules = {name: sys.modules[name] for name in self.sources if name in sys.modules}
-        _exchange(self._modules, self._aside)
-        self._offer_classes()
-
-    def _offer_classes(self) -> None:
-        """Make the classes that `rayraft` offers those of the world in place: users' classes may inherit from them."""
+            sys.modules.pop(name, None)
+        sys.modules.update(modules)
+        for name, module in modules.items():
+            above, _, own = name.rpartition(".")
+            if above in sys.modules:
+                setattr(sys.modules[above], own, module)
         package = sys.modules.get("rayraft")
-        for module, name in OFFERED.items():
-            if module in self.sources and hasattr(package, name):
-                setattr(package, name, getattr(importlib.import_module(module), name))
+        for name, cls in OFFERED.items():  # users' classes may inherit from them
+            if name in self.sources and hasattr(package, cls):
+                setattr(package, cls, getattr(importlib.import_module(name), cls))
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """Find a module for Python's import system."""
@@ -277,38 +284,30 @@ class World:
         if source is None:
             return None
         file = PathFinder.find_spec(name, path)  # may find none; programs may look for data beside it
-        places = list(file.submodule_search_locations or []) if file is not None else []
+        folders = list(file.submodule_search_locations or []) if file is not None else []
         if not source.file:
             spec = ModuleSpec(name, None, is_package=True)
-            spec.submodule_search_locations = places
+            spec.submodule_search_locations = folders
             return spec
         location = file.origin if file is not None and file.has_location and file.origin else source.file
-        places = places or [str(Path(location).parent)]
+        folders = folders or [str(Path(location).parent)]
         return spec_from_file_location(
             name,
             location,
             loader=Loader(name, location, source),
-            submodule_search_locations=places if source.package else None,
+            submodule_search_locations=folders if source.package else None,
         )
-
-
-class _Places:
-    world: World | None = None  # the one that is in place in this process
-
-
-_places = _Places()
 
 
 def use_files() -> None:
     """Make imports find the files again, and the modules that were imported from them."""
-    if _places.world is not None:
-        _places.world._exit()
-        _places.world = None
+    if World.current is not None:
+        World.current.uninstall()
 
 
 def world_of(sources: Mapping[str, Source]) -> World:
     """Return the world in place if it has the same text, else a new one."""
-    new, now = World(sources), _places.world
+    new, now = World(sources), World.current
     return now if now is not None and now.sources == new.sources else new
 
 
@@ -343,14 +342,3 @@ def _is_made_of(module: ModuleType, source: Source) -> bool:
     if not file:
         return not source.file and hasattr(module, "__path__")
     return source.text is not None and _text_in(file) == source.text and Path(file).stat().st_mtime < _STARTED
-
-
-def _exchange(old: Mapping[str, ModuleType], new: Mapping[str, ModuleType]) -> None:
-    """Make imports find the modules ``new``, also as attributes of the packages that they are in."""
-    for name in old:
-        sys.modules.pop(name, None)
-    sys.modules.update(new)
-    for name, module in new.items():
-        above, _, own = name.rpartition(".")
-        if above in sys.modules:
-            setattr(sys.modules[above], own, module)

@@ -25,7 +25,7 @@ _WHATEVER_ORDER = {"all", "any", "frozenset", "len", "max", "min", "set", "sorte
 _ADDING = {"append", "appendleft", "extend", "insert", "put"}
 
 
-class Texts:
+class StringSets:
     """Knows which names and attributes in the functions of a class have strings or sets of them, if that is certain."""
 
     def __init__(self, functions: Iterable[ast.AST]) -> None:
@@ -66,11 +66,11 @@ class Texts:
             if called.attr in _OF_SETS and self._kind(called.value) == SET:
                 return SET
             return _OF_METHODS.get(called.attr, "")
-        name = called.id if isinstance(called, ast.Name) else ""
+        name = name_of(called)
         if name in ("set", "frozenset"):
             return SET if self._kind(first) else ""
         if name == "map":
-            return TEXTS if isinstance(first, ast.Name) and first.id in _RESULTS else ""
+            return TEXTS if name_of(first) in _RESULTS else ""
         return _RESULTS.get(name, "")
 
     def faults(self, node: ast.AST, above: Mapping[ast.AST, ast.AST]) -> Iterator[tuple[str, Why]]:

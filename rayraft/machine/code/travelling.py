@@ -7,6 +7,7 @@ Python 3.12, and functions with `lru_cache`, which pickle only knows by name.
 from __future__ import annotations
 
 import copyreg
+import io
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -60,3 +61,15 @@ def by_value(modules: Iterable[str]) -> Iterator[None]:
         finally:
             for module in ours:
                 cloudpickle.unregister_pickle_by_value(module)
+
+
+def dumps_visiting(value: Any, visit: Callable[[Any], tuple[Any, ...] | None]) -> bytes:
+    """Pickle as cloudpickle does. ``visit`` gets all but plain values and containers, and may say how to reduce one."""
+
+    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+        def reducer_override(self, obj: Any) -> Any:
+            return visit(obj) or super().reducer_override(obj)
+
+    stream = io.BytesIO()
+    Pickler(stream, 5).dump(value)
+    return stream.getvalue()

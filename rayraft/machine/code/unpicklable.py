@@ -3,27 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 import cloudpickle
 
 from rayraft.machine.code.functions import functions_of, outer_values, used_globals
-from rayraft.machine.state import attributes_in
+from rayraft.machine.depth import depth_of, is_too_deep
+from rayraft.machine.state import attributes_in, object_state
 
 _DEEPEST = 20
 _LONGEST_KEY = 40
 _Parts: TypeAlias = Sequence[tuple[Any, Any]]  # by their names
-
-
-class Culprit(NamedTuple):
-    """A value that cannot be pickled. ``path`` leads to it: ``self.jobs[3].guard`` in the attribute ``jobs``."""
-
-    attribute: str
-    path: str
-    value: Any
-
-    def __str__(self) -> str:
-        return f"{self.path} is a {_kind(self.value)}"
 
 
 def _kind(value: Any) -> str:
@@ -58,22 +48,38 @@ def stays_behind(cls: type) -> str:
     return next((f"{name}, a {_kind(value)}" for name, value in (*plain, *used)), members[0][0] if members else "")
 
 
-def find_unpicklable(state: Any) -> Culprit | None:
-    """Return the innermost part of an object's state that cannot be pickled, or None if it is not in an attribute.
+def why_not_saved(obj: Any, error: Exception) -> str:
+    """Say why pickling the state of ``obj`` has raised ``error``, and what to do."""
+    try:
+        found = _first(list((attributes_in(object_state(obj)) or {}).items()))
+        what, culprit = (f"the attribute {found[0]!r}", _culprit_in(*found)) if found else ("the state", "")
+    except Exception:  # `__getstate__` raises, and `error` says what
+        what, culprit = "the state", ""
+    if is_too_deep(error):
+        return (
+            f"{what} of {type(obj).__name__} has objects inside of each other, {depth_of(obj):,} deep, and "
+            f"this node has no room to follow them, so no snapshot can be saved ({error}). Keep them in a "
+            "dictionary by number, and let each have the numbers of its neighbours"
+        )
+    return (
+        f"{what} of {type(obj).__name__} cannot be pickled ({culprit or error}), so no snapshot can be saved. "
+        "Create it inside the method that needs it, or leave it out in __getstate__ and create it again in "
+        "__setstate__"
+    )
 
-    This takes as long as pickling the state twice for each level down to it.
+
+def _culprit_in(attribute: str, value: Any) -> str:
+    """Name the innermost part of an attribute that cannot be pickled, as in ``self.jobs[3].guard is a _thread.lock``.
+
+    This takes as long as pickling it twice for each level down to that part.
     """
-    found = _first(list((attributes_in(state) or {}).items()))
-    if found is None:
-        return None
-    attribute, value = found
     path = f"self.{attribute}"
     for _ in range(_DEEPEST):
         parts, write = _parts_of(value)
         if (found := _first(parts)) is None:
             break
         path, value = path + write(found[0]), found[1]
-    return Culprit(attribute, path, value)
+    return f"{path} is a {_kind(value)}"
 
 
 def _parts_of(value: Any) -> tuple[_Parts, Callable[[Any], str]]:

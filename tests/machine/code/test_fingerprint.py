@@ -214,3 +214,11 @@ def test_a_class_that_travelled_is_no_edit(text: str) -> None:
     sent, source = cloudpickle.loads(cloudpickle.dumps(scope["Sums"])), Source(text, "main.py", package=False)
     for sources in ({}, {"__main__": source}):
         assert edited(code_of(sent, [], {}).parts, code_of(scope["Sums"], [], sources).parts) == []
+
+
+def test_an_import_is_found_in_a_function_with_hundreds_of_names() -> None:
+    names = "; ".join(f"self.field_{number} = {number}" for number in range(300))
+    scope: dict[str, Any] = {"__name__": "sums"}
+    exec(f"class Sums:\n    def add(self):\n        {names}\n        from rates import rate", scope)
+    old, new = (code_of(scope["Sums"], [], {"rates": Source(f"rate = {rate}", "", False)}).parts for rate in (1, 2))
+    assert edited(old, new) == ["rates"]

@@ -16,7 +16,7 @@ import rayraft
 from rayraft.errors import BadConfiguration, Unreadable
 from rayraft.machine.code import former
 from rayraft.machine.code.border import loads_result
-from rayraft.machine.code.classes import attach_sources, pack_class
+from rayraft.machine.code.classes import attach_sources, load_founding, pack_class
 from rayraft.machine.code.modules import use_files
 from rayraft.machine.objects import UPGRADE, ObjectMachine
 from tests.machine.support import ask, run
@@ -73,7 +73,7 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Program
 
 
 def founded(first: Any) -> ObjectMachine:
-    return ObjectMachine.founded(attach_sources(cloudpickle.dumps((first.Stock, (), {})), first.Stock, (), {}))
+    return ObjectMachine(*load_founding(attach_sources(cloudpickle.dumps((first.Stock, (), {})), first.Stock, (), {})))
 
 
 def test_a_class_is_found_by_its_former_name(program: Program) -> None:

@@ -103,7 +103,7 @@ def test_plain_ones_become_a_part_of_the_upgrade() -> None:
 def test_a_node_with_another_python_adds_them_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """It cannot run the bytecode, and takes the class that `start` was given."""
     packed = unpack_class(with_values(pack_class(Plain), found(Plain).values))
-    of_a_script = msgspec.structs.replace(packed, named=b"").sealed()
+    of_a_script = msgspec.structs.replace(packed, named=b"").encode()
     stream = io.BytesIO()
     ObjectMachine(Till).save(stream)
     stream.seek(0)
