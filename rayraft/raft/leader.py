@@ -6,7 +6,7 @@ paper (extended version), "thesis" is Ongaro's dissertation.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count, repeat
 from types import MappingProxyType
@@ -533,10 +533,10 @@ class LeaderRole:
         self.transfer = Transfer(target, raft.now + raft.config.election_timeout)
         self._hand_over_if_ready()
 
-    def successor(self) -> NodeId:
+    def successor(self, avoid: Collection[NodeId] = ()) -> NodeId:
         """Return the follower that answers and has most of the log, so it would lead soonest; 0 if none answers."""
         active = self._active()
-        ready = [p for p in self.progress.values() if active[p.node] and self.may_lead(p.node)]
+        ready = [p for p in self.progress.values() if active[p.node] and self.may_lead(p.node) and p.node not in avoid]
         return max(ready, key=lambda p: (p.match, -p.node)).node if ready else NO_NODE
 
     def may_lead(self, node: NodeId) -> bool:

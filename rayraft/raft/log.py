@@ -222,7 +222,7 @@ class RaftLog:
 
     def stable_to(self, index: int, term: int) -> None:
         """Note that the write which ended at (``index``, ``term``) is durable, unless that entry was replaced since."""
-        if index > self.stable and self.term(index) == term:
+        if self.stable < index <= self.last and self._tail[index - self._offset].term == term:
             self.stable = index
 
     def applied_to(self, index: int) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from rayraft.raft.elections import Elections
@@ -131,11 +131,6 @@ class Raft:
         return self.leading is not None and self.leading.transfer is not None
 
     @property
-    def uncommitted_full(self) -> bool:
-        """Return whether `propose` would raise TooMuchUncommitted."""
-        return self.leading is not None and self.leading.uncommitted.full
-
-    @property
     def progress(self) -> dict[NodeId, FollowerProgress]:
         """Return what the leader knows of the others; empty on every other node."""
         return self.leading.progress if self.leading else {}
@@ -246,18 +241,14 @@ class Raft:
         if target != self.id:
             leader.transfer_to(target)
 
-    def may_lead(self, node: NodeId) -> bool:
-        """Return whether this node is the leader and could hand over to ``node``."""
-        return self.leading is not None and self.leading.may_lead(node)
-
-    def hand_over(self) -> NodeId:
+    def hand_over(self, avoid: Collection[NodeId] = ()) -> NodeId:
         """Hand over to the follower whose log is closest to this node's; return it, or 0 if this node cannot hand over.
 
-        This is for a leader whose disk or machine stalls.
+        This is for a leader whose disk or machine stalls, or that has no state. Those in ``avoid`` are not chosen.
         """
         if self.leading is None or self.leading.transfer is not None:
             return NO_NODE
-        target = self.leading.successor()
+        target = self.leading.successor(avoid)
         if target:
             self.leading.transfer_to(target)
         return target

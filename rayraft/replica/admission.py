@@ -27,13 +27,13 @@ class Admission:
 
     def __init__(self, sessions: SessionTable) -> None:
         self._sessions = sessions
-        self._waiting: dict[RequestKey, list[Answer]] = {}
+        self.waiting: dict[RequestKey, list[Answer]] = {}  # empty on a follower
         self._proposed: dict[int, int] = {}  # session -> the highest number given to the log in this leadership
         self._early: dict[int, dict[int, tuple[bytes, Answer]]] = {}
 
     @property
     def open_requests(self) -> int:
-        return len(self._waiting)
+        return len(self.waiting)
 
     def admit(self, request: bytes, answer: Answer) -> list[bytes]:
         """Return the requests that may enter the log now, in order: this one if it is next, and any waiting for it."""
@@ -43,7 +43,7 @@ class Admission:
             answer(reply(Status.FAILED, b"a malformed request"))
             return []
         session, number, _ = header
-        waiting = self._waiting.get((session, number))
+        waiting = self.waiting.get((session, number))
         if waiting is not None:  # a retry of a request that is under way
             waiting.append(answer)
             return []
@@ -51,7 +51,7 @@ class Admission:
         if applied is None or session == NEW_SESSION or number == LAST:
             # Only the log can show that a session is gone: a leader that does not know yet that it was deposed does not
             # know the newest sessions.
-            self._waiting[session, number] = [answer]
+            self.waiting[session, number] = [answer]
             return [request]
         last = max(applied, self._proposed.get(session, 0))  # the highest number known to be in the log
         if number <= last:
@@ -60,7 +60,7 @@ class Admission:
         if number > last + 1:
             self._hold(header, request, answer)
             return []
-        self._waiting[session, number] = [answer]
+        self.waiting[session, number] = [answer]
         self._proposed[session] = number
         return [request, *self._next_ones(session, number)] if session in self._early else [request]
 
@@ -80,7 +80,7 @@ class Admission:
         while number + 1 in early:
             number += 1
             request, answer = early.pop(number)
-            self._waiting[session, number] = [answer]
+            self.waiting[session, number] = [answer]
             self._proposed[session] = number
             yield request
         if not early:
@@ -88,13 +88,13 @@ class Admission:
 
     def answered(self, key: RequestKey, data: bytes) -> None:
         """Answer the callers that wait here for the request ``key``, which was applied."""
-        for answer in self._waiting.pop(key, ()):
+        for answer in self.waiting.pop(key, ()):
             answer(data)
 
     def refuse_all(self, data: bytes) -> None:
         """Answer everyone who waits with ``data``: leadership is gone or has just begun, so they must ask again."""
-        waiting, early = self._waiting, self._early
-        self._waiting, self._early, self._proposed = {}, {}, {}
+        waiting, early = self.waiting, self._early
+        self.waiting, self._early, self._proposed = {}, {}, {}
         for answers in waiting.values():
             for answer in answers:
                 answer(data)

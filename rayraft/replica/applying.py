@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import enum
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO, TypeAlias
 
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import RequestKey
-from rayraft.raft.log import RaftLog
 from rayraft.raft.repairs import Repair, decode_repair
 from rayraft.raft.types import Entry, EntryKind
+from rayraft.replica.halting import HaltReason
 from rayraft.replica.status import Stuck
 from rayraft.replica.stepwise import apply_call_by_call, call_at, format_call, upgrade
 from rayraft.storage.deaths import Deaths
 
+if TYPE_CHECKING:
+    from rayraft.replica.replica import Replica
+
+Replies: TypeAlias = list[tuple[RequestKey, bytes]]
+
+_DIGEST = EntryKind.DIGEST  # looking up a member of an enum class costs a call in Python 3.11
 MAX_DEATHS = 3  # of processes at one entry; after the second the fatal call is known
-
-
-class Halted(enum.Enum):
-    """Why a node has no state from which it could answer. It goes on to store the log and to vote."""
-
-    DIVERGED = "its state differs from that of the majority"
-    STUCK = "the next entry ends its process"  # the state is right, and goes on when that has changed
-    OVERRULED = "it has applied a command that an operator has skipped"
-    BEHIND = "its new state is not as new as the log yet"
 
 
 class Applying:
@@ -33,12 +28,11 @@ class Applying:
        was repaired, an operator wants it tried again, or a later state has come from another node.
     2. An entry is applied as all its repairs in the log say; the core holds it back until these are committed.
     3. A node that comes to a repair, but has applied the repaired entry without it, has a wrong state.
-    4. After `apply` has returned `Halted` nothing is applied before `restore` or `resume`.
+    4. After an entry has halted the node, nothing is applied before `restore` or `try_resume`.
     """
 
-    def __init__(self, log: RaftLog, machine: ReplicatedMachine, deaths: Deaths) -> None:
-        self._log = log
-        self._machine = machine
+    def __init__(self, replica: Replica, deaths: Deaths) -> None:
+        self._replica, self._log, self._machine = replica, replica.raft.log, replica.machine
         self._deaths = deaths
         self._suspect = deaths.suspect
         self._honoured: set[Repair] = set()  # since the state was restored
@@ -52,29 +46,34 @@ class Applying:
         if 0 < self._suspect <= index:
             self._acquit()
 
-    def apply(self, entry: Entry) -> list[tuple[RequestKey, bytes]] | Halted:
-        """Apply the next entry; return the replies to its requests, or why it was not applied."""
+    def apply(self, entry: Entry) -> Replies:
+        """Take in the next committed entry, also on a node that is halted; return the replies to its requests."""
+        replies = self.execute(entry) if self._replica.halted is None else []
+        if entry.kind is _DIGEST:
+            self._replica.state_check.on_entry(entry)
+        return replies
+
+    def execute(self, entry: Entry) -> Replies:
+        """Apply the next entry to the state, or halt the node if it must not be applied."""
         index, notes = entry.index, self._deaths.notes
         notes.applying = index
-        replies: list[tuple[RequestKey, bytes]] | Halted
         try:
-            if index != self._suspect and index < self._log.repairs.first:
-                replies = self._machine.apply(entry)
-            else:
-                replies = self._apply_with_care(entry)
+            usual = index != self._suspect and index < self._log.repairs.first
+            outcome = self._machine.apply(entry) if usual else self._apply_with_care(entry)
         except Exception:  # the entry has not ended the process: this does not count as a death
             self._deaths.note_refused()
             raise
-        if isinstance(replies, Halted):
+        if isinstance(outcome, HaltReason):
             self._deaths.note_refused()
-        else:
-            notes.applied = index
-        return replies
+            self._replica.halt(outcome, index)
+            return []
+        notes.applied = index
+        return outcome
 
-    def _apply_with_care(self, entry: Entry) -> list[tuple[RequestKey, bytes]] | Halted:
+    def _apply_with_care(self, entry: Entry) -> Replies | HaltReason:
         if entry.kind is EntryKind.REPAIR and entry.data:
             if decode_repair(entry.data) not in self._honoured:
-                return Halted.OVERRULED
+                return HaltReason.OVERRULED
             return self._machine.apply(entry)
         repairs = self.repairs_of(entry.index)
         if entry.kind is not EntryKind.COMMAND or not entry.data or not (repairs or entry.index == self._suspect):
@@ -83,7 +82,7 @@ class Applying:
             self._deaths.repaired(len(repairs))
             if self._deaths.count >= MAX_DEATHS:
                 self.stuck = self._why_stuck(entry)
-                return Halted.STUCK
+                return HaltReason.STUCK
         for repair in repairs:
             if repair.upgrade:
                 upgrade(self._machine.machine, repair.upgrade)
@@ -97,8 +96,8 @@ class Applying:
 
     def repairs_of(self, index: int) -> list[Repair]:
         """Return the repairs of the entry at ``index``, each once: an operator may have repeated an order."""
-        places = self._log.repairs.of(index, self._log.commit)
-        return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in places))
+        indexes = self._log.repairs.of(index, self._log.commit)
+        return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
 
     def _why_stuck(self, entry: Entry) -> Stuck:
         place = self._deaths.place
@@ -111,18 +110,16 @@ class Applying:
 
     # --- going on -----------------------------------------------------------------------------------------------------
 
-    @property
-    def may_go_on(self) -> bool:
-        """Return whether there is a new reason to apply the entry at which this node is stuck."""
+    def try_resume(self) -> bool:
+        """Stop being stuck if there is a new reason to apply the entry; return whether there is one."""
         if self.stuck is None:
             return False
         index, commit = self.stuck.index, self._log.commit
         if self._log.repairs.commit_for(commit, commit) < index:  # one is not committed yet
             return False
-        return self._deaths.count < MAX_DEATHS or self._deaths.is_news(len(self.repairs_of(index)))
-
-    def resume(self) -> None:
-        self.stuck = None
+        if self._deaths.count < MAX_DEATHS or self._deaths.is_news(len(self.repairs_of(index))):
+            self.stuck = None
+        return self.stuck is None
 
     def close(self) -> None:
         self._deaths.close()

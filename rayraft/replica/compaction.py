@@ -5,23 +5,21 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.quorum import UNBOUNDED
-from rayraft.raft.raft import Raft
-from rayraft.raft.types import RECORD_BYTES, Entry, SnapshotMeta
-from rayraft.replica.config import ReplicaConfig
-from rayraft.replica.divergence import StateCheck
+from rayraft.raft.types import RECORD_BYTES, Entry, HardState, SnapshotMeta
 from rayraft.replica.snapshotter import SnapshotNotSaved, Snapshotter
-from rayraft.replica.status import Counters
-from rayraft.replica.transfer import SnapshotSender
-from rayraft.storage.protocol import LogStore, SnapshotStore
+from rayraft.storage.protocol import LogStore
+
+if TYPE_CHECKING:
+    from rayraft.replica.replica import Replica
 
 log = logging.getLogger("rayraft")
 
 
 class Compaction:
-    """One node's own snapshots.
+    """The snapshots that one node's log begins with: its own, and those that came from other nodes.
 
     1. Entries are deleted only when a later snapshot is durable and the log's store has recorded it; only then is the
        previous snapshot deleted.
@@ -33,29 +31,11 @@ class Compaction:
     4. One snapshot is saved at a time, or one waits to be recorded: recording it deletes all others.
     """
 
-    def __init__(
-        self,
-        config: ReplicaConfig,
-        raft: Raft,
-        machine: ReplicatedMachine,
-        store: LogStore,
-        snapshots: SnapshotStore,
-        snapshotter: Snapshotter,
-        state_check: StateCheck,
-        sender: SnapshotSender,
-        counters: Counters,
-    ) -> None:
-        self._config = config
-        self._raft = raft
-        self._machine = machine
-        self._store = store
-        self._snapshots = snapshots
-        self._snapshotter = snapshotter
-        self._state_check = state_check
-        self._sender = sender
-        self._counters = counters
+    def __init__(self, replica: Replica, store: LogStore, snapshotter: Snapshotter) -> None:
+        self._replica, self._config, self._raft = replica, replica.config, replica.raft
+        self._store, self._snapshots, self._snapshotter = store, replica.snapshots, snapshotter
         # The sizes of the last applied entries, which follow one another up to the last one.
-        self._sizes = deque[int](maxlen=config.snapshot_trailing)
+        self._sizes = deque[int](maxlen=replica.config.snapshot_trailing)
         self._due_after, self._bytes_since = self._in_turn()
         # The index of the last attempt to save the state, or of the snapshot that it came from.
         self._tried_at = store.snapshot().index
@@ -88,20 +68,43 @@ class Compaction:
         if applied >= self._due_after or self._bytes_since >= self._config.snapshot_bytes:
             self.has_work = True
 
-    def installed(self) -> None:
-        """Start over, because state and log were replaced by those of another node."""
-        self._candidate = None
-        self._bytes_since = 0
-        self._sizes.clear()
-        self.error = ""
-
     def replaced(self, index: int) -> None:
         """Note that the state now comes from a snapshot of ``index`` and the entries after it."""
         self._tried_at, self.has_work = max(self._tried_at, index), True
 
-    def diverged(self) -> None:
+    def drop_unrecorded(self) -> None:
         """Drop a snapshot that is not recorded yet, because the state is wrong."""
         self._candidate, self._ordered = None, False
+
+    # --- snapshots from which the state comes -------------------------------------------------------------------------
+
+    def load(self, snapshot: SnapshotMeta) -> None:
+        """Replace the state by that of ``snapshot``, which is recorded, and delete all others."""
+        if snapshot.index:
+            self._replica.applying.restore(self._snapshots.load(snapshot), snapshot.index)
+        self._snapshots.discard_except(snapshot)
+
+    def adopt(self, snapshot: SnapshotMeta) -> None:
+        """Replace the state by another node's ``snapshot``. The log has its entries, and stays."""
+        keep_from = snapshot.index + 1 - self._config.snapshot_trailing
+        self._store.compact(snapshot, max(self._store.first_index(), keep_from))
+        self.load(snapshot)
+
+    def install(self, snapshot: SnapshotMeta, hard_state: HardState, *, bare: bool) -> None:
+        """Replace state and log by the leader's ``snapshot``. A ``bare`` one, for a witness, came without data."""
+        if bare:
+            self._snapshots.save(snapshot, self._replica.machine.save)  # an empty state: a restart loads the snapshot
+        # Entries after the snapshot may be committed already, but they are written later: until then the stored commit
+        # index must not include them.
+        self._store.install(snapshot, HardState(hard_state.term, hard_state.vote, snapshot.index))
+        if bare:
+            self._snapshots.discard_except(snapshot)
+        else:
+            self.load(snapshot)
+        self._candidate, self._bytes_since, self.error = None, 0, ""
+        self._sizes.clear()
+        self._replica.state_replaced(snapshot.index)
+        self._replica.counters.snapshots_installed += 1
 
     # --- when a snapshot is due ---------------------------------------------------------------------------------------
 
@@ -124,7 +127,7 @@ class Compaction:
         return entries >= self._due_after or (entries > 0 and self._bytes_since >= self._config.snapshot_bytes)
 
     def _wants(self) -> bool:
-        return self._state_check.trusted and (self._ordered or self._due())
+        return self._replica.halted is None and (self._ordered or self._due())
 
     def _may_save(self) -> bool:
         """Return whether saving can begin. A leader prepares first, because everyone waits while it is copied."""
@@ -135,24 +138,22 @@ class Compaction:
 
     def order(self) -> None:
         """Have a snapshot taken as soon as that is prepared."""
-        self._ordered, self.has_work = self._state_check.trusted, True
+        self._ordered, self.has_work = self._replica.halted is None, True
 
-    def compact_if_due(self) -> bool:
-        """Save the state when that is due, and cut the log when that is done; return whether the log was cut."""
-        recorded = False
+    def compact_if_due(self) -> None:
+        """Save the state when that is due, and cut the log when that is done."""
         try:
             if self._snapshotter.busy or self._candidate is not None:
-                recorded = self._cut_log()
+                self._record_if_checked()
             if self._wants() and self._may_save():
                 if self._due():
-                    recorded |= self._record()  # without a verdict for so long: the log must not grow for ever
+                    self._record()  # without a verdict for so long: the log must not grow for ever
                 self.begin_snapshot()
         except SnapshotNotSaved as error:  # the log is complete without it; the next attempt is when one is due
             if not self.error:
                 log.warning("node %d: %s", self._raft.id, error)
             self.error = str(error)
         self.has_work = self._ordered or self._candidate is not None or self._snapshotter.busy or self._due()
-        return recorded
 
     def begin_snapshot(self) -> None:
         """Begin to save the state as it is. Raise SnapshotNotSaved."""
@@ -160,7 +161,7 @@ class Compaction:
         index = self._raft.log.applied
         term = self._raft.log.term(index)
         members = self._raft.log.configurations.at(index)
-        if self._snapshotter.busy or not self._state_check.trusted:
+        if self._snapshotter.busy or self._replica.halted is not None:
             return
         if term is None or index <= self._store.snapshot().index or index == self.unchecked:
             return
@@ -170,7 +171,7 @@ class Compaction:
         self._bytes_since, self._tried_at = 0, index
         self._due_after = self._config.snapshot_entries
         self._keep_from = index + 1 - self._trailing()
-        self._snapshotter.begin(SnapshotMeta(index, term, members), self._machine.save)
+        self._snapshotter.begin(SnapshotMeta(index, term, members), self._replica.machine.save)
 
     def _trailing(self) -> int:
         """Return how many entries stay in the log, so that a follower a little behind needs no snapshot."""
@@ -182,30 +183,33 @@ class Compaction:
             count += 1
         return count
 
-    def _cut_log(self) -> bool:
-        """Record a snapshot that is durable and checked, and cut the log; return whether that was done."""
+    def _record_if_checked(self) -> None:
+        """Record a snapshot that is durable and checked."""
         done = self._snapshotter.poll() if self._snapshotter.busy else None
-        if done is not None and self._state_check.trusted:
+        if done is not None and self._replica.halted is None:
             self._candidate = done
-        return (not self._state_check.enabled or self.unchecked <= self._state_check.checked) and self._record()
+        if not self._config.digest_entries or self.unchecked <= self._replica.state_check.checked:
+            self._record()
 
-    def record_for(self, index: int) -> bool:
-        """Record the snapshot that waits, for a node that needs one of ``index`` or later; return whether it was done.
+    def record_for(self, index: int) -> None:
+        """Record the snapshot that waits, for a node that needs one of ``index`` or later.
 
         The comparison found too few equal states to confirm it, but it did not find this node wrong.
         """
-        return index <= self.unchecked <= self._state_check.settled and self._record()
+        if index <= self.unchecked <= self._replica.state_check.settled:
+            self._record()
 
-    def _record(self) -> bool:
+    def _record(self) -> None:
+        """Record the snapshot that waits, and cut the log."""
         done, self._candidate = self._candidate, None
         if done is None or done.index <= self._store.snapshot().index:
-            return False
+            return
         self._store.compact(done, max(self._store.first_index(), min(self._keep_from, done.index + 1)))
-        if not self._sender.active:  # else a slow follower would never get a whole one
+        if not self._replica.sender.outgoing:  # else a slow follower would never get a whole one
             self._snapshots.discard_except(done)
-        self._counters.snapshots += 1
+        self._replica.counters.snapshots += 1
+        self._replica.admission.prune()
         self.error = ""
-        return True
 
     def close(self) -> None:
         self._snapshotter.close()

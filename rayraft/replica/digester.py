@@ -4,114 +4,78 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from contextlib import suppress
 
 from rayraft.replica.forked import Copy, CopyFailed, fork
 from rayraft.replica.hugepages import LargePages
 
-Digest = Callable[[], bytes]
 
+class Digester:
+    """Computes one digest at a time; a new one takes the place of one that is under way.
 
-class Digester(Protocol):
-    """Computes one digest at a time; a new one takes the place of one that is under way."""
+    This one computes at once, and so always gives the same run: for the simulator and for small states.
+    """
 
-    @property
-    def busy(self) -> bool: ...
+    def __init__(self) -> None:
+        self.busy = False  # from `begin` until `poll` has returned the result
+        self._index = 0
+        self._digest = b""
 
     def prepare(self) -> bool:
         """Prepare the process, so that `begin` takes little time; return whether that is done, else call it again."""
-        ...
+        return True
 
-    def begin(self, index: int, digest: Digest) -> None:
+    def begin(self, index: int, digest: Callable[[], bytes]) -> None:
         """Start on the digest of the state as it is now, after entry ``index``."""
-        ...
+        self.busy, self._index, self._digest = True, index, digest()
 
     def poll(self) -> tuple[int, bytes] | None:
         """Return (index, digest) if one has ended since the last call; the digest is empty if it failed."""
-        ...
+        if not self.busy:
+            return None
+        self.close()
+        return self._index, self._digest
 
     def close(self) -> None:
         """Give up the digest that is under way."""
-        ...
+        self.busy = False
 
 
-class InlineDigester:
-    """Computes at once, and so always gives the same run: for the simulator and for small states."""
-
-    def __init__(self) -> None:
-        self._done: tuple[int, bytes] | None = None
-
-    @property
-    def busy(self) -> bool:
-        return self._done is not None
-
-    def prepare(self) -> bool:
-        return True
-
-    def begin(self, index: int, digest: Digest) -> None:
-        self._done = (index, digest())
-
-    def poll(self) -> tuple[int, bytes] | None:
-        done, self._done = self._done, None
-        return done
-
-    def close(self) -> None:
-        self._done = None
-
-
-class DigestProcess(NamedTuple):
-    copy: Copy
-    entry: int  # the index of the last entry in the state
-    deadline: float
-
-
-class ForkDigester:
+class ForkDigester(Digester):
     """Computes in a child process that shares the memory copy-on-write, so that the parent stops only for the fork.
 
     A child that does not end within ``timeout`` seconds (a lock was held at the moment of the fork) is killed, and
-    there is no digest of that index.
+    there is no digest of that index. Nor is there one if no child can be started.
     """
 
     def __init__(self, *, timeout: float = 300.0) -> None:
+        super().__init__()
         self._timeout = timeout
-        self._child: DigestProcess | None = None
-        self._failed = 0  # the index whose child could not be started
+        self._child: Copy | None = None
+        self._deadline = 0.0
         self._pages = LargePages()
-
-    @property
-    def busy(self) -> bool:
-        return self._child is not None or self._failed > 0
 
     def prepare(self) -> bool:
         return self._pages.prepare()
 
-    def begin(self, index: int, digest: Digest) -> None:
+    def begin(self, index: int, digest: Callable[[], bytes]) -> None:
         self.close()
-        try:
-            copy = fork(digest)
-        except OSError:
-            self._failed = index
-            return
-        self._child = DigestProcess(copy, index, time.monotonic() + self._timeout)
+        self.busy, self._index, self._digest = True, index, b""
+        with suppress(OSError):
+            self._child = fork(digest)
+        self._deadline = time.monotonic() + self._timeout
 
     def poll(self) -> tuple[int, bytes] | None:
-        if self._failed:
-            failed, self._failed = self._failed, 0
-            return failed, b""
-        child = self._child
-        if child is None:
-            return None
-        try:
-            data = child.copy.result()
-        except CopyFailed:
-            data = b""
-        if data is None and time.monotonic() < child.deadline:
-            return None
-        self.close()
-        return child.entry, data or b""
+        if self._child is not None:
+            with suppress(CopyFailed):
+                digest = self._child.result()
+                if digest is None and time.monotonic() < self._deadline:
+                    return None
+                self._digest = digest or b""
+        return super().poll()
 
     def close(self) -> None:
-        self._failed = 0
+        super().close()
         if self._child is not None:
-            self._child.copy.end()
+            self._child.end()
             self._child = None

@@ -8,20 +8,25 @@ reported digests. So all nodes judge by the same figures, and each judges itself
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 import msgspec
 
+from rayraft.machine.determinism import Evidence
 from rayraft.machine.guard import WATCHED_CALLS
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.quorum import UNBOUNDED, majority
-from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
-from rayraft.raft.ready import ProposalRefused
-from rayraft.raft.types import NO_NODE, Entry, NodeId, StateDigest
+from rayraft.raft.types import NO_NODE, Entry, NodeId, StateDigest, size_of
 from rayraft.replica.digester import Digester
+from rayraft.replica.halting import HaltReason
 from rayraft.versions import between_versions
 
+if TYPE_CHECKING:
+    from rayraft.replica.replica import Replica
+
+MAX_EVIDENCE = 256 << 20  # bytes of the snapshot, and of the entries after it, that are searched for a bad command
 PATIENCE = 10  # election timeouts that the leader waits for the digest of a node that answers messages
 QUERIES = 0  # instead of an index: the search for queries that change the state
 STAGGER = 0.15  # s between turns: forking 400 MB stops a node for 30 ms, or for 60 if two do it on two processors
@@ -106,41 +111,44 @@ class StateCheck:
        ignores its reports, and no node judges itself before it knows that it is a member.
     """
 
-    def __init__(
-        self, raft: Raft, machine: ReplicatedMachine, digester: Digester, *, every: int, snapshot_index: int
-    ) -> None:
-        self._raft = raft
-        self._machine = machine
-        self._digester = digester
-        self.computes = False  # whether the digester has something to do, or to tell
-        self._every = every  # entries between two marks; 0: never
+    def __init__(self, replica: Replica, digester: Digester, on_divergence: Callable[[Evidence], None] | None) -> None:
+        self._replica, self._raft, self._machine = replica, replica.raft, replica.machine
+        self.digester = digester
+        self._on_divergence = on_divergence
+        self._every = replica.config.digest_entries  # entries between two marks; 0: never
+        snapshot_index = replica.recorded_snapshot.index
         self._took = 0.0  # s, the newest digest of this node as the leader
-        self._newest = Comparison(snapshot_index, raft.now)
-        self._proposed: tuple[int, int] | None = None  # (term, index) of the DIGEST entry that this node logged last
+        self._newest = Comparison(snapshot_index, replica.raft.now)
+        self._proposed = (0, 0)  # (term, index) of the DIGEST entry that this node logged last
         self.settled = snapshot_index  # marks up to here have their verdict
         self.has_work = False  # whether something is compared or reported now; if not, a leader logs the next mark ...
         self.due_at = UNBOUNDED  # ... when it has applied so much, ...
         self.due = FOREVER  # ... or at this time
         self._count_from(snapshot_index)
         self.checked = snapshot_index
-        self.trusted = True  # False from a verdict against this node until its state was replaced
         self.found: Divergence | None = None
-        self.count = 0
-
-    @property
-    def enabled(self) -> bool:
-        return self._every > 0
+        self._investigated = 0  # the index of the divergence that was last investigated
 
     @property
     def marked(self) -> int:
         """Return the index of the newest mark."""
         return self._newest.index
 
-    def reschedule(self) -> None:
-        """Note whether there is more to do soon, after a look at everything."""
-        newest = self._newest
-        waits = newest.turn is not None or newest.index > self.settled  # for this node's turn, or for the verdict
-        self.has_work = waits or self.computes or self.found is not None
+    def compare(self) -> bool:
+        """Take in a digest that is ready, and as the leader log what is due; return whether something was logged."""
+        self._poll()
+        found = self.found
+        if found is not None and not found.by_majority and not found.culprit and self._raft.is_leader:
+            self._investigate(found)
+        return self._replica.may_propose and self._propose()
+
+    def send_digest(self) -> None:
+        """Begin with this node's digest or report it, and note whether there is more to do soon."""
+        self._begin_if_its_turn()
+        if (report := self._report()) is not None:
+            self._replica.transport.send([report])
+        waits = self._newest.turn is not None or self.marked > self.settled  # for this node's turn, or for the verdict
+        self.has_work = waits or self.digester.busy or self.found is not None
 
     def _count_from(self, index: int) -> None:
         """Count the entries until the next mark from ``index``, that of the last DIGEST entry.
@@ -149,34 +157,33 @@ class StateCheck:
         """
         early = TENFOLD ** len(str(index))  # the next power of ten
         self._counted_from = index
-        if self.enabled:
+        if self._every:
             self.due_at = min(index + self._every, early if early < self._every else UNBOUNDED)
             self.due = self._newest.began + max(AT_LEAST_EVERY, self._took / SHARE)
 
     # --- the log's side -----------------------------------------------------------------------------------------------
 
-    def on_entry(self, entry: Entry) -> int | None:
-        """Take in a DIGEST entry that was applied; return its index if it is a verdict against this node."""
+    def on_entry(self, entry: Entry) -> None:
+        """Take in a DIGEST entry that is committed."""
         if self._raft.is_witness:
-            return None
+            return
         self.has_work = True
         if entry.data:
             self._count_from(entry.index)
             verdict = _decoder.decode(entry.data)
-            if verdict.index <= self.settled:  # two leaders have logged a verdict for the same mark
-                return None
-            self.settled = verdict.index
-            return self._judge(entry.index, verdict)
+            if verdict.index > self.settled:  # else two leaders have logged a verdict for the same mark
+                self.settled = verdict.index
+                self._judge(entry.index, verdict)
+            return
         self._newest = Comparison(entry.index, self._raft.now)
         self._count_from(entry.index)
-        if self.trusted:
-            self._wait(self._place() * STAGGER)
-            self.begin_if_its_turn()
+        if self._replica.halted is None:
+            self._wait(self._turns_before() * STAGGER)
+            self._begin_if_its_turn()
         else:
             self._newest.digests[self._raft.id] = None
-        return None
 
-    def _place(self) -> int:
+    def _turns_before(self) -> int:
         """Return how many turns at the newest mark come before this node's."""
         raft, configuration = self._raft, self._raft.configuration
         if raft.leader in (NO_NODE, raft.id) or raft.id not in configuration.members():
@@ -194,31 +201,28 @@ class StateCheck:
     def _release_apply(self) -> None:
         self._newest.turn, self._raft.apply_limit = None, UNBOUNDED
 
-    def begin_if_its_turn(self) -> None:
+    def _begin_if_its_turn(self) -> None:
         """Begin with the digest if it is this node's turn. A node that has just won an election does not wait."""
         turn = self._newest.turn
         if turn is not None and (self._raft.now >= turn or self._raft.is_leader):
             self._release_apply()
-            self.computes = True
-            self._digester.begin(self.marked, self._machine.digest)
+            self.digester.begin(self.marked, self._machine.digest)
 
-    def poll(self) -> int | None:
-        """Take in a digest that is ready; return the index of a verdict against this node that waited for it."""
-        done = self._digester.poll() if self.computes else None
-        self.computes = self._digester.busy
-        if done is None:
-            return None
+    def _poll(self) -> None:
+        """Take in a digest that is ready, and judge this node if the verdict has waited for it."""
+        if (done := self.digester.poll()) is None:
+            return
         index, digest = done
         if index == QUERIES:
             self._on_queries(digest)
-            return None
-        self.count += bool(digest)
+            return
+        self._replica.counters.digests += bool(digest)
         newest = self._newest
-        if index != newest.index:
-            return None
-        newest.digests[self._raft.id] = digest or None
-        waiting, newest.verdict = newest.verdict, None
-        return None if waiting is None else self._judge(*waiting)
+        if index == newest.index:
+            newest.digests[self._raft.id] = digest or None
+            waiting, newest.verdict = newest.verdict, None
+            if waiting is not None:
+                self._judge(*waiting)
 
     def _on_queries(self, found: bytes) -> None:
         guard = self._machine.guard
@@ -226,14 +230,14 @@ class StateCheck:
         if told and self.found is not None:
             self.found = replace(self.found, culprit=told, by_query=True)
 
-    def _judge(self, index: int, verdict: Verdict) -> int | None:
-        """Judge this node by the ``verdict`` at ``index``; return that index if its state is wrong."""
-        newest, id = self._newest, self._raft.id
+    def _judge(self, index: int, verdict: Verdict) -> None:
+        """Judge this node by the ``verdict`` at ``index``, and halt it if its state is wrong."""
+        newest, id, trusted = self._newest, self._raft.id, self._replica.halted is None
         own = None
         if verdict.index == newest.index and id in self._raft.configuration.members():
-            if id not in newest.digests and self.computes:
+            if id not in newest.digests and self.digester.busy:
                 newest.verdict = (index, verdict)
-                return None
+                return
             own = newest.digests.get(id)
         agreed = verdict.agreed()
         suspects = verdict.suspects() if len(set(verdict.digests.values())) > 1 else ()
@@ -242,24 +246,22 @@ class StateCheck:
             self._machine.guard.check_next(WATCHED_CALLS)
         if is_wrong:
             self.found = Divergence(verdict.index, tuple(sorted({*suspects, id})), True)
-            self.trusted = False
-            return index
-        if suspects:
+            self._replica.halt(HaltReason.DIVERGED, index)
+            self._investigate(self.found)
+        elif suspects:
             known, by_majority = self.found, agreed is not None
             if known is None or known.over or known.by_majority:  # that one was repaired: another command is to blame
                 known = Divergence(0, (), False)
             self.found = replace(known, index=verdict.index, nodes=suspects, by_majority=by_majority, over=False)
-        elif agreed is not None and self.found is not None and self.trusted:
+        elif agreed is not None and self.found is not None and trusted:
             absent = set(self._raft.configuration.members()) - verdict.digests.keys()
             self.found = replace(self.found, over=self.found.over or absent.isdisjoint(self.found.nodes))
-        if self.trusted and own is not None and own == agreed:
+        if trusted and own is not None and own == agreed:
             self.checked = max(self.checked, verdict.index)
-        return None
 
     def forget(self, index: int) -> None:
         """Start over, because the state was replaced by that of a snapshot of ``index``, which others have checked."""
-        self._digester.close()
-        self.computes = False
+        self.digester.close()
         self._release_apply()
         newest = self._newest
         if newest.index <= index:
@@ -267,10 +269,30 @@ class StateCheck:
         else:
             newest.digests[self._raft.id] = newest.verdict = None
         self.checked = max(self.checked, index)
-        if not self.trusted and self._machine.guard is not None:
-            self.computes = True
-            self._digester.begin(QUERIES, self._machine.guard.find_culprits)
-        self.trusted = self.has_work = True
+        if self._replica.halted is not None and self._machine.guard is not None:
+            self.digester.begin(QUERIES, self._machine.guard.find_culprits)
+        self.has_work = True
+
+    # --- the cause ----------------------------------------------------------------------------------------------------
+
+    def _investigate(self, found: Divergence) -> None:
+        """Hand out the last checked state and the entries after it, once for each divergence.
+
+        Entries beyond `MAX_EVIDENCE` bytes are left out. Both are read at once, because the rebuilding replaces them.
+        """
+        if self._on_divergence is None or found.index == self._investigated:
+            return
+        self._investigated = found.index
+        snapshots, snapshot = self._replica.snapshots, self._replica.recorded_snapshot
+        if snapshot.index and snapshots.size(snapshot) > MAX_EVIDENCE:
+            self.name("the state is too large to search for the command")
+            return
+        entries, size = list[Entry](), 0
+        while (low := snapshot.index + 1 + len(entries)) <= found.index and size < MAX_EVIDENCE:
+            more = self._raft.log.entries(low, self._raft.config.max_apply_bytes, found.index + 1)
+            entries += more
+            size += size_of(more)
+        self._on_divergence(Evidence(snapshots.load(snapshot).read() if snapshot.index else b"", entries))
 
     def name(self, culprit: str) -> None:
         """Note which command has caused the divergence."""
@@ -279,44 +301,32 @@ class StateCheck:
 
     # --- the leader's side --------------------------------------------------------------------------------------------
 
-    def propose(self, unchecked: int) -> bool:
-        """Log a mark or a verdict if one is due; return whether something was logged.
-
-        ``unchecked`` is the index of a snapshot that waits for a comparison (0: there is none).
-        """
+    def _propose(self) -> bool:
+        """Log a mark or a verdict if one is due; return whether something was logged."""
         raft, newest = self._raft, self._newest
-        if not raft.serves or raft.transferring or raft.uncommitted_full or self._under_way():
+        term, index = self._proposed
+        if term == raft.term and index > raft.log.applied:  # the last one is under way
             return False
         if newest.index > self.settled:
-            if self._have_enough():
-                voters = tuple(sorted(raft.configuration.all_voters() - set(raft.configuration.witnesses)))
-                known = {node: digest for node, digest in sorted(newest.digests.items()) if digest is not None}
-                return self._log(_encoder.encode(Verdict(newest.index, voters, known)))
-        elif self._mark_due(unchecked) and self._digester.prepare():  # everyone waits while the leader forks
-            return self._log(b"")
-        return False
-
-    def _mark_due(self, unchecked: int) -> bool:
-        if not self.enabled:
+            if not self._have_enough():
+                return False
+            voters = tuple(sorted(raft.configuration.all_voters() - set(raft.configuration.witnesses)))
+            known = {node: digest for node, digest in sorted(newest.digests.items()) if digest is not None}
+            data = _encoder.encode(Verdict(newest.index, voters, known))
+        elif self._mark_due() and self.digester.prepare():  # everyone waits while the leader forks
+            data = b""
+        else:
             return False
-        applied = self._raft.log.applied
-        if applied >= self.due_at or unchecked > max(self.checked, self._newest.index):
-            return True
-        return self._raft.now >= self.due and applied > self._counted_from
-
-    def _log(self, data: bytes) -> bool:
-        try:
-            self._proposed = (self._raft.term, self._raft.propose_digest(data))
-        except ProposalRefused:
-            return False
+        self._proposed = (raft.term, raft.propose_digest(data))
         return True
 
-    def _under_way(self) -> bool:
-        """Return whether a DIGEST entry that this leader has logged is not applied yet."""
-        if self._proposed is None:
+    def _mark_due(self) -> bool:
+        if not self._every:
             return False
-        term, index = self._proposed
-        return term == self._raft.term and index > self._raft.log.applied
+        applied = self._raft.log.applied
+        if applied >= self.due_at or self._replica.compaction.unchecked > max(self.checked, self._newest.index):
+            return True
+        return self._raft.now >= self.due and applied > self._counted_from
 
     def _have_enough(self) -> bool:
         """Return whether all nodes that can report have done so. Silent ones get about as long as a digest takes."""
@@ -324,7 +334,7 @@ class StateCheck:
         now, timeout = raft.now, raft.config.election_timeout
         newest = self._newest
         if newest.ready_at is None:
-            if self.computes:
+            if self.digester.busy:
                 return False
             newest.ready_at = now
             self._took = now - newest.began
@@ -348,7 +358,7 @@ class StateCheck:
 
     # --- a follower's side --------------------------------------------------------------------------------------------
 
-    def report(self) -> StateDigest | None:
+    def _report(self) -> StateDigest | None:
         """Return this node's digest for the leader, again and again until there is a verdict: a message may be lost."""
         raft, newest = self._raft, self._newest
         if newest.index <= self.settled or raft.leader in (NO_NODE, raft.id) or raft.id not in newest.digests:
@@ -359,6 +369,3 @@ class StateCheck:
                 return None
         newest.reported = (raft.leader, raft.now)
         return StateDigest(raft.term, raft.id, raft.leader, newest.index, newest.digests[raft.id] or b"")
-
-    def close(self) -> None:
-        self._digester.close()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.raft.raft import Raft
 from rayraft.raft.types import EntryKind
+
+if TYPE_CHECKING:
+    from rayraft.replica.replica import Replica
 
 
 class LogTime:
@@ -18,27 +20,21 @@ class LogTime:
        that it heard, by its own clock. So a change of leader loses only what that heartbeat took to arrive.
     3. It goes on from the newest time in the log if this node has not heard who wrote that, as after a restart of all
        nodes. Then what ends by the log's time lives longer. It never lives shorter than by the clocks that carried it.
-    4. A leader whose state lacks a part of the log (``lacks_entries``) does not know that time, and tells none.
+    4. A halted leader, whose state lacks a part of the log, does not know that time, and tells none.
     """
 
-    __slots__ = ("_at", "_clock", "_machine", "_raft", "_term", "_time", "_time_of_day", "lacks_entries")
-
-    def __init__(
-        self, raft: Raft, machine: ReplicatedMachine, clock: Callable[[], float], time_of_day: Callable[[], float]
-    ) -> None:
-        self._raft = raft
-        self._machine = machine
-        self._clock = clock
+    def __init__(self, replica: Replica, time_of_day: Callable[[], float], founded: int) -> None:
+        self._replica, self._raft, self._machine = replica, replica.raft, replica.machine
+        self.founded = founded  # see `founded_at`; it stands beside the time in each entry
         self._time_of_day = time_of_day
         self._term = 0  # the leadership, of this node or another one, in which the time was ``_time`` ...
         self._time = 0
         self._at = 0.0  # ... at this moment of the node's clock
-        self.lacks_entries = False
 
     def read(self, now: float) -> int:
         """Return the time at ``now`` of this node's clock, or 0 (4). Call this only on a leader that serves."""
         if self._raft.term != self._term:
-            if self.lacks_entries:
+            if self._replica.halted is not None:
                 return 0
             self._begin(now)
         return self._time + int((now - self._at) * 1000)
@@ -65,4 +61,4 @@ class LogTime:
     def on_heartbeat(self, time: int) -> None:
         """Note the time that the leader's heartbeat tells, if this log is known to be a part of the leader's."""
         if self._raft.log.last_term() == self._raft.term:
-            self._term, self._time, self._at = self._raft.term, time, self._clock()
+            self._term, self._time, self._at = self._raft.term, time, self._replica.clock()

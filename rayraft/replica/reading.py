@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
     Consistency,
     Status,
@@ -19,10 +19,12 @@ from rayraft.machine.requests import (
     reply,
 )
 from rayraft.machine.shards import Elsewhere
-from rayraft.raft.raft import Raft
 from rayraft.raft.reads import ReadState
 from rayraft.raft.ready import NotLeader
 from rayraft.replica.admission import Answer
+
+if TYPE_CHECKING:
+    from rayraft.replica.replica import Replica
 
 
 @dataclass(slots=True, eq=False)
@@ -37,18 +39,19 @@ class Reading:
     1. Each is answered exactly once.
     2. A read is answered from a state at or after the index at which the core confirmed it; a stale read from a state
        that is no older than its caller allows.
+    3. A node that is halted refuses them all.
     """
 
-    def __init__(self, raft: Raft, machine: ReplicatedMachine) -> None:
-        self._raft = raft
-        self._machine = machine
+    def __init__(self, replica: Replica) -> None:
+        self._replica, self._raft = replica, replica.raft
         self.arrived: list[PendingRead] = []  # `begin` has not passed them on yet
         self.confirmed: list[ReadState] = []  # by the core, at an index that may not be applied yet
         self._open: dict[PendingRead, None] = {}  # all that wait, here or in the core, in order
-        self.answered = 0  # without those that are only shown
 
     def at_once(self, queries: bytes, now: float) -> bytes | None:
         """Return the answer if there is nothing to wait for, else None: then `submit` the queries."""
+        if self._replica.halted is not None:
+            return None
         kind = consistency_of(queries)
         if kind == Consistency.LEASE:
             ready = self._raft.may_read(now)
@@ -63,6 +66,8 @@ class Reading:
 
     def begin(self) -> None:
         """Pass the reads that have arrived to the core; stale reads are answered at once."""
+        if self._replica.halted is not None:
+            self.refuse_all(self._replica.halted.refusal())
         arrived, self.arrived = self.arrived, []
         ways: dict[Consistency, Callable[[PendingRead], None]] = {
             Consistency.LINEARIZABLE: self._raft.read_index,
@@ -105,9 +110,9 @@ class Reading:
         raft = self._raft
         if raft.is_witness or (raft.removed and not raft.is_leader):  # a witness may learn late that it is a witness
             return reply(Status.FAILED, b"this node stores no data: ask another one")
-        self.answered += not is_of_screen(queries)
+        self._replica.counters.reads += not is_of_screen(queries)  # without those that are only shown
         try:
-            return reply(Status.OK, self._machine.machine.query(query_packet(queries)))
+            return reply(Status.OK, self._replica.machine.machine.query(query_packet(queries)))
         except Elsewhere:
             # A follower with an older state may not have got these keys yet.
             is_old = consistency_of(queries) == Consistency.STALE and not raft.is_leader

@@ -21,7 +21,6 @@ from rayraft.raft.ready import Ready
 from rayraft.raft.types import (
     AnyMessage,
     Entry,
-    EntryKind,
     InstallSnapshot,
     InstallSnapshotResponse,
     SnapshotMeta,
@@ -32,14 +31,14 @@ from rayraft.raft.types import (
 )
 from rayraft.replica.administration import Administration
 from rayraft.replica.admission import Admission, Answer
-from rayraft.replica.applying import Applying, Halted
+from rayraft.replica.applying import Applying
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.config import ReplicaConfig
-from rayraft.replica.digester import Digester, InlineDigester
+from rayraft.replica.digester import Digester
 from rayraft.replica.divergence import StateCheck
 from rayraft.replica.due import DueCalls
 from rayraft.replica.durations import Timing
-from rayraft.replica.halting import Halting
+from rayraft.replica.halting import Halt, HaltReason
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.reading import Reading
@@ -53,8 +52,6 @@ from rayraft.replica.watching import Watching
 from rayraft.storage.deaths import Deaths
 from rayraft.storage.identity import founded_at
 from rayraft.storage.protocol import LogStore, SnapshotStore
-
-_DIGEST = EntryKind.DIGEST  # looking up a member of an enum class costs a call in Python 3.11
 
 
 class Transport(Protocol):
@@ -73,6 +70,10 @@ class Replica:
     2. Entries are applied in order, each once in the life of this object; ``applied`` starts at the snapshot's index.
     3. Every request, read and order that was taken in is answered exactly once.
     4. After `turn` has raised `DiskFailed`, this object is not used again.
+    5. Nobody waits for an answer from a node that is ``halted``.
+
+    A command goes through `submit`, `turn`, `_serve`, `_propose_requests`, `_process` and `_apply`. Everything else is
+    done by parts, which reach each other through the public attributes of this object.
     """
 
     def __init__(
@@ -103,55 +104,42 @@ class Replica:
         self.config = config
         self.raft = Raft(config.raft, store, rng, now)
         self.machine = machine
+        self.snapshots = snapshots
+        self.transport = transport
+        self.clock = clock
+        self.now = now
+        self.halted: Halt | None = None  # set while nothing is answered from this node's state
         self.counters = Counters()
-        self._store = store
-        self._snapshots = snapshots
-        self._transport = transport
-        self._log_time = self.raft.log_time = LogTime(self.raft, machine, clock, wall_clock)
-        self._founded = founded_at(cluster_id)
-        self._liveness = Liveness(config.silence)
-        self._due_calls = DueCalls(self.raft, machine, self._log_time, self._founded, self._liveness)
-        self._watching = Watching(machine, cluster_id, self)
         self.timing = Timing(clock)
-        self._tracing = Tracing(self.raft, clock, transport.send)
-        self._clock = clock
-        self._now = now
+        self._store = store
         self._requests: list[tuple[bytes, Answer]] = []  # arrived for the next turn
-        self._admission = Admission(machine.sessions)
         self._upgrade = 0  # the last entry of this leader that replaces the class
-        self._reading = Reading(self.raft, machine)
-        self._applying = Applying(self.raft.log, machine, deaths or Deaths())
-        self._administration = Administration(self.raft, self._applying)
+        self._was_leader = False
+
+        self.admission = Admission(machine.sessions)
+        self.applying = Applying(self, deaths or Deaths())
+        self._reading = Reading(self)
+        self._watching = Watching(self, cluster_id)
+        self._administration = Administration(self.raft, self.applying)
+        self.log_time = self.raft.log_time = LogTime(self, wall_clock, founded_at(cluster_id))
+        self.living = Liveness(config.silence)
+        self._due_calls = DueCalls(self)
+        self._tracing = Tracing(self.raft, store, clock, transport.send)
         timeout = config.raft.election_timeout
         self._watchdog = Watchdog(slow=config.slow_turn * timeout, window=10 * timeout)
-        self._sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
-        self._was_leader = False
-        restored = store.snapshot()
-        self.state_check = StateCheck(
-            self.raft, machine, digester or InlineDigester(), every=config.digest_entries, snapshot_index=restored.index
-        )
-        self.compaction = Compaction(
-            config, self.raft, machine, store, snapshots, snapshotter, self.state_check, self._sender, self.counters
-        )
-        self._halting = Halting(
-            config, self.raft, store, snapshots, self._applying, self.state_check, self.compaction, self._log_time,
-            self.counters, transport.send, self.refuse_all, on_divergence,
-        )  # fmt: skip
-        self._exchange = SnapshotExchange(
-            self.raft, machine, store, snapshots, self._applying, self.compaction, self._halting, self._sender,
-            self.counters, transport.send, self._admission.prune,
-        )  # fmt: skip
+        self.state_check = StateCheck(self, digester or Digester(), on_divergence)
+        self.sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
+        self._exchange = SnapshotExchange(self)
+        self.compaction = Compaction(self, store, snapshotter)
         self._handlers: dict[type, Callable[[Any], None]] = {
             InstallSnapshot: self._exchange.on_chunk,
             InstallSnapshotResponse: self._exchange.on_response,
             SnapshotRequest: self._exchange.on_request,
             StateDigest: self.state_check.on_report,
-            StepsRequest: self._tracing.asked,
-            StepsReport: self._tracing.reported,
+            StepsRequest: self._tracing.on_request,
+            StepsReport: self._tracing.on_report,
         }
-        if restored.index:
-            self._applying.restore(snapshots.load(restored), restored.index)
-        snapshots.discard_except(restored)
+        self.compaction.load(store.snapshot())
 
     # --- requests, orders and messages --------------------------------------------------------------------------------
 
@@ -160,23 +148,20 @@ class Replica:
         """Return when the next `turn` is due even if nothing comes in (same clock as its ``now``)."""
         raft, leading, compaction = self.raft, self.raft.leading, self.compaction
         deadline = raft.next_deadline if leading is None else leading.next_deadline
-        deadline = min(deadline, self._due_calls.next_look, self._watching.next_end)
-        compares = self.state_check.computes or raft.apply_limit < UNBOUNDED
-        if compares or (compaction.has_work and compaction.busy) or self._sender.active:
-            deadline = min(deadline, self._now + 0.02, self._sender.next_chunk)
-        rebuild = self._halting.rebuild
-        return self._now if rebuild is not None and rebuild.catching_up else deadline
+        deadline = min(deadline, self._due_calls.next_due, self._watching.next_end)
+        compares = self.state_check.digester.busy or raft.apply_limit < UNBOUNDED
+        if compares or (compaction.has_work and compaction.busy) or self.sender.outgoing:
+            deadline = min(deadline, self.now + 0.02, self.sender.next_chunk)
+        return self.now if self.halted is not None and self.halted.reason is HaltReason.BEHIND else deadline
 
     def status(self) -> ReplicaStatus:
-        raft, counters = self.raft, self.counters
-        counters.reads, counters.digests = self._reading.answered, self.state_check.count
-        counters.commits = tuple(self.timing.commit.counts)
-        stuck = self.stuck
+        raft, stuck = self.raft, self.stuck
+        self.counters.commits = tuple(self.timing.commit.counts)
         return ReplicaStatus(
             role=raft.role.value,
             term=raft.term,
             leader=raft.leader,
-            serves=raft.serves and self._halting.halted is None,
+            serves=raft.serves and self.halted is None,
             first_index=raft.log.first_index(),
             last_index=raft.log.last_index(),
             commit=raft.log.commit,
@@ -184,13 +169,13 @@ class Replica:
             snapshot=self._store.snapshot().index,
             match={node: progress.match for node, progress in raft.progress.items()},
             sessions=len(self.machine.sessions),
-            counters=counters,
+            counters=self.counters,
             configuration=raft.configuration,
             configuration_committed=raft.log.configurations.newest_index <= raft.log.commit,
             removed=raft.removed,
             saving=self.compaction.saving,
             snapshot_error=self.compaction.error,
-            diverged=self._halting.halted is not None and stuck is None,
+            diverged=self.halted is not None and stuck is None,
             divergence=self.state_check.found,
             checked=self.state_check.checked,
             answering=raft.answering,
@@ -201,11 +186,7 @@ class Replica:
     @property
     def stuck(self) -> Stuck | None:
         """Return the entry that this node does not apply again, because its process has ended there too often."""
-        return self._applying.stuck
-
-    @property
-    def halted(self) -> Halted | None:
-        return self._halting.halted
+        return self.applying.stuck
 
     def sample_steps(self, every_s: float) -> None:
         """Measure the steps of one request in so many seconds, for the status of this node while it leads."""
@@ -218,25 +199,21 @@ class Replica:
 
     def submit(self, request: bytes, answer: Answer) -> None:
         """Take in an encoded request (`rayraft.machine.requests`); ``answer`` gets the reply in a later `turn`."""
+        if self.now >= self._tracing.next_sample and self.may_propose:
+            answer = self._tracing.trace(answer, sample=True)
         self._requests.append((request, answer))
 
     def submit_traced(self, request: bytes, answer: Answer) -> None:
         """Do as `submit`, and begin the answer with the steps that led to it (`rayraft.machine.steps`)."""
-        self._requests.append((request, self._tracing.begin(answer)))
+        self._requests.append((request, self._tracing.trace(answer)))
 
     def query(self, queries: bytes, answer: Answer) -> None:
         """Take in encoded queries, which say how consistent the answer must be. It may come before this returns."""
-        at_once = self.answer_at_once(queries)
+        at_once = self._reading.at_once(queries, max(self.now, self.clock()))
         if at_once is None:
             self._reading.submit(queries, answer)
         else:
             answer(at_once)
-
-    def answer_at_once(self, queries: bytes) -> bytes | None:
-        """Return the answer if the lease holds or the state is fresh enough, else None: then `query` must be called."""
-        return (
-            None if self._halting.halted is not None else self._reading.at_once(queries, max(self._now, self._clock()))
-        )
 
     def watch(self, poll: bytes, answer: Answer, link: object = None) -> None:
         """Take in an encoded `Poll` of the feed. ``link`` is the connection that it came over, for `forget_link`."""
@@ -244,10 +221,10 @@ class Replica:
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:
             answer(not_leader(self.raft.leader, self.raft.term))
-        elif self._halting.halted is not None:
-            answer(self._halting.refusal())
+        elif self.halted is not None:
+            answer(self.halted.refusal())
         else:
-            self._watching.subscribe(poll, answer, link, self._now)
+            self._watching.subscribe(poll, answer, link)
 
     def forget_link(self, link: object) -> None:
         """Drop the polls that came over a connection which has ended."""
@@ -256,7 +233,7 @@ class Replica:
     @property
     def open_requests(self) -> int:
         """How many requests wait to be applied."""
-        return self._admission.open_requests
+        return self.admission.open_requests
 
     @property
     def open_polls(self) -> int:
@@ -268,30 +245,14 @@ class Replica:
         """The processes at whose end a call is to be made (`rayraft.after_end`)."""
         return self._due_calls.awaited
 
-    @property
-    def living(self) -> Liveness:
-        """What this node, if it leads, knows of these processes."""
-        return self._liveness
-
     def processes_ended(self, processes: Collection[str]) -> None:
         """Note that the processes of these names have certainly ended (`rayraft.client.identity`)."""
-        self._liveness.have_ended(processes)
-
-    @property
-    def sign_every(self) -> float:
-        return self._liveness.sign_every
+        self.living.have_ended(processes)
 
     def process_shows(self, process: str, *, asks: bool = False) -> None:
         """Note that the process of this name lives at this moment. ``asks``: it asks for news."""
-        self._liveness.tick(self.raft.term, self._clock())
-        self._liveness.show(process, awaited=self._due_calls.awaits(process), asks=asks)
-
-    def trust(self, process: str) -> float:
-        """Return for how long a process that has asked for news may trust that it is not given up."""
-        leading = self.raft.leading
-        if leading is None or not leading.established:
-            return 0.0
-        return self._liveness.trust(process, self._clock() - leading.lease_start())
+        self.living.tick(self.raft.term, self.clock())
+        self.living.show(process, awaited=self._due_calls.awaits(process), asks=asks)
 
     def order(self, order: bytes, answer: Answer) -> None:
         """Take in an operator's order (`rayraft.replica.administration`)."""
@@ -305,108 +266,121 @@ class Replica:
 
     def turn(self, now: float) -> None:
         """Do everything there is to do: propose, write, send, apply, answer. Raise DiskFailed."""
-        if now > self._now:
-            self._now = now
+        if now > self.now:
+            self.now = now
         raft, due_calls = self.raft, self._due_calls
-        raft.tick(self._now)
-        due_calls.next_look = FOREVER
+        raft.tick(self.now)
+        due_calls.next_due = FOREVER  # a leader has a turn at each heartbeat anyway
         if raft.leading is not None and due_calls.timers is not None and due_calls.timers.waiting:
-            may_propose = raft.serves and not (
-                self._holding() or raft.uncommitted_full or self._halting.halted is not None
-            )
-            due_calls.propose_due(self._now, may_propose=may_propose)
+            due_calls.propose(due_calls.timers)
         self._serve()
         self._housekeeping()
 
     def _serve(self) -> None:
         """Do all that requests, queries and messages have brought."""
-        raft, reading = self.raft, self._reading
-        while True:
+        reading, more = self._reading, True
+        while more or self._requests or reading.arrived:
             if self._requests:
                 self._propose_requests()
-            if self._halting.halted is not None:
-                reading.refuse_all(self._halting.refusal())
-            elif reading.arrived:
+            if reading.arrived:
                 reading.begin()
-            ready = raft.ready()
-            if ready is None or not (self._process(ready) or self._requests or reading.arrived):
+            ready = self.raft.ready()
+            if ready is None:
                 return
+            usual = ready.snapshot is None and not self._tracing.active
+            more = self._process(ready, self._store) if usual else self._process_unusual(ready)
 
-    def _process(self, ready: Ready) -> bool:
+    def _propose_requests(self) -> None:
+        """Put the requests that have arrived into the log."""
+        leading = self.raft.leading
+        if leading is None or not self.may_propose:
+            self._hold_or_refuse_requests()
+            return
+        requests, self._requests = self._requests, []
+        admitted: list[bytes] = []
+        for taken, (request, answer) in enumerate(requests, 1):
+            for entering in self.admission.admit(request, answer):
+                admitted.append(self.machine.only_opened(entering) if PICKLED in entering else entering)
+            if self.machine.upgrading:
+                self._requests = requests[taken:]
+                break
+        if admitted:
+            leading.propose(self._batches(admitted))
+            self.timing.under_way.append((self.raft.log.last, self.clock(), len(admitted)))
+            if self.machine.upgrading:
+                self.machine.upgrading, self._upgrade = False, self.raft.log.last
+
+    def _batches(self, requests: list[bytes]) -> list[bytes]:
+        """Put the requests into as few entries as the size allows."""
+        time, founded = self.log_time.read(self.clock()), self.log_time.founded
+        batches: list[bytes] = []
+        batch: list[bytes] = []
+        size = 0
+        for request in requests:
+            if batch and size + len(request) > self.config.max_entry_bytes:
+                batches.append(encode_batch(CommandBatch(time, batch, founded, opened=True)))
+                batch, size = [], 0
+            batch.append(request)
+            size += len(request)
+        batches.append(encode_batch(CommandBatch(time, batch, founded, opened=True)))
+        return batches
+
+    def _process(self, ready: Ready, store: LogStore | Tracing) -> bool:
         """Do what ``ready`` says, in its order; return whether that led to more work for the core."""
-        store = self._tracing.begin_turn(self._store) if self._tracing.active and ready.entries else self._store
         if ready.messages:
-            self._send(ready.messages)
-        if ready.snapshot is not None:
-            self._exchange.install(ready)
+            self._exchange.send(ready.messages)
         if ready.hard_state is not None or ready.entries:
             store.write(ready.hard_state, ready.entries)
         if ready.must_sync:
-            begin = self._clock()
+            begin = self.clock()
 
             def synced() -> None:
-                self.timing.sync.add(self._clock() - begin)
+                self.timing.sync.add(self.clock() - begin)
                 if ready.messages_after:
-                    self._send(ready.messages_after)
+                    self._exchange.send(ready.messages_after)
 
             store.sync(synced)
             self.counters.syncs += 1
         elif ready.messages_after:
-            self._send(ready.messages_after)
+            self._exchange.send(ready.messages_after)
         if ready.committed:
-            begin = self._clock()
-            if self._tracing.active:
-                self._tracing.committed(begin)
             self._apply(ready.committed)
-            self.timing.applied(ready.committed[-1].index, begin)
-        leads_on = self.raft.advance(ready)
+        more = self.raft.advance(ready)
         self._reading.confirmed += ready.reads
         if self._reading.confirmed:
             self._reading.answer_ready()
         if ready.refused_reads:
             self._reading.refused(ready.refused_reads)
-        return leads_on
+        return more
 
-    def _send(self, messages: list[AnyMessage]) -> None:
-        if InstallSnapshot in map(type, messages):
-            messages = self._exchange.begin_ordered(messages)
-        if messages:
-            self._transport.send(messages)
+    def _apply(self, entries: list[Entry]) -> None:
+        """Apply committed entries, and answer those who wait for them."""
+        begin = self.clock()
+        for entry in entries:
+            replies = self.applying.apply(entry)
+            if self.admission.waiting:
+                for key, data in replies:
+                    self.admission.answered(key, data)
+            self.counters.requests += len(replies)
+        self.counters.entries += len(entries)
+        self.compaction.applied(entries)
+        if self._watching.waiting:
+            self._watching.publish()
+        self.timing.applied(entries[-1].index, begin)
 
-    # --- requests -----------------------------------------------------------------------------------------------------
+    # --- off the usual way --------------------------------------------------------------------------------------------
 
-    def _propose_requests(self) -> None:
-        """Put the requests that have arrived into the log."""
-        if self._holding():
-            return
-        requests, self._requests = self._requests, []
+    def _process_unusual(self, ready: Ready) -> bool:
+        """Do as `_process` if there is a snapshot to install, or steps are measured."""
+        if ready.snapshot is not None:  # no message is to be sent before it
+            self._exchange.install(ready)
+        return self._process(ready, self._tracing.store_for(ready))
+
+    @property
+    def may_propose(self) -> bool:
+        """Whether this node can put something into the log now."""
         leading = self.raft.leading
-        if leading is None or leading.uncommitted.full or self._halting.halted is not None:
-            refusal = self._why_not_now()
-            for _, answer in requests:
-                answer(refusal)
-            return
-        if self._now >= self._tracing.next_sample:
-            request, answer = requests[0]
-            requests[0] = request, self._tracing.sample(answer)
-        admitted: list[bytes] = []
-        for place, (request, answer) in enumerate(requests, 1):
-            for entering in self._admission.admit(request, answer):
-                admitted.append(self.machine.only_opened(entering) if PICKLED in entering else entering)
-            if self.machine.upgrading:
-                self._requests = requests[place:]
-                break
-        if admitted:
-            leading.propose(self._batches(admitted))
-            self.timing.under_way.append((self.raft.log.last, self._clock(), len(admitted)))
-            if self.machine.upgrading:
-                self.machine.upgrading, self._upgrade = False, self.raft.log.last_index()
-
-    def _why_not_now(self) -> bytes:
-        if self.raft.leading is None:
-            self.raft.wake()
-            return not_leader(self.raft.leader, self.raft.term)
-        return self._halting.refusal() if self._halting.halted is Halted.STUCK else reply(Status.BUSY)
+        return leading is not None and not (leading.uncommitted.full or self.halted is not None or self._holding())
 
     def _holding(self) -> bool:
         """Return whether requests must wait.
@@ -420,36 +394,36 @@ class Replica:
             log.applied < leading.noop_index or leading.transfer is not None or log.applied < self._upgrade <= log.last
         )
 
-    def _batches(self, requests: list[bytes]) -> list[bytes]:
-        """Put the requests into as few entries as the size allows."""
-        time = self._log_time.read(self._clock())
-        batches: list[bytes] = []
-        batch: list[bytes] = []
-        size = 0
-        for request in requests:
-            if batch and size + len(request) > self.config.max_entry_bytes:
-                batches.append(encode_batch(CommandBatch(time, batch, self._founded, opened=True)))
-                batch, size = [], 0
-            batch.append(request)
-            size += len(request)
-        batches.append(encode_batch(CommandBatch(time, batch, self._founded, opened=True)))
-        return batches
+    def _hold_or_refuse_requests(self) -> None:
+        if self._holding():
+            return
+        if self.raft.leading is None:
+            self.raft.wake()
+            refusal = not_leader(self.raft.leader, self.raft.term)
+        elif self.halted is not None and self.halted.reason is HaltReason.STUCK:
+            refusal = self.halted.refusal()
+        else:
+            refusal = reply(Status.BUSY)
+        self._refuse_requests(refusal)
 
-    def _apply(self, entries: list[Entry]) -> None:
-        for entry in entries:
-            replies = self._applying.apply(entry) if self._halting.halted is None else []
-            if isinstance(replies, Halted):
-                self._halting.halt(replies, entry.index)
-                replies = []
-            if entry.kind is _DIGEST:
-                self._halting.on_verdict(self.state_check.on_entry(entry))
-            for key, data in replies:
-                self._admission.answered(key, data)
-            self.counters.requests += len(replies)
-        self.counters.entries += len(entries)
-        self.compaction.applied(entries)
-        if self._watching.waiting:
-            self._watching.publish()
+    def _refuse_requests(self, data: bytes) -> None:
+        requests, self._requests = self._requests, []
+        for _, answer in requests:
+            answer(data)
+
+    def halt(self, reason: HaltReason, index: int) -> None:
+        """Answer nothing any more, and ask for a state of ``index`` or later. The log goes on meanwhile."""
+        self.halted = Halt(self, reason, index)
+        self.compaction.drop_unrecorded()
+        self.refuse_all(self.halted.refusal())
+
+    def state_replaced(self, index: int) -> None:
+        """Go on with a state that comes from a checked snapshot of ``index`` and the log after it."""
+        self.state_check.forget(index)
+        self.compaction.replaced(index)
+        if self.halted is not None:
+            self.counters.rebuilt += not self.halted.resumed
+            self.halted = None
 
     # --- after the answers --------------------------------------------------------------------------------------------
 
@@ -459,67 +433,64 @@ class Replica:
         What has nothing to do is not even called: each call takes about a thousandth of the time of a command.
         """
         raft, check, compaction = self.raft, self.state_check, self.compaction
-        compares = check.has_work or raft.log.applied >= check.due_at or self._now >= check.due
+        compares = check.has_work or raft.log.applied >= check.due_at or self.now >= check.due
         compares = compares or (compaction.has_work and compaction.unchecked > 0)
-        if compares and self._halting.compare_states():
+        if compares and check.compare():
             self._serve()
         if self._administration.orders:
             self._administration.answer_finished()
         if (raft.leading is not None) is not self._was_leader:
             self._follow_role()
         if compares:
-            self._halting.send_digest()
-        if self._halting.halted is not None:
-            self._halting.advance_rebuild()
-        if (compaction.has_work or self._sender.active) and self._applying.settled and compaction.compact_if_due():
-            self._admission.prune()
-        if self._sender.active:
-            self._exchange.send_chunks(self._now)
-        if self._watching.next_end <= self._now:
-            self._watching.expire_polls(self._now)
-        if self._clock() - self._now > self._watchdog.slow or self._watchdog.slow_turns:
+            check.send_digest()
+        if self.halted is not None:
+            self.halted.advance()
+        if (compaction.has_work or self.sender.outgoing) and self.applying.settled:
+            compaction.compact_if_due()
+        if self.sender.outgoing:
+            self._exchange.send_chunks()
+        if self._watching.next_end <= self.now:
+            self._watching.expire_polls(self.now)
+        if self.clock() - self.now > self._watchdog.slow or self._watchdog.slow_turns:
             self._watch_over_itself()
 
     def _follow_role(self) -> None:
         """Refuse everyone who waits when leadership is lost: what was logged may still commit, or be rolled back."""
-        leads = self.raft.is_leader
-        if self._was_leader and not leads:
+        self._was_leader = self.raft.is_leader
+        if self._was_leader:
+            if self.halted is not None:
+                self.halted.since = self.raft.now
+            self._watchdog.leads(self.clock(), handed_over=self.raft.elections.by_transfer)
+        else:
             self.timing.forget()
             self.refuse_all(not_leader(self.raft.leader, self.raft.term))
-            self._sender.stop_all()
-        if leads and not self._was_leader:
-            self._halting.began_to_lead()
-            self._watchdog.leads(self._clock(), handed_over=self.raft.elections.by_transfer)
-        self._was_leader = leads
+            self.sender.stop_all()
 
     def _watch_over_itself(self) -> None:
         """Hand over if this leader's disk or machine is too slow."""
-        now = self._clock()
-        self._watchdog.turned(now, now - self._now)
+        now = self.clock()
+        self._watchdog.turned(now, now - self.now)
         if self._was_leader and self._watchdog.unfit(now) and self.raft.hand_over():
             self._watchdog.handed_over(now)
             self.counters.handed_over += 1
 
     def refuse_all(self, data: bytes) -> None:
         """Answer everyone who waits with ``data``."""
-        self._admission.refuse_all(data)
+        self.admission.refuse_all(data)
         self._administration.refuse_all(data)
         self._reading.refuse_all(data)
         self._watching.refuse_all(data)
-        requests, self._requests = self._requests, []
-        for _, answer in requests:
-            answer(data)
+        self._refuse_requests(data)
 
     def check(self) -> None:
         """Raise AssertionError unless the invariants of its parts hold. Call it between two turns."""
         self.raft.check()
         self.machine.sessions.check()
-        self._halting.check()
-        assert self.halted is None or not (self.open_requests or self.open_polls), "somebody waits at a halted node"
+        assert self.halted is None or not (self.open_requests or self.open_polls), "5: somebody waits at a halted node"
 
     def close(self) -> None:
         """Stop the work that goes on between turns, and release the disk."""
         self.compaction.close()
-        self.state_check.close()
-        self._applying.close()
+        self.state_check.digester.close()
+        self.applying.close()
         self._store.close()

@@ -29,15 +29,12 @@ class Snapshotter(Protocol):
 
     def prepare(self) -> bool:
         """Prepare the process, so that `begin` takes little time; return whether that is done, else call it again."""
-        ...
 
     def begin(self, meta: SnapshotMeta, save: Save) -> None:
         """Start to save the state as it is now."""
-        ...
 
     def poll(self) -> SnapshotMeta | None:
         """Return the snapshot that has become durable since the last call, if there is one."""
-        ...
 
     def close(self) -> None: ...
 
@@ -81,24 +78,25 @@ class SaveProcess:
     saved: int | None = None  # bytes at the last look; None while it waits for its turn
 
 
-class ForkSnapshotter:
+class ForkSnapshotter(InlineSnapshotter):
     """Saves in a child process that shares the memory copy-on-write, so that the parent stops only for the fork.
 
     The child touches nothing but the state and the new file. A child that writes nothing for ``timeout`` seconds (a
     lock was held at the moment of the fork) is killed, and the next snapshot is saved in this process.
     """
 
+    _store: FileSnapshotStore
+
     def __init__(self, store: FileSnapshotStore, *, timeout: float = 300.0) -> None:
-        self._store = store
+        super().__init__(store)
         self._timeout = timeout
         self._child: SaveProcess | None = None
         self._pages = LargePages()
-        self._inline = InlineSnapshotter(store)
         self._hung = False  # the last child hung
 
     @property
     def busy(self) -> bool:
-        return self._child is not None or self._inline.busy
+        return self._child is not None or super().busy
 
     def prepare(self) -> bool:
         return self._hung or self._pages.prepare()
@@ -106,7 +104,7 @@ class ForkSnapshotter:
     def begin(self, meta: SnapshotMeta, save: Save) -> None:
         if self._hung:
             self._hung = False
-            self._inline.begin(meta, save)
+            super().begin(meta, save)
             return
 
         def work() -> bytes:
@@ -122,7 +120,7 @@ class ForkSnapshotter:
     def poll(self) -> SnapshotMeta | None:
         child = self._child
         if child is None:
-            return self._inline.poll()
+            return super().poll()
         try:
             done = child.copy.result() is not None
         except CopyFailed as error:
@@ -145,6 +143,7 @@ class ForkSnapshotter:
             raise SnapshotNotSaved(_failure(child.meta, f"its process hung for {self._timeout} s"))
 
     def close(self) -> None:
+        super().close()
         if self._child is not None:
             self._child.copy.end()
             self._store.abandon(self._child.meta, self._child.copy.pid)

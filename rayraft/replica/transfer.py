@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rayraft.errors import DamagedSnapshot
+from rayraft.raft.lease import NEVER
+from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import InstallSnapshot, InstallSnapshotResponse, NodeId, SnapshotMeta
 from rayraft.storage.protocol import SnapshotStore
 
@@ -13,20 +15,6 @@ RESEND_AFTER = 1.0  # seconds without an answer
 GIVE_UP_AFTER = 10  # resends without progress
 REFUSALS = 2  # of the whole snapshot, by its checksum; the first may be due to an earlier leader's chunks
 BURST = 0.05  # seconds that may be made up for, because turns do not come at exact times
-
-
-class Pace:
-    """Limits an average rate to ``bytes_per_second`` (0: no limit). It has no clock: the caller passes the time."""
-
-    __slots__ = ("_rate", "free_at")
-
-    def __init__(self, bytes_per_second: int) -> None:
-        self._rate = bytes_per_second
-        self.free_at = float("-inf")
-
-    def spend(self, size: int, now: float) -> None:
-        if self._rate:
-            self.free_at = max(self.free_at, now - BURST) + size / self._rate
 
 
 @dataclass(slots=True)
@@ -49,10 +37,10 @@ class SnapshotSender:
     def __init__(self, store: SnapshotStore, chunk_bytes: int = CHUNK_BYTES, bytes_per_second: int = 0) -> None:
         self._store = store
         self._chunk_bytes = chunk_bytes
-        self._pace = Pace(bytes_per_second)
-        self._outgoing: dict[NodeId, Outgoing] = {}
+        self._bytes_per_second = bytes_per_second  # on average; 0: no limit
+        self._free_at = NEVER  # when the pace allows the next chunk
+        self.outgoing: dict[NodeId, Outgoing] = {}
         self._ready: dict[NodeId, None] = {}  # followers whose next chunk may be sent, in order
-        self.active = False  # whether a snapshot is being sent
 
     def start(self, order: InstallSnapshot) -> bool:
         """Begin to send what the core ordered; return False if the snapshot is gone."""
@@ -60,8 +48,7 @@ class SnapshotSender:
             total = self._store.size(order.snapshot)
         except KeyError:
             return False
-        self._outgoing[order.dst] = Outgoing(order, total)
-        self.active = True
+        self.outgoing[order.dst] = Outgoing(order, total)
         self._ready[order.dst] = None
         return True
 
@@ -70,7 +57,7 @@ class SnapshotSender:
 
         Return True when it has the whole snapshot, False when that has arrived damaged too often, else None.
         """
-        outgoing = self._outgoing.get(message.src)
+        outgoing = self.outgoing.get(message.src)
         if outgoing is None or outgoing.order.snapshot.index != message.index:
             return None
         if message.offset >= outgoing.total:
@@ -88,36 +75,36 @@ class SnapshotSender:
     def tick(self, now: float) -> tuple[list[InstallSnapshot], list[NodeId]]:
         """Return the chunks to send now, and the followers whose transfers are given up because they do not answer."""
         chunks: list[InstallSnapshot] = []
-        given_up = [node for node in list(self._outgoing) if not self._still_answers(node, now)]
-        while self._ready and self._pace.free_at <= now:
+        given_up = [node for node in list(self.outgoing) if not self._still_answers(node, now)]
+        while self._ready and self._free_at <= now:
             node = next(iter(self._ready))
             del self._ready[node]
-            chunk = self._chunk(self._outgoing[node], now)
+            chunk = self._chunk(self.outgoing[node], now)
             if chunk is None:
                 given_up.append(node)
             else:
                 chunks.append(chunk)
-                self._pace.spend(len(chunk.data), now)
+                self._pace(len(chunk.data), now)
         for node in given_up:
             self._end(node)
         return chunks, given_up
 
-    def sends_to(self, node: NodeId) -> bool:
-        return node in self._outgoing
-
     def stop_all(self) -> None:
-        self._outgoing.clear()
+        self.outgoing.clear()
         self._ready.clear()
-        self.active = False
 
     @property
     def next_chunk(self) -> float:
         """Return when the next chunk that is ready may be sent."""
-        return self._pace.free_at if self._ready else float("inf")
+        return self._free_at if self._ready else FOREVER
+
+    def _pace(self, size: int, now: float) -> None:
+        if self._bytes_per_second:
+            self._free_at = max(self._free_at, now - BURST) + size / self._bytes_per_second
 
     def _still_answers(self, node: NodeId, now: float) -> bool:
         """Have a chunk sent again that got no answer in time; return False if that happened too often."""
-        outgoing = self._outgoing[node]
+        outgoing = self.outgoing[node]
         if node in self._ready or now - outgoing.sent_at < RESEND_AFTER:
             return True
         outgoing.resends += 1
@@ -127,9 +114,8 @@ class SnapshotSender:
         return True
 
     def _end(self, node: NodeId) -> None:
-        del self._outgoing[node]
+        del self.outgoing[node]
         self._ready.pop(node, None)
-        self.active = bool(self._outgoing)
 
     def _chunk(self, outgoing: Outgoing, now: float) -> InstallSnapshot | None:
         order = outgoing.order

@@ -5,26 +5,19 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from rayraft.machine.feed import MAX_NEWS, Feed, News, Numbered, Poll, decode_poll, encode
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.reads import FOREVER
 from rayraft.replica.admission import Answer
 
+if TYPE_CHECKING:
+    from rayraft.replica.replica import Replica
+
 HOLD_SECONDS = 30.0  # after which a poll is answered without an event, so that its client knows that it is served
-
-
-class Signs(Protocol):
-    """Takes the signs of processes, which ask for what is addressed to them (`rayraft.replica.liveness`)."""
-
-    @property
-    def sign_every(self) -> float: ...  # seconds, after which such a poll is answered without an event
-    def process_shows(self, process: str, *, asks: bool) -> None: ...
-    def trust(self, process: str) -> float: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -45,12 +38,10 @@ class Watching:
     3. An event costs the same, however many polls wait for other topics.
     """
 
-    def __init__(self, machine: ReplicatedMachine, home: str, desk: Signs) -> None:
+    def __init__(self, replica: Replica, home: str) -> None:
         """``home`` is the id of the group, which stands in every position."""
-        self._machine = machine
-        self._services = machine.services
+        self._replica, self._machine, self._services = replica, replica.machine, replica.machine.services
         self._home = home
-        self._desk = desk
         self.waiting: dict[WaitingPoll, None] = {}  # in the order of arrival; as long as there is one, call `publish`
         self._told = 0  # the number of the last event that the polls were told of
         self._last_move = 0  # of keys, between groups
@@ -64,7 +55,7 @@ class Watching:
     def count(self) -> int:
         return len(self.waiting)
 
-    def subscribe(self, request: bytes, answer: Answer, link: object, now: float) -> None:
+    def subscribe(self, request: bytes, answer: Answer, link: object) -> None:
         """Take in an encoded `Poll`. The answer may come before this returns."""
         services = self._machine.services
         try:
@@ -74,7 +65,7 @@ class Watching:
             return
         feed = Feed() if services is None else services.feed
         if process := process_of(poll):
-            self._desk.process_shows(process, asks=True)
+            self._replica.process_shows(process, asks=True)
         if services is not None and not services.shard.has_topics_of(poll):
             answer(reply(Status.ELSEWHERE))
         elif poll.home != self._home or poll.after < feed.first - 1:
@@ -82,7 +73,8 @@ class Watching:
         elif self._newest.has_news(feed, poll):
             answer(self._news(feed, poll, _wanted(poll, feed.since(poll.after))))
         else:
-            self._add(WaitingPoll(poll, answer, link, now + (self._desk.sign_every if process else HOLD_SECONDS)))
+            hold = self._replica.living.sign_every if process else HOLD_SECONDS
+            self._add(WaitingPoll(poll, answer, link, self._replica.now + hold))
 
     def _anew(self, feed: Feed, poll: Poll) -> bytes:
         """Encode the present state, for one who cannot have the events."""
@@ -90,10 +82,17 @@ class Watching:
 
     def _encode_news(self, poll: Poll, position: int, events: list[Numbered], state: bytes | None = None) -> bytes:
         process = process_of(poll)
-        trust = self._desk.trust(process) if process else None
+        trust = self._trust(process) if process else None
         old = self._machine.services.feed.old if poll.old and self._machine.services is not None else {}
         gone = {number: old[number] for number, _, _ in events if number in old} if old else {}
         return reply(Status.OK, encode(News(self._home, position, events, state, trust, gone)))
+
+    def _trust(self, process: str) -> float:
+        """Return for how long a process that has asked for news may trust that it is not given up."""
+        replica, leading = self._replica, self._replica.raft.leading
+        if leading is None or not leading.established:
+            return 0.0
+        return replica.living.trust(process, replica.clock() - leading.lease_start())
 
     def _news(self, feed: Feed, poll: Poll, events: Iterable[Numbered]) -> bytes:
         """Encode events, as many as fit into one answer. The next poll gets the others."""
@@ -159,7 +158,7 @@ class Watching:
             self._remove(watcher)
             watcher.answer(data)
 
-    def _place(self, poll: Poll) -> dict[str, dict[WaitingPoll, None]]:
+    def _topics_like(self, poll: Poll) -> dict[str, dict[WaitingPoll, None]]:
         return self._exact if poll.exact else self._prefixes.setdefault(len(poll.topic), {})
 
     def _add(self, watcher: WaitingPoll) -> None:
@@ -168,16 +167,16 @@ class Watching:
         self.waiting[watcher] = None
         if process_of(watcher.poll):
             self._shorter[watcher] = None
-        self._place(watcher.poll).setdefault(watcher.poll.topic, {})[watcher] = None
+        self._topics_like(watcher.poll).setdefault(watcher.poll.topic, {})[watcher] = None
         self.next_end = min(self.next_end, watcher.until)
 
     def _remove(self, watcher: WaitingPoll) -> None:
-        poll, place = watcher.poll, self._place(watcher.poll)
-        del self.waiting[watcher], place[poll.topic][watcher]
+        poll, topics = watcher.poll, self._topics_like(watcher.poll)
+        del self.waiting[watcher], topics[poll.topic][watcher]
         self._shorter.pop(watcher, None)
-        if not place[poll.topic]:
-            del place[poll.topic]
-        if not place and not poll.exact:
+        if not topics[poll.topic]:
+            del topics[poll.topic]
+        if not topics and not poll.exact:
             del self._prefixes[len(poll.topic)]
         if watcher.until <= self.next_end:
             first = [next(iter(waiting)).until for waiting in (self.waiting, self._shorter) if waiting]

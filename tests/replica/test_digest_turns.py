@@ -24,7 +24,7 @@ def digesting(group: Group) -> list[tuple[float, NodeId]]:
     """Return a list that gets the time and the node of each digest that begins."""
     begun = []
     for node, replica in group.replicas.items():
-        digester = replica.state_check._digester
+        digester = replica.state_check.digester
 
         def begin(index: int, digest: Callable[[], bytes], node: NodeId = node, really: Any = digester.begin) -> None:
             begun.append((group.now, node))
@@ -97,7 +97,7 @@ def test_each_half_of_a_joint_configuration_keeps_a_majority(
     raft = SimpleNamespace(id=2, leader=1, configuration=configuration, log=group[2].raft.log)
     vars(check)["_raft"] = raft
     for raft.id, place in places.items():
-        assert check._place() == place
+        assert check._turns_before() == place
 
 
 def check_commits_go_on() -> None:

@@ -16,7 +16,7 @@ import pytest
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.replica.digester import Digester, ForkDigester, InlineDigester
+from rayraft.replica.digester import Digester, ForkDigester
 from rayraft.replica.forked import LOOK_EVERY
 from tests.storage.helpers import join_threads, open_files
 
@@ -48,7 +48,7 @@ def locked(directory: Path) -> Iterator[int]:
 def outcome(digester: ForkDigester) -> tuple[int, bytes] | None:
     child = digester._child
     assert child is not None
-    select.select([child.copy.pipe], [], [], 30)  # until it has reported something or ended
+    select.select([child.pipe], [], [], 30)  # until it has reported something or ended
     return digester.poll()
 
 
@@ -72,7 +72,7 @@ def test_a_child_that_is_killed_gives_an_empty_one(forking: ForkDigester) -> Non
     forking.begin(7, hang)
     assert forking.poll() is None
     assert forking._child is not None
-    os.kill(forking._child.copy.pid, signal.SIGKILL)
+    os.kill(forking._child.pid, signal.SIGKILL)
     assert outcome(forking) == (7, b"")
 
 
@@ -91,7 +91,7 @@ def test_a_child_that_hangs_is_ended() -> None:
     digester = ForkDigester(timeout=0.0)
     digester.begin(7, hang)
     assert digester._child is not None
-    pid = digester._child.copy.pid
+    pid = digester._child.pid
     assert digester.poll() == (7, b"")
     join_threads("rayraft-reap")
     with pytest.raises(ProcessLookupError):
@@ -118,7 +118,7 @@ def test_a_process_that_can_not_fork_says_that_it_can_not_tell(
     assert open_files() <= files
 
 
-@pytest.mark.parametrize("digester", [InlineDigester(), ForkDigester()])
+@pytest.mark.parametrize("digester", [Digester(), ForkDigester()])
 def test_what_was_closed_says_nothing(digester: Digester) -> None:
     digester.begin(7, lambda: b"seven")
     assert digester.busy
@@ -134,7 +134,7 @@ def test_one_child_at_a_time_works_on_a_machine(
     with locked(tmp_path) as lock:
         forking.begin(7, lambda: b"seven")
         assert forking._child is not None
-        assert select.select([forking._child.copy.pipe], [], [], 10 * LOOK_EVERY)[0] == []
+        assert select.select([forking._child.pipe], [], [], 10 * LOOK_EVERY)[0] == []
         fcntl.flock(lock, fcntl.LOCK_UN)  # the child has inherited the file
     assert outcome(forking) == (7, b"seven")
 

@@ -511,8 +511,9 @@ def test_a_snapshot_takes_the_place_of_one_that_still_waits() -> None:
         leader.compaction.compact_if_due()
         leader.compaction.record_for(waiting)
         group.until(lambda: leader.state_check.settled >= leader.compaction.unchecked > 0)
-    assert leader.compaction.record_for(waiting + 1)
-    leader._snapshots.load(leader.recorded_snapshot)
+    leader.compaction.record_for(waiting + 1)
+    assert leader.recorded_snapshot.index > waiting
+    leader.snapshots.load(leader.recorded_snapshot)
 
 
 def test_without_a_verdict_the_log_is_cut_with_the_next_snapshot() -> None:
@@ -603,7 +604,7 @@ def test_the_command_is_named_from_the_log(method: str, args: tuple[Any, ...]) -
     group = Group(Dice, digest_entries=1000)
     evidence: list[Evidence] = []
     for replica in group.replicas.values():
-        replica._halting._on_divergence = evidence.append
+        replica.state_check._on_divergence = evidence.append
     caller = Caller(group, group.elect())
     for number in range(20):
         caller.run(group.elect(), "keep", number)
@@ -630,7 +631,7 @@ def test_where_replaying_gives_the_same_state_no_command_is_accused() -> None:
     write(group, Caller(group, group.elect()), 5)
     wrong = group.followers()[0]
     evidence: list[Evidence] = []
-    wrong._halting._on_divergence = evidence.append
+    wrong.state_check._on_divergence = evidence.append
     corrupt(group, wrong.raft.id)
     compare(group)
     group.until(lambda: evidence)

@@ -8,13 +8,12 @@ from typing import Any
 import pytest
 
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.raft.types import Entry
+from rayraft.raft.types import Entry, SnapshotMeta
 from rayraft.replica.compaction import Compaction
-from rayraft.replica.digester import InlineDigester
+from rayraft.replica.digester import Digester
 from rayraft.replica.divergence import Comparison, StateCheck, Verdict
-from rayraft.replica.halting import Halting
+from rayraft.replica.halting import Halt, HaltReason
 from rayraft.replica.reading import Reading
-from rayraft.replica.rebuild import Rebuild
 from rayraft.replica.replica import Replica
 from tests.replica import test_digest_turns as turns
 from tests.replica import test_divergence as stories
@@ -31,54 +30,61 @@ def any_two_that_agree_are_no_majority(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Verdict, "agreed", lambda self: None)
 
 
+def as_if_not_halted(patch: pytest.MonkeyPatch, method: str) -> None:
+    real = getattr(Reading, method)
+
+    def mutant(self: Reading, *args: Any) -> Any:
+        halted, self._replica.halted = self._replica.halted, None
+        try:
+            return real(self, *args)
+        finally:
+            self._replica.halted = halted
+
+    patch.setattr(Reading, method, mutant)
+
+
 def it_goes_on_answering(patch: pytest.MonkeyPatch) -> None:
     """A node that knows that its state is wrong still answers reads from it."""
-    patch.setattr(Reading, "refuse_all", lambda self, data: None)
+    as_if_not_halted(patch, "begin")
 
 
 def it_goes_on_answering_what_takes_no_turn(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Replica, "answer_at_once", lambda self, queries: self._reading.at_once(queries, self._now))
+    as_if_not_halted(patch, "at_once")
 
 
 def it_goes_on_leading(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Halting, "_make_way", lambda self: None)
+    patch.setattr(Halt, "_make_way", lambda self: None)
 
 
 def it_is_never_rebuilt(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Rebuild, "request", lambda self: None)
+    patch.setattr(Halt, "_request_snapshot", lambda self: None)
 
 
 def it_is_rebuilt_without_the_log_behind_the_snapshot(patch: pytest.MonkeyPatch) -> None:
-    go_on = Rebuild.advance
-
-    def mutant(self: Rebuild, machine: ReplicatedMachine, trailing: int, max_bytes: int) -> bool:
-        go_on(self, machine, trailing, max_bytes)
-        return self.catching_up
-
-    patch.setattr(Rebuild, "advance", mutant)
+    catch_up = Halt._catch_up
+    patch.setattr(Halt, "_catch_up", lambda self: catch_up(self) or True)
 
 
 def it_applies_to_its_wrong_state_what_the_snapshot_has(patch: pytest.MonkeyPatch) -> None:
     """The snapshot is recorded, but never loaded."""
-    go_on = Rebuild.advance
+    adopt = Compaction.adopt
 
-    def mutant(self: Rebuild, machine: ReplicatedMachine, trailing: int, max_bytes: int) -> bool:
-        restore, ReplicatedMachine.restore = ReplicatedMachine.restore, lambda self, stream: None  # type: ignore[method-assign, assignment]
-        try:
-            return go_on(self, machine, trailing, max_bytes)
-        finally:
-            ReplicatedMachine.restore = restore  # type: ignore[method-assign]
+    def mutant(self: Compaction, snapshot: SnapshotMeta) -> None:
+        with pytest.MonkeyPatch.context() as meanwhile:
+            meanwhile.setattr(ReplicatedMachine, "restore", lambda self, stream: None)
+            adopt(self, snapshot)
 
-    patch.setattr(Rebuild, "advance", mutant)
+    patch.setattr(Compaction, "adopt", mutant)
 
 
 def a_snapshot_is_recorded_unchecked(patch: pytest.MonkeyPatch) -> None:
-    cut_log = Compaction._cut_log
+    record_if_checked = Compaction._record_if_checked
 
-    def mutant(self: Compaction) -> bool:
-        return cut_log(self) or self._record()
+    def mutant(self: Compaction) -> None:
+        record_if_checked(self)
+        self._record()
 
-    patch.setattr(Compaction, "_cut_log", mutant)
+    patch.setattr(Compaction, "_record_if_checked", mutant)
 
 
 def any_snapshot_will_do_for_a_rebuilding(patch: pytest.MonkeyPatch) -> None:
@@ -86,43 +92,42 @@ def any_snapshot_will_do_for_a_rebuilding(patch: pytest.MonkeyPatch) -> None:
 
     Applying its own entries after it may go wrong again.
     """
-    init = Rebuild.__init__
+    init = Halt.__init__
 
-    def mutant(self: Rebuild, raft: Any, store: Any, snapshots: Any, verdict: int) -> None:
-        init(self, raft, store, snapshots, 0)
-        self.source = store.snapshot()
+    def mutant(self: Halt, replica: Replica, reason: HaltReason, index: int) -> None:
+        init(self, replica, reason, 0)
+        self.source = replica.recorded_snapshot
 
-    patch.setattr(Rebuild, "__init__", mutant)
+    patch.setattr(Halt, "__init__", mutant)
 
 
 def the_digest_is_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
     """The digest is computed only when it is asked for."""
+    begin, poll = Digester.begin, Digester.poll
 
-    def begin(self: InlineDigester, index: int, digest: Callable[[], bytes]) -> None:
-        self._done = (index, digest)  # type: ignore[assignment]
+    def later(self: Digester) -> tuple[int, bytes] | None:
+        done: Any = poll(self)
+        return None if done is None else (done[0], done[1]())
 
-    def poll(self: InlineDigester) -> tuple[int, bytes] | None:
-        done, self._done = self._done, None
-        return None if done is None else (done[0], done[1]())  # type: ignore[operator]
-
-    patch.setattr(InlineDigester, "begin", begin)
-    patch.setattr(InlineDigester, "poll", poll)
+    patch.setattr(Digester, "begin", lambda self, index, digest: begin(self, index, lambda: digest))
+    patch.setattr(Digester, "poll", later)
 
 
 def digests_are_told_once(patch: pytest.MonkeyPatch) -> None:
-    report = StateCheck.report
+    report = StateCheck._report
 
     def mutant(self: StateCheck) -> Any:
         return None if self._newest.reported is not None else report(self)
 
-    patch.setattr(StateCheck, "report", mutant)
+    patch.setattr(StateCheck, "_report", mutant)
 
 
 def the_log_is_never_cut_without_a_verdict(patch: pytest.MonkeyPatch) -> None:
     record = Compaction._record
 
-    def mutant(self: Compaction) -> bool:
-        return self.unchecked <= self._state_check.checked and record(self)
+    def mutant(self: Compaction) -> None:
+        if self.unchecked <= self._replica.state_check.checked:
+            record(self)
 
     patch.setattr(Compaction, "_record", mutant)
 
@@ -131,30 +136,29 @@ def an_old_judgement_outlives_the_state(patch: pytest.MonkeyPatch) -> None:
     """Digests of a state that was replaced are kept, and the new state is judged by them."""
 
     def forget(self: StateCheck, index: int) -> None:
-        self.trusted = True
         self.checked = max(self.checked, index)
         self._newest = Comparison(index, self._raft.now, digests={self._raft.id: b"y"})
         self._newest.verdict = (index, Verdict(index, (1, 2, 3), {1: b"x", 2: b"x", 3: b"x"}))
 
     patch.setattr(StateCheck, "forget", forget)
-    poll = StateCheck.poll
+    poll = StateCheck._poll
 
-    def mutant(self: StateCheck) -> int | None:
+    def mutant(self: StateCheck) -> None:
         if self._newest.verdict is not None:
             waiting, self._newest.verdict = self._newest.verdict, None
             return self._judge(*waiting)
         return poll(self)
 
-    patch.setattr(StateCheck, "poll", mutant)
+    patch.setattr(StateCheck, "_poll", mutant)
 
 
 def all_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(StateCheck, "_place", lambda self: 0)
+    patch.setattr(StateCheck, "_turns_before", lambda self: 0)
 
 
 def all_followers_at_once(patch: pytest.MonkeyPatch) -> None:
-    place = StateCheck._place
-    patch.setattr(StateCheck, "_place", lambda self: min(place(self), 1))
+    place = StateCheck._turns_before
+    patch.setattr(StateCheck, "_turns_before", lambda self: min(place(self), 1))
 
 
 def the_state_changes_meanwhile(patch: pytest.MonkeyPatch) -> None:
@@ -169,13 +173,13 @@ def what_is_behind_a_mark_comes_with_it(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_leader_waits_too(patch: pytest.MonkeyPatch) -> None:
-    begin_if_its_turn = StateCheck.begin_if_its_turn
+    begin_if_its_turn = StateCheck._begin_if_its_turn
 
     def mutant(self: StateCheck) -> None:
         if self._newest.turn is None or self._raft.now >= self._newest.turn:
             begin_if_its_turn(self)
 
-    patch.setattr(StateCheck, "begin_if_its_turn", mutant)
+    patch.setattr(StateCheck, "_begin_if_its_turn", mutant)
 
 
 def a_turn_outlives_the_state(patch: pytest.MonkeyPatch) -> None:
@@ -196,9 +200,9 @@ def old_marks_are_waited_at(patch: pytest.MonkeyPatch) -> None:
 def a_mark_does_not_wait_until_the_leader_is_prepared(patch: pytest.MonkeyPatch) -> None:
     due = StateCheck._mark_due
 
-    def mutant(self: StateCheck, unchecked: int) -> bool:
-        if due(self, unchecked):
-            self._log(b"")
+    def mutant(self: StateCheck) -> bool:
+        if due(self):
+            self._proposed = (self._raft.term, self._raft.propose_digest())
         return False
 
     patch.setattr(StateCheck, "_mark_due", mutant)

@@ -8,6 +8,7 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadCall
+from rayraft.machine.timers import Timers
 from rayraft.replica import Replica
 from rayraft.replica.due import DueCalls
 from tests.replica.support import Caller, Group, ask, result_of
@@ -156,14 +157,14 @@ def test_a_call_that_the_leader_cannot_open_is_made_by_no_node(
     caller = Caller(group, leader)
     caller.run(leader, "reserve_with", Key(), 1)
     caller.run(leader, "reserve", "b", 2)
-    tend = DueCalls.propose_due
+    tend = DueCalls.propose
 
-    def without_the_module(self: DueCalls, now: float, *, may_propose: bool) -> None:
+    def without_the_module(self: DueCalls, timers: Timers) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(Key, "missing", True)
-            tend(self, now, may_propose=may_propose)
+            tend(self, timers)
 
-    monkeypatch.setattr(DueCalls, "propose_due", without_the_module)
+    monkeypatch.setattr(DueCalls, "propose", without_the_module)
     group.until(lambda: all(names(replica) == ["b"] for replica in group.replicas.values()))
     assert group.all_equal()
     assert "an argument cannot be opened on the nodes (ModuleNotFoundError: No module named 'keys')" in caplog.text

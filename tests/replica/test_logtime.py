@@ -38,7 +38,7 @@ def guests(replica: Replica) -> set[str]:
 
 def log_time(leader: Replica) -> float:
     """Return the log's time in seconds, as a command would have it now."""
-    return leader._log_time.read(leader._clock()) / 1000
+    return leader.log_time.read(leader.clock()) / 1000
 
 
 def test_it_begins_with_the_time_of_day_and_goes_on_by_the_clock_of_the_leader() -> None:

@@ -11,7 +11,7 @@ from rayraft.raft.types import InstallSnapshotResponse, SnapshotMeta
 from rayraft.replica.admission import Admission, Answer
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.replica import Replica
-from rayraft.replica.transfer import Pace, SnapshotSender
+from rayraft.replica.transfer import SnapshotSender
 from rayraft.storage.memory import MemorySnapshotStore
 from tests.planted import Plant, caught_by
 from tests.replica import test_admission, test_replica, test_transfer
@@ -32,7 +32,7 @@ def numbers_overtake(patch: pytest.MonkeyPatch) -> None:
         admitted = admit(self, request, answer)
         for session, early in self._early.items():
             for number, (held, waiting) in early.items():
-                self._waiting[session, number] = [waiting]
+                self.waiting[session, number] = [waiting]
                 admitted.append(held)
         self._early.clear()
         return admitted
@@ -44,8 +44,8 @@ def a_retry_replaces_the_one_who_asked_first(patch: pytest.MonkeyPatch) -> None:
     answered = Admission.answered
 
     def only_the_last(self: Admission, key: RequestKey, data: bytes) -> None:
-        if key in self._waiting:
-            del self._waiting[key][:-1]
+        if key in self.waiting:
+            del self.waiting[key][:-1]
         answered(self, key, data)
 
     patch.setattr(Admission, "answered", only_the_last)
@@ -53,7 +53,7 @@ def a_retry_replaces_the_one_who_asked_first(patch: pytest.MonkeyPatch) -> None:
 
 def answers_stay_after_they_were_given(patch: pytest.MonkeyPatch) -> None:
     def answered(self: Admission, key: RequestKey, data: bytes) -> None:
-        for answer in self._waiting.get(key, ()):
+        for answer in self.waiting.get(key, ()):
             answer(data)
 
     patch.setattr(Admission, "answered", answered)
@@ -111,7 +111,7 @@ def test_a_leader_that_takes_requests_before_its_no_op_is_caught(monkeypatch: py
 
 def test_refusing_only_the_reads_at_hand_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse_all(self: Replica, data: bytes) -> None:
-        self._admission.refuse_all(data)
+        self.admission.refuse_all(data)
         for _, answer in self._requests:
             answer(data)
         arrived, self._reading.arrived = self._reading.arrived, []
@@ -149,7 +149,7 @@ def test_a_log_behind_a_snapshot_that_is_bounded_in_entries_alone_is_caught(monk
 
 
 def no_pace(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Pace, "spend", lambda self, size, now: None)
+    patch.setattr(SnapshotSender, "_pace", lambda self, size, now: None)
 
 
 def unused_time_is_saved_up_for_ever(patch: pytest.MonkeyPatch) -> None:
@@ -177,10 +177,9 @@ def test_the_story_of_the_pace_catches(plant: Plant, monkeypatch: pytest.MonkeyP
 def test_a_newer_snapshot_that_ends_a_transfer_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     record = Compaction._record
 
-    def discard_at_once(self: Compaction) -> bool:
-        done = record(self)
+    def discard_at_once(self: Compaction) -> None:
+        record(self)
         self._snapshots.discard_except(self._store.snapshot())
-        return done
 
     monkeypatch.setattr(Compaction, "_record", discard_at_once)
     with pytest.raises((AssertionError, KeyError)):

@@ -59,7 +59,7 @@ def test_a_leader_whose_snapshot_is_due_prepares_first() -> None:
 
 def check_the_leader_logs_no_mark() -> None:
     group = Group(digest_entries=5)
-    prepared = unprepared(*(replica.state_check._digester for replica in group.replicas.values()))
+    prepared = unprepared(*(replica.state_check.digester for replica in group.replicas.values()))
     write(group, Caller(group, group.elect()), 12)
     group.rest()
     assert not any(replica.state_check.marked for replica in group.replicas.values())

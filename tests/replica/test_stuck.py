@@ -276,7 +276,7 @@ def test_the_time_in_the_log_goes_on_from_the_entry_at_which_all_were_stuck() ->
     assert not any(replica.machine.time > 1e12 + 20_000 for replica in group.replicas.values())
     group.order(RepairEntry(Repair(group[1].stuck.index, skipped=(0, 0))))  # type: ignore[union-attr]
     leader = group.elect()
-    assert leader._log_time.read(group.now) >= leader.machine.time > 1e12 + 20_000
+    assert leader.log_time.read(group.now) >= leader.machine.time > 1e12 + 20_000
 
 
 def test_what_nobody_is_stuck_at_is_not_repaired() -> None:

@@ -74,7 +74,7 @@ class Journey:
 
     def be_patient(self) -> None:
         """Do not let the sender give up, which other tests are about."""
-        for outgoing in self.sender._outgoing.values():
+        for outgoing in self.sender.outgoing.values():
             outgoing.resends = 0
 
     def finish(self) -> None:
@@ -82,7 +82,7 @@ class Journey:
         for _ in range(1000):
             if self.wire:
                 self.deliver(self.wire.pop(0))
-            elif self.sender.active:
+            elif self.sender.outgoing:
                 self.wait()
         assert self.arrived == META
         assert self.target.load(META).read() == self.content
@@ -113,7 +113,7 @@ def test_whatever_the_network_does_the_snapshot_arrives_whole(seed: int, events:
     journey.begin()
     for event in events:
         wire = journey.wire
-        if event == "wait" and journey.sender.active:
+        if event == "wait" and journey.sender.outgoing:
             journey.be_patient()
             journey.wait()
         elif event == "shuffle":
@@ -136,7 +136,7 @@ def test_a_follower_that_does_not_answer_is_given_up() -> None:
         journey.wait()
     again, given_up = journey.sender.tick(journey.now + RESEND_AFTER)
     assert (again, given_up) == ([], [2])
-    assert not journey.sender.active
+    assert not journey.sender.outgoing
 
 
 def test_a_transfer_whose_snapshot_was_replaced_meanwhile_is_given_up() -> None:
@@ -166,7 +166,7 @@ def test_a_snapshot_that_is_damaged_at_its_source_is_refused_and_not_sent_for_ev
             answers.append(journey.sender.on_response(response(chunk, held)))
     assert answers[-1] is False
     assert not any(answers), "it never arrives"
-    assert not journey.sender.active
+    assert not journey.sender.outgoing
     assert len(answers) == len(range(0, len(data), CHUNK)) * REFUSALS, "it goes again once"
 
 
@@ -222,7 +222,7 @@ def check_transfers_keep_to_the_pace_and_take_turns() -> None:
     for node in targets:
         assert sender.start(InstallSnapshot(2, 1, node, META))
     turns = 0
-    while sender.active:
+    while sender.outgoing:
         chunks, given_up = sender.tick(now)
         assert given_up == []
         for chunk in chunks:
@@ -230,7 +230,7 @@ def check_transfers_keep_to_the_pace_and_take_turns() -> None:
             sender.on_response(response(chunk, held[chunk.dst]))
         assert max(held.values()) - min(held.values()) <= CHUNK, "one is served before another"
         assert sum(held.values()) <= rate * (now - 50.0 + BURST) + CHUNK, "too fast"
-        assert not sender.active or sender.next_chunk > now, "a turn is missed"
+        assert not sender.outgoing or sender.next_chunk > now, "a turn is missed"
         turns += 1
         now = max(now + 0.004, min(sender.next_chunk, now + 1.0))
     assert set(held.values()) == {total}

@@ -485,9 +485,9 @@ def a_deposed_leader_waits_for_calls_that_are_due(patch: Patch) -> None:
     turn = Replica.turn
 
     def mutant(self: Replica, now: float) -> None:
-        before = self._due_calls.next_look
+        before = self._due_calls.next_due
         turn(self, now)
         if not self.raft.is_leader:
-            self._due_calls.next_look = before
+            self._due_calls.next_due = before
 
     patch.setattr(Replica, "turn", mutant)

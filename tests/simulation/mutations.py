@@ -64,9 +64,9 @@ def answer_before_the_sync(patch: Patch) -> None:
     """
     process = Replica._process
 
-    def mutant(self: Replica, ready: Ready) -> bool:
+    def mutant(self: Replica, ready: Ready, store: Any) -> bool:
         ready.messages, ready.messages_after = ready.messages + ready.messages_after, []
-        return process(self, ready)
+        return process(self, ready, store)
 
     patch.setattr(Replica, "_process", mutant)
 
@@ -127,7 +127,7 @@ def old_snapshot_discarded_first(patch: Patch) -> None:
     """
     tend = Compaction.compact_if_due
 
-    def mutant(self: Compaction) -> bool:
+    def mutant(self: Compaction) -> None:
         poll = self._snapshotter.poll
 
         def discarding() -> SnapshotMeta | None:
@@ -138,7 +138,7 @@ def old_snapshot_discarded_first(patch: Patch) -> None:
 
         self._snapshotter.poll = discarding  # type: ignore[method-assign]
         try:
-            return tend(self)
+            tend(self)
         finally:
             self._snapshotter.poll = poll  # type: ignore[method-assign]
 
@@ -473,7 +473,7 @@ def retry_applied_twice(patch: Patch) -> None:
     """Nodes ignore the numbers of requests, so a command that the client sends again is applied again."""
 
     def admit(self: Admission, request: bytes, answer: Answer) -> list[bytes]:
-        self._waiting.setdefault(request_header(request).key, []).append(answer)
+        self.waiting.setdefault(request_header(request).key, []).append(answer)
         return [request]
 
     patch.setattr(Admission, "admit", admit)
@@ -522,7 +522,7 @@ def snapshot_rolls_back(patch: Patch) -> None:
 
     def take_any_chunk(self: SnapshotExchange, message: InstallSnapshot) -> None:
         if message.term >= self._raft.term:
-            held, whole = receive_chunk(self._snapshots, message)
+            held, whole = receive_chunk(self._replica.snapshots, message)
             self._raft.snapshot_chunk_received(message, held)
             if whole is not None:
                 self._raft.step(message)
