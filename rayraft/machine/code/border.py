@@ -46,7 +46,7 @@ class OwnNames(dict[Name, type]):
 
     def __bool__(self) -> bool:
         """Return whether an ordinary unpickler would lack any of these classes."""
-        return bool(len(self)) or (self.world is not None and self.world is not World.current)
+        return bool(len(self)) or (self.world is not None and not self.world.is_in_place)
 
     def get(self, name: Name, default: Any = None) -> Any:
         found = super().get(name)

@@ -23,7 +23,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -202,19 +202,21 @@ class World:
     moment, and again at each replay. And a migration that fails must leave the old object as it was.
     """
 
-    current: ClassVar[World | None] = None  # the one that is in place
-
     def __init__(self, sources: Mapping[str, Source]) -> None:
         self.sources = {name: source for name, source in sources.items() if name != MAIN}
         self._modules: dict[str, ModuleType] | None = None  # its own, while they are not in `sys.modules`
         self._displaced: dict[str, ModuleType] = {}  # those of the files, while it is in place
 
+    @property
+    def is_in_place(self) -> bool:
+        return _places.world is self
+
     def install(self) -> None:
         """Put this world in place until another one is."""
-        if World.current is self:
+        if _places.world is self:
             return
         use_files()
-        World.current = self
+        _places.world = self
         self._displaced = self._imported()
         if self._modules is None:
             same = all(_is_made_of(module, self.sources[name]) for name, module in self._displaced.items())
@@ -225,13 +227,13 @@ class World:
     def uninstall(self) -> None:
         sys.meta_path.remove(self)
         self._modules = self._imported()
-        World.current = None
+        _places.world = None
         self._exchange(self._displaced)
 
     @contextlib.contextmanager
     def in_place(self) -> Iterator[None]:
         """Put this world in place while the context is open. No other thread may import or unpickle meanwhile."""
-        before = World.current
+        before = _places.world
         self.install()
         try:
             yield
@@ -259,7 +261,7 @@ class World:
             yield from list(vars(module).values())
 
     def _module(self, name: str) -> ModuleType | None:
-        return (sys.modules if World.current is self else self._modules or {}).get(name)
+        return (sys.modules if _places.world is self else self._modules or {}).get(name)
 
     def _imported(self) -> dict[str, ModuleType]:
         return {name: sys.modules[name] for name in self.sources if name in sys.modules}
@@ -299,15 +301,22 @@ class World:
         )
 
 
+class _Places:
+    world: World | None = None  # the one that is in place in this process
+
+
+_places = _Places()
+
+
 def use_files() -> None:
     """Make imports find the files again, and the modules that were imported from them."""
-    if World.current is not None:
-        World.current.uninstall()
+    if _places.world is not None:
+        _places.world.uninstall()
 
 
 def world_of(sources: Mapping[str, Source]) -> World:
     """Return the world in place if it has the same text, else a new one."""
-    new, now = World(sources), World.current
+    new, now = World(sources), _places.world
     return now if now is not None and now.sources == new.sources else new
 
 
