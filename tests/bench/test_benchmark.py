@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +15,9 @@ import pytest
 import rayraft
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench import notebook
-from rayraft.lab.bench.schedule import Schedule
+from rayraft.lab.bench.loops import in_coroutines, on_schedule
+from rayraft.lab.bench.progress import Phase
+from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import Plan
 
 
@@ -90,18 +93,34 @@ def test_an_object_of_a_program_is_measured(ray_cluster: None, tmp_path: Path) -
 def test_time_counts_from_when_a_call_was_due(monkeypatch: pytest.MonkeyPatch) -> None:
     """All answers are late. Whoever waited for one before the next call would have seen a single slow call."""
     now = [0.0]
-    monkeypatch.setattr("rayraft.lab.bench.schedule.clock", lambda: now[0])
-    monkeypatch.setattr("rayraft.lab.bench.schedule.time.sleep", lambda seconds: now.__setitem__(0, now[0] + seconds))
-    errors: list[Exception | None] = []
-    schedule = Schedule(lambda dice: (SimpleNamespace(result=lambda: None), errors.append), 100.0, 1.0, 1)
-    sent = schedule._send(0.0, SimpleNamespace(advance=lambda *_: None))  # type: ignore[arg-type]
-    assert sent == 0
-    now[0] = 5.0  # all answers come at once
-    schedule._answers.put(None)
-    schedule._collect()
-    assert len(schedule.latencies) == len(errors) > 50
-    assert max(schedule.latencies) > 4.9
-    assert 4.0 <= min(schedule.latencies) < 4.1
+    monkeypatch.setattr("rayraft.lab.bench.loops.clock", lambda: now[0])
+    monkeypatch.setattr(
+        "rayraft.lab.bench.loops.time", SimpleNamespace(sleep=lambda took: now.append(now.pop() + took))
+    )
+
+    def collector(target: Callable[[], None], daemon: bool) -> SimpleNamespace:
+        def join() -> None:
+            now[0] = 5.0  # all answers come at once
+            target()
+
+        return SimpleNamespace(start=lambda: None, join=join)
+
+    monkeypatch.setattr("rayraft.lab.bench.loops.threading", SimpleNamespace(Thread=collector))
+    answers: list[None] = []
+    calls = on_schedule(lambda dice: lambda: answers.append(None), 100.0, 1.0, 1, Phase(lambda *_: None, 1.0))
+    assert not calls.errors
+    assert calls.latency.count == len(answers) > 50
+    assert calls.latency.max > 4.9
+    assert 4.0 <= calls.latency.distribution[0][0] < 4.1
+
+
+def test_a_result_with_calls_that_failed_can_be_saved() -> None:
+    async def fail(_: int) -> None:
+        raise ValueError("less than nothing")
+
+    calls = in_coroutines(fail, 2, 0.05)
+    saved = json.dumps(Results("deposit", [], details={"alone": calls}).as_json())
+    assert json.loads(saved)["alone"]["errors"] == {"ValueError": calls.failed}
 
 
 def test_a_notebook_shows_progress_in_one_place(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -173,6 +174,20 @@ def test_plain_puts_are_made_before_the_clock_runs(
     run(store, witness, "put", style)
     assert "value" in events
     assert events.index("clock") == len(events) - 1
+
+
+@pytest.mark.parametrize("workload", ["A", "F", "put"])
+def test_a_pipeline_keeps_its_calls_under_way(witness: Witness, workload: str) -> None:
+    under_way = [0]
+
+    def remote(*_: Any) -> Any:
+        under_way.append(under_way[-1] + 1)
+        return SimpleNamespace(done=lambda: False, result=lambda: under_way.append(under_way[-1] - 1))
+
+    handle = SimpleNamespace(get=SimpleNamespace(remote=remote), put=SimpleNamespace(remote=remote))
+    run_load(handle, Load(ALL_WORKLOADS[workload], RECORDS, Style.PIPELINED, 8, operations=100), witness)
+    assert set(under_way[8:180]) == {7, 8}  # until the last operations are sent
+    assert under_way[-1] == 0
 
 
 def test_every_key_has_one_writer(store: Store, witness: Witness) -> None:

@@ -6,16 +6,17 @@ import pytest
 from typer.testing import CliRunner
 
 from rayraft.cli import app
-from rayraft.cli.lab import machines
+from rayraft.cli.lab import bench
+from rayraft.lab.bench.report import without_options
 
 
 @pytest.mark.parametrize("option", [["--machines", "3"], ["--machines=3"]])
 def test_the_run_on_the_machines_makes_none(option: list[str]) -> None:
-    assert machines.without_option(["bench", *option, "--seconds", "2"]) == ["bench", "--seconds", "2"]
+    assert without_options(["bench", *option, "--seconds", "2"], "--machines") == ["bench", "--seconds", "2"]
 
 
 def test_where_none_can_be_made_it_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machines, "why_not", lambda: "namespaces need Linux")
+    monkeypatch.setattr(bench, "why_not", lambda: "namespaces need Linux")
     result = CliRunner().invoke(app, ["bench", "--machines", "3"])
     assert result.exit_code == 2
     assert "namespaces need Linux" in " ".join(result.output.split())

@@ -15,10 +15,10 @@ import ray
 from rich.console import Console
 
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.aims import aims, quick
+from rayraft.lab.bench.aims import AIMS, quick
 from rayraft.lab.bench.figures import Latency
-from rayraft.lab.bench.peer_processes import members
-from rayraft.lab.bench.peers import Etcd, NotInstalled, Shape, build_client, leader_of
+from rayraft.lab.bench.peer_processes import Members, NotInstalled
+from rayraft.lab.bench.peers import Shape, build_client, leader_of, put_to_etcd
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import Plan
@@ -39,11 +39,9 @@ def client() -> Path:
 @pytest.mark.timeout(900)
 def test_a_transaction_larger_than_the_keys_is_refused(client: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction puts each key only once, so looking for enough keys would never end."""
-    monkeypatch.setattr("rayraft.lab.bench.peers._first_line", lambda *_: "none runs")
     monkeypatch.setattr("rayraft.lab.bench.peers.leader_of", min)
-    nobody = Etcd(["http://127.0.0.1:9"], client, [])
     with pytest.raises(RayraftError, match="120 puts in a transaction need as many keys, not 64"):
-        nobody.put(Shape(8, 120), 256, 64, 0.01)
+        put_to_etcd(["http://127.0.0.1:9"], [], Shape(8, 120), 256, 64, 0.01)
 
 
 def test_the_quick_bench_has_all_contests() -> None:
@@ -51,7 +49,7 @@ def test_the_quick_bench_has_all_contests() -> None:
     assert [*contests(quick(Plan()))] == ["sequential", *many, "sequential reads"]
 
 
-class Members(BaseHTTPRequestHandler):
+class Status(BaseHTTPRequestHandler):
     """Three members, known by their ports, of which `leads` leads."""
 
     leads = 0
@@ -71,15 +69,15 @@ class Members(BaseHTTPRequestHandler):
 
 def test_etcd_is_asked_where_its_leader_is() -> None:
     with contextlib.ExitStack() as stack:
-        servers = [stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Members)) for _ in range(3)]
+        servers = [stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Status)) for _ in range(3)]
         for server in servers:
             threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
             stack.callback(server.shutdown)
         ports = [server.server_address[1] for server in servers]
         endpoints = [f"http://127.0.0.1:{port}" for port in ports]
-        Members.leads = ports[1]
+        Status.leads = ports[1]
         assert leader_of(endpoints) == endpoints[1]
-        Members.leads = 0
+        Status.leads = 0
         with pytest.raises(ValueError, match="no leader"):
             leader_of(endpoints)
 
@@ -103,7 +101,7 @@ def test_a_peer_that_answers_nothing_is_shown_with_its_errors() -> None:
     assert {"batches_of_120.etcd.rate"} <= {figure.name for figure in found.figures()}
     assert not [figure.name for figure in found.figures() if "ours" in figure.name or "best_of" in figure.name]
     assert "17,160" in text(found.table())
-    assert all(aim.measure(Report({}, {}, [{"peers": found}])) is None for aim in aims(Plan()))
+    assert all(aim.measure(Report({}, {}, [{"peers": found}])) is None for aim in AIMS)
 
 
 def test_what_is_missing_is_named_with_how_to_install_it() -> None:
@@ -127,9 +125,9 @@ def test_the_peers_have_three_members_and_so_has_rayraft(monkeypatch: pytest.Mon
 @pytest.mark.cluster
 def test_members_run_here_where_there_are_no_other_machines(ray_cluster: None, tmp_path: Path) -> None:
     echo = "import sys; [print(line, end='', flush=True) for line in sys.stdin]"
-    with members([], tmp_path / "members") as found:
+    with contextlib.closing(Members([], tmp_path / "members")) as found:
         assert len({address for two in found.addresses(2) for address in two}) == 6
-        found.start([[sys.executable, "-c", echo]] * 3, tmp_path / "members")
+        found.start([[sys.executable, "-c", echo]] * 3)
         for number, member in enumerate(found.actors):
             assert ray.get(member.ask.remote({"do": number})) == {"do": number}
     assert not [*tmp_path.iterdir()]

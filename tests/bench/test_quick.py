@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench.aims import QUICK_SECTIONS, aims, quick, summary
+from rayraft.lab.bench.aims import AIMS, QUICK_SECTIONS, quick, summary
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Plan
 from rayraft.lab.bench.session import Disks
@@ -23,7 +23,7 @@ def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> 
     plan = replace(plan, value_sizes=(1 << 10,), group_sizes=(1, 3), offered=(0.5, 1.1))
     console = Console(file=file or io.StringIO(), width=120)
     report = run(plan, sections, console)
-    console.print(summary(report, aims(plan)))
+    console.print(summary(report))
     assert "Aims" in console.file.getvalue()  # type: ignore[attr-defined]
     assert list(report.sections) == list(sections)
     assert not report.broken
@@ -34,7 +34,7 @@ def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> 
 @pytest.mark.cluster
 def test_quick_can_be_run(ray_cluster: None, tmp_path: Path) -> None:
     report = measure(tmp_path, "single")
-    measured = {aim.what: aim.measure(report) for aim in aims(Plan())}
+    measured = {aim.what: aim.measure(report) for aim in AIMS}
     assert measured["single puts from one thread / pipe"] is not None
     assert measured["sequential put, p50 / relay"] is None
 

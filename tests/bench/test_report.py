@@ -14,7 +14,7 @@ import pytest
 
 from rayraft.client.trace import STEPS, Trace
 from rayraft.lab.bench import floor
-from rayraft.lab.bench.aims import AIM, aims, summary
+from rayraft.lab.bench.aims import AIM, AIMS, summary
 from rayraft.lab.bench.figures import Figure, Latency, Unit
 from rayraft.lab.bench.notebook import NotebookReport
 from rayraft.lab.bench.page import compared, page_of, sentences, write_report
@@ -30,8 +30,7 @@ from rayraft.lab.bench.sections.flows import of_steps
 from rayraft.lab.bench.sections.latency import Kind, Step, by_kind, by_schedule, one_by_one
 from rayraft.lab.bench.sections.memory import Sample, of_samples
 from rayraft.lab.bench.sections.processes import Crowd, by_processes
-from rayraft.lab.bench.sections.spread import CALLERS, PART, by_machines, keys_of_callers, of_move
-from rayraft.lab.bench.sections.spread import Step as Grown
+from rayraft.lab.bench.sections.spread import CALLERS, PART, Scale, by_machines, keys_of_callers, of_move
 from rayraft.lab.bench.sections.throughput import Throughput, by_nodes, by_workload
 from rayraft.lab.bench.witness import Verification
 from rayraft.lab.bench.ycsb import key_name
@@ -92,7 +91,7 @@ def everything(speed: float) -> dict[str, Results]:
     locks = of_times(
         one, one, latency(0.004), "ZooKeeper 3", one, [0.02], 0.003, 0.004, 6_000, 7_000, (0.2, 0.3), (0.1, 0.1)
     )
-    grown = [Grown(count, count // 3, speed * 5e3 * count, 1e4 * count, one, good) for count in (3, 12)]
+    grown = [Scale(count, count // 3, speed * 5e3 * count, 1e4 * count, one, good) for count in (3, 12)]
     return {
         "sequential": one_by_one(256, [latency(0.0012 / speed), *[one] * 5]),
         "anatomy": of_cuts(256, 64, {"alone": around, "busy": around}, one, latency(0.003)),
@@ -280,22 +279,22 @@ def test_replay_is_the_slope(report: Report) -> None:
 
 def test_aims_are_judged(report: Report) -> None:
     report.repeats = [everything(1.0)]
-    judged = {aim.what: (aim.measure(report), aim.met(aim.measure(report) or 0)) for aim in aims(Plan())}
+    judged = {aim.what: (aim.measure(report), aim.holds(aim.measure(report) or 0, aim.bound)) for aim in AIMS}
     assert judged["batches of 120 puts / etcd's"] == (pytest.approx(3.0), False)
     assert judged["best batch / etcd's best"] == (pytest.approx(3.0), False)
     assert judged["single puts from one thread / pipe"] == (pytest.approx(0.8), True)
-    assert judged["64 threads, each with one put at a time"] == (9_000, False)
+    assert judged["{callers} threads, each with one put at a time"] == (9_000, False)
     assert judged["linearizable reads in batches / puts in batches"] == (pytest.approx(5.0), True)
     assert judged["5 and 7 nodes, bytes written / 3 nodes'"] == (pytest.approx(6 * 5 / (9 * 3)), True)
     assert None not in [measured for measured, _ in judged.values()]
-    assert "not measured" in text(summary(Report(SURROUNDINGS, {}), aims(Plan())))
+    assert "not measured" in text(summary(Report(SURROUNDINGS, settings_of(Plan()))))
 
 
 def judgement(report: Report, what: str) -> str:
     """Return the last cell of an aim's row."""
-    table = summary(report, aims(Plan()))
+    table = summary(report)
     rows = zip(*(column.cells for column in table.columns), strict=True)
-    return next(str(last) for name, *_, last in rows if name == what)
+    return next(str(last) for name, *_, last in rows if str(name).endswith(what))
 
 
 @pytest.mark.parametrize(
@@ -307,7 +306,7 @@ def judgement(report: Report, what: str) -> str:
         ("single puts from one thread", Plan(settings=Settings(channels=False)), "links"),
         ("single puts from one thread", Plan(settings=Settings(links=False)), "links"),
         ("single puts from one thread", Plan(seconds=0.5, nodes=1), "3 nodes, 2 seconds or more"),
-        ("64 threads, each with one put at a time", Plan(callers=8), "64 callers"),
+        ("threads, each with one put at a time", Plan(callers=8), "64 callers"),
         ("best batch / etcd's best", Plan(records=1000), "16,000 records or more"),
         ("best batch / etcd's best", Plan(batch=10), "8 batches of 2,000"),
         ("sequential put, p99 / relay", Plan(sequential=20), "600 commands or more"),
@@ -346,7 +345,7 @@ def test_an_aim_without_its_peer_says_so(report: Report) -> None:
 
 
 def test_the_words_of_the_floors_are_explained_where_they_are_printed(report: Report) -> None:
-    tables = [section.table() for section in report.sections.values()] + [summary(report, aims(Plan()))]
+    tables = [section.table() for section in report.sections.values()] + [summary(report)]
     for table in tables:
         shown = " ".join(text(table).split())
         for word, explanation in (("floor", floor.FLOOR), ("relay", floor.RELAY), ("pipe", floor.PIPE), ("aim", AIM)):

@@ -28,14 +28,15 @@ def keys_of(puts: Puts) -> list[int]:
 
 def ended(puts: Puts, answers: int, *failed: int, at: float = 0.0) -> Recorder:
     """Note that so many of the puts were answered, and which of these with an error."""
-    recorder, errors = Recorder(), {place: CommandTimeout("no answer") for place in failed}
-    puts.ended([at] * answers, [at + 1.0] * answers, errors).book(recorder)
+    recorder, puts.failed = Recorder(), {index: CommandTimeout("no answer") for index in failed}
+    puts.end([at] * answers, [at + 1.0] * answers)
+    puts.book(recorder)
     return recorder
 
 
 def test_values_are_those_of_the_witness() -> None:
     witness = Witness(64)
-    for puts in islice(Rounds(witness, KEYS, 5, seed=1).take(None, never), 20):
+    for puts in islice(Rounds(witness, KEYS, 5, seed=1).puts(None, never), 20):
         assert puts.names == [key_name(key) for key in keys_of(puts)]
         assert puts.values == [witness.value(key, puts.version) for key in keys_of(puts)]
         assert {version_of(value) for value in puts.values} == {puts.version}
@@ -45,7 +46,7 @@ def test_values_are_those_of_the_witness() -> None:
 
 @given(st.integers(1, 25), st.integers(0, 200))
 def test_as_many_as_are_wanted_in_whole_sets_and_every_key_as_often_as_the_others(size: int, total: int) -> None:
-    sets = list(Rounds(Witness(16), KEYS, size, seed=2).take(total, never))
+    sets = list(Rounds(Witness(16), KEYS, size, seed=2).puts(total, never))
     assert sum(len(keys_of(puts)) for puts in sets) == total
     assert all(len(keys_of(puts)) == size for puts in sets[:-1])
     assert all(set(keys_of(puts)) <= set(KEYS) for puts in sets)
@@ -60,20 +61,20 @@ def test_versions_go_on_from_what_the_keys_had() -> None:
     witness = Witness(16)
     for _ in range(8):
         witness.next_value(KEYS[-1])
-    sets = list(islice(Rounds(witness, KEYS, 9, seed=3).take(None, never), 5))
+    sets = list(islice(Rounds(witness, KEYS, 9, seed=3).puts(None, never), 5))
     assert [puts.version for puts in sets] == [8, 8, 9, 9, 10]
 
 
 def test_of_more_puts_than_keys_all_keys_are_there() -> None:
-    (puts,) = Rounds(Witness(16), KEYS, 3 * len(KEYS), seed=4).take(3 * len(KEYS), never)
+    (puts,) = Rounds(Witness(16), KEYS, 3 * len(KEYS), seed=4).puts(3 * len(KEYS), never)
     assert Counter(keys_of(puts)) == dict.fromkeys(KEYS, 3)
 
 
 @pytest.mark.parametrize("seed", [5, 6])
 def test_the_order_is_the_seeds(seed: int) -> None:
-    one, two = (keys_of(next(Rounds(Witness(16), KEYS, 19, seed).take(None, never))) for _ in range(2))
+    one, two = (keys_of(next(Rounds(Witness(16), KEYS, 19, seed).puts(None, never))) for _ in range(2))
     assert one == two != sorted(one)
-    assert one != keys_of(next(Rounds(Witness(16), KEYS, 19, seed + 2).take(None, never)))
+    assert one != keys_of(next(Rounds(Witness(16), KEYS, 19, seed + 2).puts(None, never)))
 
 
 @pytest.mark.parametrize("turns", [0, 1, 3, 4, 10])
@@ -81,7 +82,7 @@ def test_what_is_not_taken_before_the_end_was_never_issued(turns: int) -> None:
     witness = Witness(16)
     over = iter([False] * turns + [True]).__next__
     taken = []
-    for puts in Rounds(witness, KEYS, 5, seed=7).take(None, over):
+    for puts in Rounds(witness, KEYS, 5, seed=7).puts(None, over):
         ended(puts, 5)
         taken += keys_of(puts)
     assert len(taken) == 5 * turns
@@ -90,7 +91,7 @@ def test_what_is_not_taken_before_the_end_was_never_issued(turns: int) -> None:
 
 def test_what_was_acknowledged_is_known_of_every_key_of_the_set() -> None:
     witness = Witness(16, every=2)
-    rounds = Rounds(witness, KEYS, 6, seed=8).take(None, never)
+    rounds = Rounds(witness, KEYS, 6, seed=8).puts(None, never)
     first, second, third = islice(rounds, 3)
     assert len(ended(first, 6).times) == 6
     assert [witness.acknowledged(key) for key in keys_of(first)] == [0] * 6
@@ -112,7 +113,7 @@ def test_what_was_acknowledged_is_known_of_every_key_of_the_set() -> None:
 
 def test_of_a_set_that_was_not_answered_nothing_is_acknowledged() -> None:
     witness = Witness(16)
-    (puts,) = Rounds(witness, KEYS, 19, seed=9).take(19, never)
+    (puts,) = Rounds(witness, KEYS, 19, seed=9).puts(19, never)
     ended(puts, 0)
     ended(puts, 1, 0)
     assert {witness.acknowledged(key) for key in KEYS} == {ABSENT}

@@ -17,6 +17,7 @@ from rich.console import Console
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench import progress
 from rayraft.lab.bench.figures import Latency
+from rayraft.lab.bench.plan import Target
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.report import Report, settings_of
 from rayraft.lab.bench.results import Results
@@ -24,7 +25,6 @@ from rayraft.lab.bench.sections import SECTIONS, Plan, failures
 from rayraft.lab.bench.sections.failures import Kills, of_snapshots, pauses_of, recovery
 from rayraft.lab.bench.sections.latency import Step, by_schedule
 from rayraft.lab.bench.sections.memory import Sample, of_samples
-from rayraft.lab.bench.sections.plan import Target
 from rayraft.lab.bench.sections.processes import Crowd, Part
 from rayraft.lab.bench.suite import run
 from rayraft.lab.bench.witness import Verification
@@ -88,9 +88,10 @@ def test_a_report_as_json(tmp_path: Path) -> None:
 
 def test_progress_without_a_terminal_is_plain_lines() -> None:
     output = io.StringIO()
-    with Stage(Console(file=output, width=80)).phase("Loading", 10) as phase:
+    stage = Stage(Console(file=output, width=80))
+    with stage.phase("Loading", 10) as phase:
         phase.advance(5)
-        phase.say("half of it")
+        stage.say("half of it")
     assert output.getvalue() == "Loading …\nhalf of it\n"
 
 

@@ -6,7 +6,6 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import fields
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Final, get_type_hints
@@ -16,15 +15,17 @@ from rich.markup import escape
 
 from rayraft.cli.common import MEASURE, Function, command, err, flag, help_of, lab, one_line_errors
 from rayraft.cli.lab.demo import DataDir, Keep, RunAddress
-from rayraft.cli.lab.machines import run_on_machines
 from rayraft.console import make_console
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.aims import QUICK_SECTIONS, aims, quick, summary
+from rayraft.lab.bench.aims import QUICK_SECTIONS, quick, summary
 from rayraft.lab.bench.compare import compare, least_repeats
-from rayraft.lab.bench.report import Report
+from rayraft.lab.bench.page import write_report
+from rayraft.lab.bench.plan import OPTIONS
+from rayraft.lab.bench.report import Report, without_options
 from rayraft.lab.bench.sections import SECTIONS, Plan
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run
+from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
 
 # Headings of the options.
 GROUP: Final = "The group and its load"
@@ -64,11 +65,9 @@ def _with_plan(**defaults: Any) -> Callable[[Function], Function]:
         signature = inspect.signature(function, eval_str=True)
         own = [each for each in signature.parameters.values() if each.kind is not each.VAR_KEYWORD]
         hints = get_type_hints(Plan)
-        for each in fields(Plan):
-            name = each.metadata.get("name") or each.name
-            if each.metadata and (name in defaults or not defaults):
-                default = defaults.get(name, each.default)
-                own.append(_option(name, hints[each.name], default, each.metadata))
+        for name, each in OPTIONS.items():
+            if name in defaults or not defaults:
+                own.append(_option(name, hints[each.name], defaults.get(name, each.default), each.metadata))
         function.__signature__ = signature.replace(parameters=own)  # type: ignore[attr-defined]
         return function
 
@@ -180,7 +179,7 @@ def measure(
     if machines is not None:
         if address is not None:
             raise BadConfiguration("--machines starts a Ray cluster of its own: leave --address out")
-        raise typer.Exit(run_on_machines(machines, sys.argv[1:], cores))
+        raise typer.Exit(_run_on_machines(machines, cores))
     if repeats < least_repeats():
         typer.echo(
             f"To compare this run with another, `rayraft bench compare` needs {least_repeats()} repeats in each: "
@@ -190,7 +189,7 @@ def measure(
     try:
         with bench_session(address) as console:
             run(plan, names, console, repeats, report)
-            judged = summary(report, aims(plan), only_measured=True)
+            judged = summary(report, only_measured=True)
             if judged.row_count:
                 console.print(judged)
     except BaseException:
@@ -203,13 +202,25 @@ def measure(
     _exit(report)
 
 
+def _run_on_machines(count: int, cores: float) -> int:
+    """Simulate machines, run this command again on the first, and return its exit code. Raises BadConfiguration.
+
+    With ``cores`` there is one machine more, the first, and only the others are limited to this part of a core each.
+    """
+    if reason := why_not():
+        raise BadConfiguration(f"--machines simulates machines, which is not possible here: {reason}")
+    words = without_options(sys.argv[1:], "--machines", "--cores")
+    with Machines(count + bool(cores), ray=RayOptions(cores=cores)) as machines:
+        if not any(word.startswith("--data-dir") for word in words):
+            words += ["--data-dir", str(machines.data)]  # each machine has a disk of its own there
+        return machines.popen(1, [sys.executable, "-m", "rayraft.cli", *words, "--address", machines.head]).wait()
+
+
 def _check_targets(json_file: Path | None, html: Path | None) -> None:
     """Raise BadConfiguration if the report could not be written: better now than after minutes of measuring."""
     if html is not None and find_spec("matplotlib") is None:
         raise BadConfiguration("the pictures of --html need matplotlib: pip install 'rayraft[plot]', or use --json")
-    for directory in (json_file.parent if json_file else None, html):
-        if directory is None:
-            continue
+    for directory in filter(None, (json_file and json_file.parent, html)):
         try:
             directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -226,8 +237,6 @@ def _write(report: Report, json_file: Path | None, html: Path | None) -> None:
         report.save(json_file)
         typer.echo(f"All figures: {json_file}")
     if html is not None:
-        from rayraft.lab.bench.page import write_report
-
         typer.echo(f"The report: {write_report(report, html)}")
 
 
@@ -293,5 +302,5 @@ def quick_run(
     plan.check(names)
     with bench_session(address) as console:
         report = run(plan, names, console)
-        console.print(summary(report, aims(plan)))
+        console.print(summary(report))
     _exit(report)

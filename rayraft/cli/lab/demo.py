@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import enum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from rayraft.cli.common import TRY, Nodes, command, flag
-from rayraft.lab.bench.demo import DemoPlan, run_demo
+from rayraft.lab.bench.demo import run_demo
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.session import Disks, bench_session
-from rayraft.lab.bench.ycsb import ALL_WORKLOADS, Workload
+from rayraft.lab.bench.ycsb import ALL_WORKLOADS
 
 # Options of the commands that start groups of their own.
-Seed = Annotated[
-    int, typer.Option(metavar="N", help="Seed of the random keys and values; the same seed, the same ones.")
-]
 DataDir = Annotated[
     Path | None,
     typer.Option(
@@ -59,7 +57,9 @@ def demo(
     out_dir: Annotated[
         Path, typer.Option("--out", metavar="DIR", help="Directory for the pictures and for demo.json.")
     ] = Path("demo-out"),
-    seed: Seed = 0,
+    seed: Annotated[
+        int, typer.Option(metavar="N", help="Seed of the random keys and values; the same seed, the same ones.")
+    ] = 0,
     data_dir: DataDir = None,
     keep: Keep = False,
     address: RunAddress = None,
@@ -70,21 +70,11 @@ def demo(
     the same with writes only. Reads every record back, and prints for both: throughput, latency, how long nobody was
     served, and what was lost.
     """
-    plan = DemoPlan(
-        workload=chosen_workload(workload),
-        seconds=seconds,
-        records=records,
-        nodes=nodes,
-        value_size=value_size,
-        out=out_dir,
-        seed=seed,
-        disks=Disks(data_dir, keep),
+    chosen, disks = (ALL_WORKLOADS[workload.value],), Disks(data_dir, keep)
+    plan = Plan(
+        seconds=seconds, nodes=nodes, records=records, value_size=value_size, seed=seed, workloads=chosen, disks=disks
     )
     with bench_session(address) as console:
-        outcomes = run_demo(plan, console)
+        outcomes = run_demo(plan, out_dir, console)
     if not all(outcome.good for outcome in outcomes):
         raise typer.Exit(1)
-
-
-def chosen_workload(name: Any) -> Workload:
-    return ALL_WORKLOADS[name.value]

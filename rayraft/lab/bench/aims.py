@@ -6,8 +6,9 @@ group of five, or one that does not sync, says nothing about it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from operator import ge, le
 from statistics import median
 from typing import Any, Final, TypeAlias
 
@@ -16,8 +17,8 @@ from rich.table import Table
 from rayraft.console import table
 from rayraft.lab.bench import floor
 from rayraft.lab.bench.figures import Unit
+from rayraft.lab.bench.plan import PUT_BYTES, Plan, SharedGroup
 from rayraft.lab.bench.report import Report
-from rayraft.lab.bench.sections.plan import PUT_BYTES, Kept, Plan
 
 # The sections that the aims need; together they take some five minutes on two cores. In this order as many as possible
 # share a group.
@@ -39,53 +40,49 @@ def quick(plan: Plan) -> Plan:
         recovery_parts=(0.02, 1.0),
         snapshots=1,
         turns=1,
-        kept=Kept(),
+        shared=SharedGroup(),
     )
 
 
 # --- the settings that aims are made for ------------------------------------------------------------------------------
 
-Term: TypeAlias = tuple[str, Callable[[dict[str, Any]], bool]]  # in words, and whether a run's settings have it
+Condition: TypeAlias = tuple[str, Callable[[dict[str, Any]], bool]]  # in words, and whether a run's settings have it
 
 
-def _exactly(name: str, setting: str, *values: Any) -> Term:
+def _exactly(name: str, setting: str, *values: Any) -> Condition:
     return name, lambda settings: settings[setting] in values
 
 
-def _at_least(least: int, what: str, setting: str) -> Term:
+def _at_least(least: int, what: str, setting: str) -> Condition:
     return f"{least:,} {what} or more", lambda settings: settings[setting] >= least
 
 
-LINKS: Final[Term] = "links", lambda settings: settings["settings"]["links"] and settings["settings"]["channels"]
-SYNCED: Final[Term] = "synced writes", lambda settings: settings["settings"]["fsync"]
+LINKS: Final[Condition] = "links", lambda settings: settings["settings"]["links"] and settings["settings"]["channels"]
+SYNCED: Final[Condition] = "synced writes", lambda settings: settings["settings"]["fsync"]
 THREE_NODES: Final = _exactly("3 nodes", "nodes", 3)
 PUTS: Final = _exactly(f"{PUT_BYTES}-byte values", "value_size", None, PUT_BYTES)
 CALLERS: Final = _exactly("64 callers", "callers", 64)
 OUTSTANDING: Final = _exactly("10,000 calls under way", "outstanding", 10_000)
-BATCHES: Final[Term] = "8 batches of 2,000", lambda found: (found["in_flight"], found["batch"]) == (8, 2_000)
+BATCHES: Final[Condition] = "8 batches of 2,000", lambda found: (found["in_flight"], found["batch"]) == (8, 2_000)
 RECORDS: Final = _at_least(16_000, "records", "records")  # with fewer the batches are smaller
-GROUP_SIZES: Final[Term] = "groups of 3, 5 and 7 nodes", lambda settings: {3, 5, 7} <= {*settings["group_sizes"]}
+GROUP_SIZES: Final[Condition] = "groups of 3, 5 and 7 nodes", lambda settings: {3, 5, 7} <= {*settings["group_sizes"]}
 LONG: Final = _at_least(2, "seconds", "seconds")
 GROUP: Final = (LINKS, THREE_NODES, SYNCED, PUTS)
 LOADED: Final = (*GROUP, LONG)
 PEERS: Final = (LINKS, PUTS, LONG, RECORDS)  # the section always has three nodes that sync
+BEST: Final = (*PEERS, BATCHES)
+ONE_BY_ONE: Final = (*GROUP, _at_least(600, "commands", "sequential"))
 
 
 @dataclass(frozen=True, slots=True)
 class Aim:
-    what: str
+    what: str  # with settings of the run in braces
+    holds: Callable[[float, float], bool]  # `le` or `ge`, of the figure and the bound
     bound: float
-    at_least: bool
     unit: Unit
     figure: str  # its name, "a / b" for a ratio of two, or "a, b" for the lower one
-    made_for: Sequence[Term]
+    made_for: Sequence[Condition] = GROUP
     peer: str = ""  # the system that rayraft is compared with
-
-    def shown(self) -> str:
-        return f"{'≥' if self.at_least else '≤'} {self.unit.show(self.bound)}"
-
-    def met(self, measured: float) -> bool:
-        return measured >= self.bound if self.at_least else measured <= self.bound
 
     def measure(self, report: Report) -> float | None:
         """Return the median of the repeats; None if its section did not run, or a peer is missing."""
@@ -107,71 +104,65 @@ class Aim:
         missing += [name for name, holds in self.made_for if not holds(report.settings)]
         if missing:
             return f"[yellow]not judged: defined for {', '.join(missing)}[/]"
-        return "[green]yes[/]" if self.met(measured) else "[bold red]no[/]"
+        return "[green]yes[/]" if self.holds(measured, self.bound) else "[bold red]no[/]"
 
 
-def aims(plan: Plan) -> list[Aim]:
-    times, per_second, seconds = Unit.RATIO, Unit.PER_SECOND, Unit.SECONDS
-    batches = f"batches of {plan.peer_batch}"
-    single, callers = (*LOADED, OUTSTANDING), (*LOADED, CALLERS)
-    one_by_one = (*GROUP, _at_least(600, "commands", "sequential"))
-    best, etcds = (*PEERS, BATCHES), "peers.1000_singly.etcd.rate"
-    return [
-        Aim("sequential put, p50 / etcd's", 0.6, False, times, "peers.sequential.etcd.ours_p50", PEERS, "etcd"),
-        Aim("sequential put, p99 / etcd's", 0.4, False, times, "peers.sequential.etcd.ours_p99", PEERS, "etcd"),
-        Aim("single puts from one thread / etcd's 1000 clients", 12, True, times, "peers.best_singly.etcd.ours",
-            (*PEERS, OUTSTANDING), "etcd"),
-        Aim(f"{batches} puts / etcd's", 4.5, True, times, f"peers.{batches.replace(' ', '_')}.etcd.ours",
-            (*PEERS, _exactly("batches of 120", "peer_batch", 120)), "etcd"),
-        Aim("best batch / etcd's best", 6, True, times, "peers.best_of_etcd", best, "etcd"),
-        Aim("best batch / etcd's 1000 single clients", 15, True, times, f"peers.best_batch.rayraft.rate / {etcds}",
-            best, "etcd"),
-        Aim("best batch / PySyncObj's best", 12, True, times, "peers.best_of_PySyncObj", best, "PySyncObj"),
-        Aim("single puts from one thread", 50_000, True, per_second, "single.rate", single),
-        Aim("single puts from one thread / pipe", 0.7, True, times, "single.of_pipe", single),
-        Aim("sequential put, p50 / relay", 1.25, False, times, "sequential.of_relay.p50", one_by_one),
-        Aim("sequential put, p99 / relay", 2, False, times, "sequential.of_relay.p99", one_by_one),
-        Aim(f"{plan.callers} threads, each with one put at a time", 10_000, True, per_second, "callers.rate",
-            callers),
-        Aim(f"{plan.callers} coroutines, each with one put at a time", 10_000, True, per_second, "coroutines.rate",
-            callers),
-        Aim(f"{plan.callers} coroutines / etcd's 1000", 1, True, times, f"peers.callers.rayraft.rate / {etcds}",
-            (*PEERS, CALLERS), "etcd"),
-        Aim("linearizable reads in batches / puts in batches", 5, True, times, "reads.linearizable.of_puts",
-            (*LOADED, BATCHES, RECORDS)),
-        Aim("lease read, p50 / call", 1.15, False, times, "reads.lease.of_call.p50", one_by_one),
-        Aim("1-MiB values / pipe", 0.5, True, times, "sizes.1048576.of_pipe", (LINKS, THREE_NODES, SYNCED, LONG)),
-        Aim("5 and 7 nodes, bytes written / 3 nodes'", 1, True, times, "nodes.5.per_byte, nodes.7.per_byte",
-            (LINKS, SYNCED, PUTS, LONG, BATCHES, GROUP_SIZES)),
-        Aim(f"pause of commits at a snapshot of {plan.snapshot_keys:,} keys", 0.05, False, seconds, "snapshots.pause",
-            (*GROUP, _at_least(50_000, "keys", "snapshot_keys"))),
-        Aim(f"replay after a restart, {plan.recovery_commands:,} commands", 200_000, True, per_second,
-            "recovery.replay", (*GROUP, _at_least(200_000, "commands", "recovery_commands"))),
-        Aim(f"growth of a node in the second half of {plan.memory_commands:,} commands", 64 << 20, False, Unit.BYTES,
-            "memory.growth", (*GROUP, _at_least(100_000, "commands", "memory_commands"))),
-        Aim("lock and unlock / put", 2, False, times, "coordination.lock_of_put.p50", one_by_one),
-        Aim("lock and unlock / kazoo's on ZooKeeper", 0.5, False, times, "coordination.lock_of_kazoo.p50", one_by_one,
-            "ZooKeeper"),
-        Aim("a lock's holder is killed, until the next has it", 0.05, False, seconds, "coordination.kill.p50", GROUP),
-        Aim("jobs by 16 workers", 5_000, True, per_second, "coordination.jobs", GROUP),
-        Aim("a change until its watcher has it / put", 1.5, False, times, "coordination.change_of_put.p50", one_by_one),
-        Aim("a step of a run / put", 1.5, False, times, "coordination.step_of_put.p50", one_by_one),
-        Aim("a run's worker is killed, until the next one has done a step", 0.1, False, seconds,
-            "coordination.step_after_kill.p50", GROUP),
-        Aim("the same where Ray has to start a worker", 2, False, seconds, "coordination.step_after_restart", GROUP),
-        Aim("a run of 10,000 steps is started again, until the next step", 1, False, seconds, "coordination.again",
-            GROUP),
-    ]  # fmt: skip
+TIMES, PER_SECOND, SECONDS = Unit.RATIO, Unit.PER_SECOND, Unit.SECONDS
+ETCDS: Final = "peers.1000_singly.etcd.rate"
+AIMS: Final = (
+    Aim("sequential put, p50 / etcd's", le, 0.6, TIMES, "peers.sequential.etcd.ours_p50", PEERS, "etcd"),
+    Aim("sequential put, p99 / etcd's", le, 0.4, TIMES, "peers.sequential.etcd.ours_p99", PEERS, "etcd"),
+    Aim("single puts from one thread / etcd's 1000 clients", ge, 12, TIMES, "peers.best_singly.etcd.ours",
+        (*PEERS, OUTSTANDING), "etcd"),
+    Aim("batches of 120 puts / etcd's", ge, 4.5, TIMES, "peers.batches_of_120.etcd.ours", PEERS, "etcd"),
+    Aim("best batch / etcd's best", ge, 6, TIMES, "peers.best_of_etcd", BEST, "etcd"),
+    Aim("best batch / etcd's 1000 single clients", ge, 15, TIMES, f"peers.best_batch.rayraft.rate / {ETCDS}", BEST,
+        "etcd"),
+    Aim("best batch / PySyncObj's best", ge, 12, TIMES, "peers.best_of_PySyncObj", BEST, "PySyncObj"),
+    Aim("single puts from one thread", ge, 50_000, PER_SECOND, "single.rate", (*LOADED, OUTSTANDING)),
+    Aim("single puts from one thread / pipe", ge, 0.7, TIMES, "single.of_pipe", (*LOADED, OUTSTANDING)),
+    Aim("sequential put, p50 / relay", le, 1.25, TIMES, "sequential.of_relay.p50", ONE_BY_ONE),
+    Aim("sequential put, p99 / relay", le, 2, TIMES, "sequential.of_relay.p99", ONE_BY_ONE),
+    Aim("{callers} threads, each with one put at a time", ge, 10_000, PER_SECOND, "callers.rate", (*LOADED, CALLERS)),
+    Aim("{callers} coroutines, each with one put at a time", ge, 10_000, PER_SECOND, "coroutines.rate",
+        (*LOADED, CALLERS)),
+    Aim("{callers} coroutines / etcd's 1000", ge, 1, TIMES, f"peers.callers.rayraft.rate / {ETCDS}", (*PEERS, CALLERS),
+        "etcd"),
+    Aim("linearizable reads in batches / puts in batches", ge, 5, TIMES, "reads.linearizable.of_puts",
+        (*LOADED, BATCHES, RECORDS)),
+    Aim("lease read, p50 / call", le, 1.15, TIMES, "reads.lease.of_call.p50", ONE_BY_ONE),
+    Aim("1-MiB values / pipe", ge, 0.5, TIMES, "sizes.1048576.of_pipe", (LINKS, THREE_NODES, SYNCED, LONG)),
+    Aim("5 and 7 nodes, bytes written / 3 nodes'", ge, 1, TIMES, "nodes.5.per_byte, nodes.7.per_byte",
+        (LINKS, SYNCED, PUTS, LONG, BATCHES, GROUP_SIZES)),
+    Aim("pause of commits at a snapshot of {snapshot_keys:,} keys", le, 0.05, SECONDS, "snapshots.pause",
+        (*GROUP, _at_least(50_000, "keys", "snapshot_keys"))),
+    Aim("replay after a restart, {recovery_commands:,} commands", ge, 200_000, PER_SECOND, "recovery.replay",
+        (*GROUP, _at_least(200_000, "commands", "recovery_commands"))),
+    Aim("growth of a node in the second half of {memory_commands:,} commands", le, 64 << 20, Unit.BYTES,
+        "memory.growth", (*GROUP, _at_least(100_000, "commands", "memory_commands"))),
+    Aim("lock and unlock / put", le, 2, TIMES, "coordination.lock_of_put.p50", ONE_BY_ONE),
+    Aim("lock and unlock / kazoo's on ZooKeeper", le, 0.5, TIMES, "coordination.lock_of_kazoo.p50", ONE_BY_ONE,
+        "ZooKeeper"),
+    Aim("a lock's holder is killed, until the next has it", le, 0.05, SECONDS, "coordination.kill.p50"),
+    Aim("jobs by 16 workers", ge, 5_000, PER_SECOND, "coordination.jobs"),
+    Aim("a change until its watcher has it / put", le, 1.5, TIMES, "coordination.change_of_put.p50", ONE_BY_ONE),
+    Aim("a step of a run / put", le, 1.5, TIMES, "coordination.step_of_put.p50", ONE_BY_ONE),
+    Aim("a run's worker is killed, until the next one has done a step", le, 0.1, SECONDS,
+        "coordination.step_after_kill.p50"),
+    Aim("the same where Ray has to start a worker", le, 2, SECONDS, "coordination.step_after_restart"),
+    Aim("a run of 10,000 steps is started again, until the next step", le, 1, SECONDS, "coordination.again"),
+)  # fmt: skip
 
 
-def summary(report: Report, wanted: Iterable[Aim], *, only_measured: bool = False) -> Table:
+def summary(report: Report, *, only_measured: bool = False) -> Table:
     """Return a table that says which aims are met, by the medians of the repeats."""
-    found = table("Aims", "", "aim", "measured", "met")
-    found.caption = f"{AIM}\n{floor.RELAY}\n{floor.CALL}\n{floor.PIPE}"
-    for aim in wanted:
-        measured = aim.measure(report)
+    shown = table("Aims", "", "aim", "measured", "met")
+    shown.caption = f"{AIM}\n{floor.RELAY}\n{floor.CALL}\n{floor.PIPE}"
+    for aim in AIMS:
+        what, measured = aim.what.format_map(report.settings), aim.measure(report)
+        bound = f"{'≥' if aim.holds is ge else '≤'} {aim.unit.show(aim.bound)}"
         if measured is not None:
-            found.add_row(aim.what, aim.shown(), aim.unit.show(measured), aim.judge(measured, report))
+            shown.add_row(what, bound, aim.unit.show(measured), aim.judge(measured, report))
         elif not only_measured:
-            found.add_row(aim.what, aim.shown(), "not measured", aim.why_not_measured(report))
-    return found
+            shown.add_row(what, bound, "not measured", aim.why_not_measured(report))
+    return shown

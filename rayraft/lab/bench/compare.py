@@ -11,20 +11,21 @@ from __future__ import annotations
 import html
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import combinations, count
 from math import comb
 from pathlib import Path
 from random import Random
 from typing import Any, Final, TypeAlias
 
+import msgspec
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
 from rayraft.console import table
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.figures import Series, Unit
+from rayraft.lab.bench.figures import Series
 from rayraft.lab.bench.results import as_html, as_text
 
 LEVEL: Final = 0.05
@@ -39,31 +40,23 @@ SURROUNDINGS: Final = ("ray", "rocksdict", "python", "system", "processor", "cor
 class Run:
     """A run, as read from its JSON."""
 
-    path: str
-    surroundings: Mapping[str, Any]
-    settings: Mapping[str, Any]
-    figures: Mapping[str, Series]
+    surroundings: dict[str, Any]
+    settings: dict[str, Any]
+    figures: dict[str, Series]
     broken: Sequence[str] = ()  # sections that lost a write
     ended_early: str = ""
+    path: str = ""
 
     @classmethod
     def read(cls, source: Source, name: str) -> Run:
         """Read a result, or a file of `rayraft bench --json`. Raises BadConfiguration if it is something else."""
-        if not isinstance(source, Mapping):
-            name = str(source)
-            try:
-                text = Path(source).read_text()
-            except (OSError, ValueError) as error:
-                raise BadConfiguration(f"{name} cannot be read: {error}") from error
+        name = name if isinstance(source, Mapping) else str(source)
         try:
-            found = source if isinstance(source, Mapping) else json.loads(text)
-            figures = {
-                figure: Series(Unit(each["unit"]), each["more_is_better"], each["values"])
-                for figure, each in found["figures"].items()
-            }
-            more = (found.get("broken", ()), found.get("ended_early", ""))
-            return cls(name, found["surroundings"], found["settings"], figures, *more)
-        except (ValueError, KeyError, TypeError) as error:
+            content = source if isinstance(source, Mapping) else json.loads(Path(source).read_text())
+            return replace(msgspec.convert(content, cls), path=name)
+        except (OSError, UnicodeError) as error:
+            raise BadConfiguration(f"{name} cannot be read: {error}") from error
+        except (ValueError, msgspec.ValidationError) as error:
             raise BadConfiguration(f"{name} is not a file that `rayraft bench --json` wrote: {error!r}") from error
 
 
@@ -182,7 +175,8 @@ def least_repeats() -> int:
 
 def p_value(some: Sequence[float], others: Sequence[float]) -> float:
     """Return the p of the exact two-sided Mann-Whitney test, drawn at random where there are too many ways."""
-    ranks = _ranks([*some, *others])
+    ordered = sorted([*some, *others])
+    ranks = [ordered.index(value) + (ordered.count(value) + 1) / 2 for value in (*some, *others)]
     expected = len(some) * (len(ranks) + 1) / 2
     seen = abs(sum(ranks[: len(some)]) - expected) - 1e-9
     if comb(len(ranks), len(some)) <= MAX_WAYS:
@@ -191,10 +185,3 @@ def p_value(some: Sequence[float], others: Sequence[float]) -> float:
     dice = Random(0)
     hits = sum(abs(sum(dice.sample(ranks, len(some))) - expected) >= seen for _ in range(MAX_WAYS))
     return (hits + 1) / (MAX_WAYS + 1)
-
-
-def _ranks(values: list[float]) -> list[float]:
-    """Return the rank of each value, from 1; equal values share the mean of their ranks."""
-    ordered = sorted(values)
-    first = {value: position for position, value in reversed(list(enumerate(ordered, 1)))}
-    return [first[value] + (ordered.count(value) - 1) / 2 for value in values]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
@@ -13,19 +13,18 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.client.handle import Handle
 from rayraft.console import format_duration, format_rate, table
 from rayraft.errors import CommandTimeout, StateDiverged
-from rayraft.lab.bench.faults import Kill, strike, wait_until_whole
+from rayraft.lab.bench.faults import Kill, kill_leader, wait_until_whole
 from rayraft.lab.bench.figures import Latency, surroundings
 from rayraft.lab.bench.load import WRITES, Load, LoadResult, Style
 from rayraft.lab.bench.pictures import draw_timeline
+from rayraft.lab.bench.plan import Plan, Target
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.run import TICK_SECONDS, run_beside
-from rayraft.lab.bench.session import Disks, store
 from rayraft.lab.bench.stats import longest_gap, rates
-from rayraft.lab.bench.witness import Verification, Witness
-from rayraft.lab.bench.ycsb import VALUE_SIZE, WORKLOADS, Operation, Workload
+from rayraft.lab.bench.witness import Verification
+from rayraft.lab.bench.ycsb import WORKLOADS, Operation, Workload
 from rayraft.lab.history import Report, Verdict
 
 CAPTION: Final = (
@@ -34,29 +33,7 @@ CAPTION: Final = (
     "linearizable: one order of all operations explains every answer"
 )
 GAP_SECONDS: Final = 10.0  # the time without service counts until so long after the kill
-
-
-@dataclass(frozen=True, slots=True)
-class DemoPlan:
-    workload: Workload = WORKLOADS["A"]
-    seconds: float = 20.0
-    records: int = 10_000
-    nodes: int = 3
-    value_size: int = VALUE_SIZE
-    outstanding: int = 256
-    out: Path = Path("demo-out")
-    seed: int = 0
-    disks: Disks = field(default_factory=Disks)
-
-    def loads(self) -> list[Load]:
-        """Return the chosen workload, then the write-only one for half the time."""
-        chosen = {self.workload: self.seconds} | (
-            {} if self.workload.name == "W" else {WORKLOADS["W"]: self.seconds / 2}
-        )
-        return [
-            Load(workload, self.records, Style.PIPELINED, self.outstanding, seconds=seconds, seed=self.seed)
-            for workload, seconds in chosen.items()
-        ]
+OUTSTANDING: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,53 +63,47 @@ class Outcome:
         return self.verification.intact and not self.stale_reads and self.hashes_agree
 
 
-def run_demo(plan: DemoPlan, console: Console) -> list[Outcome]:
-    """Run the demo and print what happens. Also write the outcomes to ``plan.out/demo.json``."""
+def run_demo(plan: Plan, out: Path, console: Console) -> list[Outcome]:
+    """Run the plan's workload, then the write-only one for half the time, and print what happens.
+
+    Also write pictures and ``demo.json`` to the directory ``out``.
+    """
     stage = Stage(console)
-    plan.out.mkdir(parents=True, exist_ok=True)
+    out.mkdir(parents=True, exist_ok=True)
     stage.say(
         f"[bold]rayraft demo[/]: a key-value store on {plan.nodes} nodes, each an actor in Ray with a disk of its own. "
         "A write is answered when a majority of the nodes has it on disk. The leader is the node that clients talk to; "
         "its process is killed in the middle of the load.\n"
     )
-    with contextlib.ExitStack() as stack:
-        with stage.phase("Starting the nodes"):
-            handle = stack.enter_context(store(plan.disks, nodes=plan.nodes))
-        reports, leader = handle.cluster.status(), handle.cluster.leader()
+    with plan.group(stage, plan.records, every=1) as target:
+        reports, leader = target.handle.cluster.status(), target.handle.cluster.leader()
         processes = ", ".join(f"node {node} is process {report.pid}" for node, report in sorted(reports.items()))
         stage.say(f"[green]✓[/] {processes}; node {leader} leads")
-        witness = Witness(plan.value_size, plan.seed)
-        with stage.phase(f"Loading {plan.records:,} records", plan.records) as phase:
-            witness.load(handle, plan.records, phase.advance)
-        stage.say(f"[green]✓[/] {plan.records:,} records of {plan.value_size:,} bytes loaded")
-        outcomes = [_run_one(plan, stage, handle, witness, load) for load in plan.loads()]
+        stage.say(f"[green]✓[/] {plan.records:,} records of {plan.put_bytes:,} bytes loaded")
+        durations = dict.fromkeys(plan.workloads, plan.seconds)
+        durations.setdefault(WORKLOADS["W"], plan.seconds / 2)
+        outcomes = [_run_one(target, workload, seconds, out) for workload, seconds in durations.items()]
     found = {"surroundings": surroundings(), "outcomes": [asdict(one) for one in outcomes]}
-    (plan.out / "demo.json").write_text(json.dumps(found, indent=2, default=str) + "\n")
+    (out / "demo.json").write_text(json.dumps(found, indent=2, default=str) + "\n")
     _conclude(stage, outcomes)
     return outcomes
 
 
-def _run_one(plan: DemoPlan, stage: Stage, handle: Handle, witness: Witness, load: Load) -> Outcome:
-    assert load.seconds is not None
-    cluster, told = handle.cluster, set[str]()
+def _run_one(target: Target, workload: Workload, seconds: float, out: Path) -> Outcome:
+    load = Load(workload, target.records, Style.PIPELINED, OUTSTANDING, seconds=seconds, seed=target.seed)
+    cluster, stage = target.handle.cluster, target.stage
     wait_until_whole(cluster)
-    stage.say(f"\n[bold]{_title(load)}[/] for {load.seconds:g} s")
-    with stage.phase(f"workload {load.workload.name}", load.seconds) as phase:
+    stage.say(f"\n[bold]{_title(workload)}[/] for {seconds:g} s")
 
-        def tell(kill: Kill) -> None:
-            """Print each event of the kill once."""
-            for at, event in kill.events():
-                if event not in told:
-                    told.add(event)
-                    after = f"[green]✓[/] {format_duration(at - kill.at)} later: "
-                    phase.say(f"  {after if at > kill.at else '[red]✗[/] '}{event}")
+    def announce(after: float, event: str) -> None:
+        stage.say(f"  [green]✓[/] {format_duration(after)} later: {event}" if after else f"  [red]✗[/] {event}")
 
+    with stage.phase(f"workload {workload.name}", seconds) as phase:
         result, kill = run_beside(
-            handle, load, witness, lambda: strike(cluster, tell), after=load.seconds / 2, on_tick=phase.advance,
-            to_the_end=True,
+            target.handle, load, target.witness, lambda: kill_leader(cluster, announce), after=seconds / 2,
+            on_tick=phase.advance, to_the_end=True,
         )  # fmt: skip
-    with stage.phase("reading every key back", plan.records) as phase:
-        verification = witness.verify(handle, phase.advance)
+    verification = target.verify()
     stage.say(f"  history linearizable: {_verdict(verification.history)}")
     with stage.phase("comparing the replicas' states"):
         wait_until_whole(cluster)
@@ -142,7 +113,7 @@ def _run_one(plan: DemoPlan, stage: Stage, handle: Handle, witness: Witness, loa
     end, times = min(kill.at + GAP_SECONDS, result.origin + result.seconds), result.recorder.times
     latencies = {"read": result.latencies([Operation.READ]), "write": result.latencies(WRITES)}
     return Outcome(
-        workload=load.workload.name,
+        workload=workload.name,
         operations=result.operations,
         commands=result.commands,
         seconds=result.seconds,
@@ -151,23 +122,22 @@ def _run_one(plan: DemoPlan, stage: Stage, handle: Handle, witness: Witness, loa
         without_service=longest_gap(times, kill.at, max(kill.at, end))[0],
         killed_node=kill.node,
         new_leader=kill.new_leader,
-        led_after=None if kill.led_at is None else kill.led_at - kill.at,
-        back_after=None if kill.back_at is None else kill.back_at - kill.at,
+        led_after=kill.led_after,
+        back_after=kill.back_after,
         errors=dict(result.recorder.errors),
         stale_reads=result.recorder.stale_reads,
         verification=verification,
         digests=digests,
-        hashes_agree=len(digests) == plan.nodes and len(set(digests.values())) == 1,
-        picture=_draw(plan, stage, result, kill),
+        hashes_agree=len(digests) == len(cluster.nodes) and len(set(digests.values())) == 1,
+        picture=_draw(stage, result, kill, f"{_title(workload)}, on {len(cluster.nodes)} nodes", out),
     )
 
 
-def _draw(plan: DemoPlan, stage: Stage, result: LoadResult, kill: Kill) -> str | None:
-    path = plan.out / f"throughput-{result.load.workload.name}.png"
+def _draw(stage: Stage, result: LoadResult, kill: Kill, title: str, out: Path) -> str | None:
+    path = out / f"throughput-{result.load.workload.name}.png"
     points = rates(result.recorder.times, result.origin, TICK_SECONDS)[:-1]  # the last interval is incomplete
-    events = [(at - result.origin, event) for at, event in kill.events()]
+    events = [(kill.at + after - result.origin, event) for after, event in kill.events]
     try:
-        title = f"{_title(result.load)}, on {plan.nodes} nodes"
         path.write_bytes(draw_timeline(points, events, title, "Time since start (s)"))
     except ImportError as error:
         stage.say(f"[yellow]No picture is drawn: {escape(str(error))}[/]")
@@ -175,9 +145,9 @@ def _draw(plan: DemoPlan, stage: Stage, result: LoadResult, kill: Kill) -> str |
     return str(path)
 
 
-def _title(load: Load) -> str:
-    shares = ", ".join(f"{share:.0%} {kind.value}" for kind, share in load.workload.proportions.items() if share)
-    name = "Write-only load W" if load.workload.name == "W" else f"YCSB {load.workload.name}"
+def _title(workload: Workload) -> str:
+    shares = ", ".join(f"{share:.0%} {kind.value}" for kind, share in workload.proportions.items() if share)
+    name = "Write-only load W" if workload.name == "W" else f"YCSB {workload.name}"
     return f"{name}: {shares}"
 
 
@@ -195,12 +165,11 @@ def _conclude(stage: Stage, outcomes: list[Outcome]) -> None:
     if pictures := [outcome.picture for outcome in outcomes if outcome.picture is not None]:
         stage.say(f"Throughput over time: {', '.join(pictures)}")
     if all(outcome.good for outcome in outcomes):
-        end = "[bold green]The leader died in the middle of the load, and nothing that was acknowledged was lost.[/]"
+        stage.say("[bold green]The leader died in the middle of the load, and nothing that was acknowledged was lost.")
     else:
-        end = (
-            "[bold red]An acknowledged write was lost, or the states of the nodes differ: this is a bug in rayraft.[/]"
+        stage.say(
+            "[bold red]An acknowledged write was lost, or the states of the nodes differ: this is a bug in rayraft."
         )
-    stage.say(end)
 
 
 def _table(outcomes: list[Outcome]) -> Table:

@@ -7,12 +7,12 @@ import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 import ray
 
 from rayraft.errors import NoQuorum
-from rayraft.lab.bench.session import on_machine_of
+from rayraft.lab.bench.session import on_host_of
 from rayraft.lab.bench.stats import clock
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport, NodeState
@@ -24,71 +24,59 @@ SETTLE_SECONDS: Final = 60.0
 
 @dataclass(slots=True)
 class Kill:
-    """One kill of a leader. Times are those of `clock`, None for what has not happened yet."""
+    """One kill of a leader, at a time of `clock`. Other times are seconds since then; None: it did not happen."""
 
     node: int
-    pid: int
     at: float
-    watches: list[Any] = field(repr=False)  # open calls on the survivors, which end when these know a new leader
     new_leader: int | None = None
-    led_at: float | None = None
-    back_at: float | None = None
-
-    def events(self) -> list[tuple[float, str]]:
-        """Return what has happened so far, with the times."""
-        found = (
-            (self.at, f"leader (node {self.node}) killed"),
-            (self.led_at, f"node {self.new_leader} leads"),
-            (self.back_at, f"node {self.node} is back"),
-        )
-        return [(at, event) for at, event in found if at is not None]
+    led_after: float | None = None
+    back_after: float | None = None
+    events: list[tuple[float, str]] = field(default_factory=list)
 
 
-def kill_leader(cluster: Cluster) -> Kill:
-    """Send SIGKILL to the leader's process, on whichever machine it is.
+def kill_leader(cluster: Cluster, on_event: Callable[[float, str], None] = lambda after, event: None) -> Kill:
+    """Send SIGKILL to the leader's process, on whichever machine it is. Raises NoQuorum if it does not answer before.
 
-    Raises NoQuorum if the leader does not answer.
+    Wait until another node leads, and the killed one is back and has caught up.
     """
-    leader = cluster.leader()
-    report = _ask(cluster, leader)
-    if report is None or report.replica is None:
-        raise NoQuorum(f"node {leader} of {cluster.name!r} was the leader, and does not answer")
-    on_machine_of(report, os.getpid)  # so that Ray has a worker ready there for the kill
-    survivors = [node for node in cluster.nodes if node != leader]
-    watches = [cluster.actor(node).watch.remote(report.replica.term, leader) for node in survivors]
-    before = clock()  # the time without service begins later, at the last answer
-    on_machine_of(report, os.kill, report.pid, signal.SIGKILL)
-    return Kill(leader, report.pid, before, watches)
+    node = cluster.leader()
+    victim = _ask(cluster, node)
+    if victim is None or victim.replica is None:
+        raise NoQuorum(f"node {node} of {cluster.name!r} was the leader, and does not answer")
+    on_host_of(victim, os.getpid)  # so that Ray has a worker ready there for the kill
+    survivors = [other for other in cluster.nodes if other != node]
+    watches = [cluster.actor(other).watch.remote(victim.replica.term, node) for other in survivors]  # for a new leader
+    kill = Kill(node, clock())  # the time without service begins later, at the last answer
+    on_host_of(victim, os.kill, victim.pid, signal.SIGKILL)
 
+    def note(after: float, event: str) -> float:
+        kill.events.append((after, event))
+        on_event(after, event)
+        return after
 
-def follow(cluster: Cluster, kill: Kill, on_change: Callable[[], None] = lambda: None) -> None:
-    """Wait until another node leads and the killed one is back and has caught up; note the times in ``kill``."""
-    deadline = kill.at + SETTLE_SECONDS
-    if kill.watches:
-        ray.wait(kill.watches, num_returns=1, timeout=deadline - clock())
+    note(0.0, f"leader (node {node}) killed")
+    if watches:
+        ray.wait(watches, num_returns=1, timeout=SETTLE_SECONDS)
     elected_at = clock()
     time.sleep(UNDISTURBED_SECONDS)
-    while clock() < deadline and kill.back_at is None:
-        reports = {node: report for node in cluster.nodes if (report := _ask(cluster, node)) is not None}
-        replicas = {
-            node: one.replica for node, one in reports.items() if one.replica is not None and one.pid != kill.pid
-        }
-        if kill.led_at is None:
-            others = [node for node in replicas if node != kill.node or len(cluster.nodes) == 1]
-            if serving := [node for node in others if replicas[node].serves]:
-                kill.new_leader, kill.led_at = serving[0], elected_at if kill.watches else clock()
-                on_change()
-        elif kill.node in replicas and reports[kill.node].state is NodeState.RUNNING:
-            leader = replicas.get(kill.new_leader or 0)
-            if leader is not None and replicas[kill.node].applied >= leader.commit:
-                kill.back_at = clock()
+    while clock() < kill.at + SETTLE_SECONDS and kill.back_after is None:
+        reports = {each: report for each in cluster.nodes if (report := _ask(cluster, each)) is not None}
+        replicas = {each: one.replica for each, one in reports.items() if one.replica and one.pid != victim.pid}
+        if kill.new_leader is None:
+            if serving := [each for each in survivors or [node] if each in replicas and replicas[each].serves]:
+                kill.new_leader = serving[0]
+                kill.led_after = note((elected_at if watches else clock()) - kill.at, f"node {serving[0]} leads")
+        elif node in replicas and reports[node].state is NodeState.RUNNING:
+            leader = replicas.get(kill.new_leader)
+            if leader is not None and replicas[node].applied >= leader.commit:
+                kill.back_after = note(clock() - kill.at, f"node {node} is back")
         time.sleep(POLL_SECONDS)
-    on_change()
+    return kill
 
 
-def _ask(cluster: Cluster, node: int, timeout_s: float = 1.0) -> NodeReport | None:
+def _ask(cluster: Cluster, node: int) -> NodeReport | None:
     try:
-        report = ray.get(cluster.actor(node).report.remote(), timeout=timeout_s)
+        report = ray.get(cluster.actor(node).report.remote(), timeout=1.0)
     except Exception:  # dead, or coming up
         return None
     return report if isinstance(report, NodeReport) else None
@@ -105,11 +93,3 @@ def wait_until_whole(cluster: Cluster, timeout_s: float = SETTLE_SECONDS) -> Non
                 return
         time.sleep(POLL_SECONDS)
     raise NoQuorum(f"not every node of {cluster.name!r} was back within {timeout_s} s")
-
-
-def strike(cluster: Cluster, on_change: Callable[[Kill], None] = lambda kill: None) -> Kill:
-    """Kill the leader, and follow what happens. ``on_change`` is called whenever there is news."""
-    kill = kill_leader(cluster)
-    on_change(kill)
-    follow(cluster, kill, lambda: on_change(kill))
-    return kill

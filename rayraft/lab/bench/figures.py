@@ -140,8 +140,8 @@ class Latency:
         """Return the median of each figure; of the maximum the highest."""
         found = [latency for latency in found if latency.count] or found
         mean, p50, p95, p99 = (median(getattr(one, name) for one in found) for name in ("mean", "p50", "p95", "p99"))
-        places = zip(*(one.distribution for one in found), strict=False)
-        curve = tuple((median(at for at, _ in place), place[0][1]) for place in places)
+        quantiles = zip(*(one.distribution for one in found), strict=False)
+        curve = tuple((median(at for at, _ in points), points[0][1]) for points in quantiles)
         return cls(sum(one.count for one in found), mean, p50, p95, p99, max(one.max for one in found), curve)
 
     def cells(self, name: str = "") -> dict[str, Figure | str]:

@@ -66,7 +66,7 @@ class NotebookStage(Stage):
         from IPython.display import HTML, display
 
         super().__init__(Console(quiet=True))
-        self._html, self._place, self._about = HTML, display(HTML(""), display_id=True), ""
+        self._html, self._output, self._about = HTML, display(HTML(""), display_id=True), ""
 
     def say(self, line: str) -> None:
         self._about = Text.from_markup(line).plain
@@ -75,10 +75,10 @@ class NotebookStage(Stage):
     def phase(self, title: str, total: float | None = None) -> Iterator[Phase]:
         def show(done: float | None, _: str = "") -> None:
             value = f' value="{done}" max="{total}"' if done is not None and total else ""
-            self._place.update(self._html(f"<progress{value}></progress> {escape(f'{self._about} {title}')}"))
+            self._output.update(self._html(f"<progress{value}></progress> {escape(f'{self._about} {title}')}"))
 
         show(None)
         try:
-            yield Phase(self.say, show, SHOW_SECONDS)
+            yield Phase(show, SHOW_SECONDS)
         finally:
-            self._place.update(self._html(""))
+            self._output.update(self._html(""))

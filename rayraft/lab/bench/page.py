@@ -14,16 +14,13 @@ from string import Template
 from typing import Final
 
 from rayraft.lab.bench import floor
-from rayraft.lab.bench.aims import aims, summary
+from rayraft.lab.bench.aims import summary
 from rayraft.lab.bench.figures import Series, share
 from rayraft.lab.bench.pictures import Picture, pictures
-from rayraft.lab.bench.report import Report
+from rayraft.lab.bench.report import Report, without_options
 from rayraft.lab.bench.results import Results, Row, as_html
-from rayraft.lab.bench.sections.plan import Plan
 
 MOST_SENTENCES: Final = 4  # besides the one that says what was measured
-# Options that the command of one section does not need, and whether they have a value.
-NOT_NEEDED: Final = {"--only": True, "--json": True, "--html": True, "--memory": False}
 # The first ones whose figures were all measured are shown. Of the variants in a row the first possible one counts.
 SENTENCES: Final[Sequence[Sequence[str]]] = (
     ("One put takes {sequential.commit.p50}, and one linearizable read {sequential.read.p50}.",
@@ -91,8 +88,7 @@ def page_of(report: Report, drawn: list[Picture]) -> str:
         versions += [(name, f"not measured: {why}") for name, why in peers.details["left_out"].items()]
     about = "".join(f"<li>{escape(line)}</li>" for line in [report.about, *sentences(figures)])
     parts = [*_warnings(report), f"<ul>{about}</ul>"]
-    named = ("callers", "peer_batch", "snapshot_keys", "recovery_commands", "memory_commands")
-    judged = summary(report, aims(Plan(**{name: report.settings[name] for name in named})), only_measured=True)
+    judged = summary(report, only_measured=True)
     parts += [as_html(table) for table in (compared(figures).table(), judged) if table.row_count]
     for name in report.sections:
         command = _command_of(report, name)
@@ -136,14 +132,8 @@ def compared(figures: Mapping[str, Series]) -> Results:
 
 def _command_of(report: Report, section: str) -> str:
     """Return the command that measures this section alone, as the run did."""
-    kept, words = list[str](), iter(shlex.split(report.surroundings["command"]))
-    for word in words:
-        option, equals, _ = word.partition("=")
-        if option not in NOT_NEEDED:
-            kept.append(word)
-        elif NOT_NEEDED[option] and not equals:
-            next(words, None)
-    return shlex.join([*kept, "--only", section])
+    words = without_options(shlex.split(report.surroundings["command"]), "--only", "--json", "--html")
+    return shlex.join([*(word for word in words if word != "--memory"), "--only", section])
 
 
 def _warnings(report: Report) -> Iterator[str]:

@@ -12,29 +12,42 @@ import shlex
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import ray
 
+from rayraft.errors import RayraftError
 from rayraft.lab.bench.figures import niceness
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 
 MEMBERS: Final = 3
 LOOPBACK: Final = "127.0.0.1"
+START_SECONDS: Final = 60.0
+T = TypeVar("T")
 
 
-def at_our_niceness(command: Sequence[str]) -> list[str]:
-    """Return the command with the priority of rayraft's nodes."""
-    return ["nice", "-n", str(niceness() - os.nice(0)), *command]
+class NotInstalled(RayraftError):
+    """A peer cannot be measured here; the message says what is missing."""
+
+
+def when_up(name: str, attempt: Callable[[], T]) -> T:
+    """Repeat ``attempt`` until it gives something, and return that. Raises NotInstalled if that takes too long."""
+    deadline = time.monotonic() + START_SECONDS
+    while time.monotonic() < deadline:
+        with contextlib.suppress(RayraftError, ValueError, OSError):
+            if result := attempt():
+                return result
+        time.sleep(0.1)
+    raise NotInstalled(f"{name} did not start within {START_SECONDS:.0f} s")
 
 
 class Member:
     """Starts and ends one member, on the machine where this object is."""
 
-    def __init__(self) -> None:
-        self._process: subprocess.Popen[str] | None = None
+    _process: Any = None
 
     def free_addresses(self, address: str, count: int) -> list[str]:
         """Return addresses with free ports that all differ, which single questions would not guarantee."""
@@ -45,23 +58,18 @@ class Member:
             return [f"{address}:{each.getsockname()[1]}" for each in sockets]
 
     def start(self, command: list[str], log: Path) -> str:
-        """Start the member, and return its command line. Its stderr goes to the file ``log``."""
+        """Start the member at the priority of a node, and return its command line. Its stderr goes to ``log``."""
         log.parent.mkdir(parents=True, exist_ok=True)
-        words = at_our_niceness(command)
+        words = ["nice", "-n", str(niceness() - os.nice(0)), *command]
         with open(log, "w") as file:
             pipe = subprocess.PIPE
             self._process = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=file, text=True)
         return shlex.join(words)
 
-    def ask(self, question: dict[str, Any]) -> dict[str, Any]:
+    def ask(self, question: dict[str, Any]) -> Any:
         """Send a question to a member that reads JSON lines from its stdin, and return its answer."""
-        assert self._process is not None
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._process.stdin.write(json.dumps(question) + "\n")
-        self._process.stdin.flush()
-        answer: dict[str, Any] = json.loads(self._process.stdout.readline())
-        return answer
+        print(json.dumps(question), file=self._process.stdin, flush=True)
+        return json.loads(self._process.stdout.readline())
 
     def end(self, directory: Path) -> None:
         """Kill the member, and remove ``directory``."""
@@ -72,9 +80,13 @@ class Member:
 
 
 class Members:
-    """Three members, as actors of Ray on the machines of ``hosts``, or all on this one if those are too few."""
+    """Three members, as actors of Ray on the machines of ``hosts``, or all on this one if those are too few.
 
-    def __init__(self, hosts: Sequence[str]) -> None:
+    ``directory`` is for these alone: `close` removes it from all machines.
+    """
+
+    def __init__(self, hosts: Sequence[str], directory: Path) -> None:
+        self._directory = directory
         machines = machines_of(ray.nodes(), MACHINE_LABEL)
         apart = [machine for machine in machines if machine.host in hosts][:MEMBERS]
         here = next(machine for machine in machines if machine.host == os.uname().nodename)
@@ -94,22 +106,15 @@ class Members:
         free = ray.get(self.actors[0].free_addresses.remote(LOOPBACK, count * MEMBERS))
         return [free[start : start + count] for start in range(0, len(free), count)]
 
-    def start(self, commands: Sequence[list[str]], directory: Path) -> list[str]:
+    def start(self, commands: Sequence[list[str]]) -> list[str]:
         """Start each member with its command; return the command lines."""
-        logs = [directory / f"member-{number}.log" for number in range(MEMBERS)]
+        logs = [self._directory / f"member-{number}.log" for number in range(MEMBERS)]
         asked = zip(self.actors, commands, logs, strict=True)
         lines: list[str] = ray.get([actor.start.remote(command, log) for actor, command, log in asked])
         return lines
 
-
-@contextlib.contextmanager
-def members(hosts: Sequence[str], directory: Path) -> Iterator[Members]:
-    """Make members for a peer. ``directory`` is for these alone: at the end it is removed from all machines."""
-    found = Members(hosts)
-    try:
-        yield found
-    finally:
-        for actor in found.actors:
+    def close(self) -> None:
+        for actor in self.actors:
             with contextlib.suppress(ray.exceptions.RayError):  # its machine may be gone
-                ray.get(actor.end.remote(directory))
+                ray.get(actor.end.remote(self._directory))
             ray.kill(actor)

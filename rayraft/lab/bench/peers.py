@@ -1,4 +1,4 @@
-"""The peers, other replicated stores that rayraft is compared with: etcd and PySyncObj, with three members each.
+"""The peers that rayraft is compared with: etcd, PySyncObj, and for locks ZooKeeper, with three members each.
 
 Each is started with its defaults, with its own ports and directory, on the machines and at the niceness of a group's
 nodes. A peer that is not installed is left out, and the report says why. Their load generators are in `loads/`: a
@@ -11,18 +11,19 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import json
+import logging
 import os
 import shlex
 import shutil
 import subprocess
 import sys
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple
 from urllib.request import Request, urlopen
 
 import ray
@@ -30,19 +31,14 @@ from rich.markup import escape
 
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.figures import Latency
-from rayraft.lab.bench.peer_processes import MEMBERS, Members, members
+from rayraft.lab.bench.loops import Calls
+from rayraft.lab.bench.peer_processes import MEMBERS, Members, NotInstalled, when_up
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.session import Disks, reports_of
 
 SOURCES: Final = Path(__file__).parent / "loads"
 GO_LIBRARIES: Final = Path("/usr/share/gocode")  # where Debian's golang-*-dev packages put their sources
-START_SECONDS: Final = 60.0
 BUILD_SECONDS: Final = 900.0
-
-
-class NotInstalled(RayraftError):
-    """A peer cannot be measured here; the message says what is missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,36 +54,35 @@ class Shape:
         return f"{self.clients:,} x {self.batch:,}"
 
 
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """The results of one load on one system."""
-
-    operations: int
-    seconds: float
-    errors: int
-    latency: Latency
-
-    @property
-    def rate(self) -> float:
-        return self.operations / self.seconds
-
-    @classmethod
-    def of(cls, found: dict[str, Any]) -> Outcome:
-        quantiles = [(seconds, percent) for seconds, percent in found["quantiles"] or []]
-        at = {percent: seconds for seconds, percent in quantiles}
-        p50, p95, p99, top = (at.get(percent, float("nan")) for percent in (50, 95, 99, 100))
-        latency = Latency(found["operations"], found["mean"], p50, p95, p99, top, tuple(quantiles))
-        return cls(found["operations"], found["seconds"], found["errors"], latency)
-
-
-class Peer(Protocol):
+class Peer(NamedTuple):
     """A running store that can be put under load."""
 
     name: str
     version: str
     commands: list[str]  # the command lines of all processes that were started
+    put: Callable[[Shape, int, int, float], Calls]  # with the size of a value, the number of records, and seconds
 
-    def put(self, shape: Shape, value_size: int, records: int, seconds: float) -> Outcome: ...
+
+def _calls(printed: dict[str, Any], shape: Shape) -> Calls:
+    """Return what a load generator has measured. Each put of a transaction counts, with the time of the whole."""
+    return Calls.of(printed["latencies"] * shape.batch, printed["seconds"], {"failed": printed["errors"]})
+
+
+@contextlib.contextmanager
+def peers_beside(
+    handle: Handle, disks: Disks, stage: Stage, *names: str
+) -> Iterator[tuple[list[Peer], dict[str, str]]]:
+    """Start peers on the machines of a group. Give those that run, and why each of the others is left out."""
+    hosts, peers, left_out = sorted({report.host for report in reports_of(handle)}), [], {}
+    with disks.directory() as directory, contextlib.ExitStack() as stack:
+        for name in names:
+            start = {"etcd": etcd, "PySyncObj": pysyncobj}[name]
+            try:
+                peers.append(stack.enter_context(stage.starting(f"Starting {name}", start(directory / name, hosts))))
+            except NotInstalled as why:
+                left_out[name] = str(why)
+                stage.say(escape(f"{name} is not measured: {why}"))
+        yield peers, left_out
 
 
 # --- etcd -------------------------------------------------------------------------------------------------------------
@@ -104,47 +99,40 @@ def leader_of(endpoints: list[str]) -> str:
     raise ValueError("etcd has no leader")
 
 
-class Etcd:
-    name: Final = "etcd"
-
-    def __init__(self, endpoints: list[str], client: Path, commands: list[str]) -> None:
-        self.version = _first_line("etcd", "--version")
-        self.commands = commands
-        self._endpoints, self._client = endpoints, client
-
-    def put(self, shape: Shape, value_size: int, records: int, seconds: float) -> Outcome:
-        options = {
-            "endpoints": leader_of(self._endpoints),  # the other members are slower by up to a third
-            "clients": shape.clients,
-            "batch": shape.batch,
-            "value-size": value_size,
-            "records": records,
-            "seconds": seconds,
-        }
-        command = [str(self._client), *(f"-{name}={value}" for name, value in options.items())]
-        if shape.reads:
-            command.append("-reads")
-        if (line := shlex.join(command)) not in self.commands:
-            self.commands.append(line)
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=120 + 2 * seconds)
-        if ended.returncode:
-            raise RayraftError(f"the client of etcd failed: {ended.stderr.strip()}")
-        return Outcome.of(json.loads(ended.stdout))
+def put_to_etcd(
+    endpoints: list[str], commands: list[str], shape: Shape, value_size: int, records: int, seconds: float
+) -> Calls:
+    """Run the client, and add its command line to ``commands``."""
+    options = {
+        "endpoints": leader_of(endpoints),  # the other members are slower by up to a third
+        "clients": shape.clients,
+        "batch": shape.batch,
+        "value-size": value_size,
+        "records": records,
+        "seconds": seconds,
+    }
+    command = [str(build_client()), *(f"-{name}={value}" for name, value in options.items()), *["-reads"] * shape.reads]
+    if (line := shlex.join(command)) not in commands:
+        commands.append(line)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=120 + 2 * seconds)
+    if ended.returncode:
+        raise RayraftError(f"the client of etcd failed: {ended.stderr.strip()}")
+    return _calls(json.loads(ended.stdout), shape)
 
 
 @contextlib.contextmanager
-def etcd(directory: Path, hosts: Sequence[str] = ()) -> Iterator[Etcd]:
-    """Start etcd on ``hosts``, as in `members`. Raises NotInstalled."""
+def etcd(directory: Path, hosts: Sequence[str]) -> Iterator[Peer]:
+    """Start etcd on ``hosts``, as in `Members`. Raises NotInstalled."""
     if not shutil.which("etcd"):
         raise NotInstalled("etcd is not installed (Debian: etcd-server)")
-    client = build_client()
-    with members(hosts, directory) as found:
-        urls = [[f"http://{address}" for address in two] for two in found.addresses(2)]
+    build_client()
+    with contextlib.closing(Members(hosts, directory)) as members:
+        urls = [[f"http://{address}" for address in two] for two in members.addresses(2)]
         peers, clients = [list(each) for each in zip(*urls, strict=True)]
-        peer = Etcd(clients, client, found.start(_etcd_commands(directory, peers, clients), directory))
-        _await(lambda: bool(peer.put(Shape(1), 16, 1, 0.01).operations), "etcd")
-        del peer.commands[MEMBERS:]
-        yield peer
+        commands = members.start(_etcd_commands(directory, peers, clients))
+        when_up("etcd", lambda: put_to_etcd(clients, [], Shape(1), 16, 1, 0.01).rate)
+        about = subprocess.run(["etcd", "--version"], capture_output=True, text=True, timeout=30).stdout
+        yield Peer("etcd", about.partition("\n")[0], commands, partial(put_to_etcd, clients, commands))
 
 
 def _etcd_commands(directory: Path, peers: list[str], clients: list[str]) -> list[list[str]]:
@@ -186,80 +174,85 @@ def build_client() -> Path:
 # --- PySyncObj --------------------------------------------------------------------------------------------------------
 
 
-class PySyncObj:
-    name: Final = "PySyncObj"
+@contextlib.contextmanager
+def pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[Peer]:
+    """Start PySyncObj on ``hosts``, as in `Members`. Raises NotInstalled."""
+    if importlib.util.find_spec("pysyncobj") is None:
+        raise NotInstalled("PySyncObj is not installed (pip install rayraft[peers])")
 
-    def __init__(self, members: Members, commands: list[str]) -> None:
-        self.version = f"PySyncObj {version('pysyncobj')}, journal, never synced to the disk"
-        self.commands = commands
-        self._members = members.actors
-
-    def put(self, shape: Shape, value_size: int, records: int, seconds: float) -> Outcome:
-        load = {"outstanding": shape.clients, "seconds": seconds, "value_size": value_size, "records": records}
-        # By default a single put waits for two ticks, 0.1 s instead of 0.4 ms; with many under way that is faster.
-        question = {"do": "load", "batches": shape.clients > 1, **load}
-        return Outcome.of(ray.get(self.leader().ask.remote(question)))
-
-    def leader(self) -> Any:
-        for member in self._members:
-            if ray.get(member.ask.remote({"do": "leads"}))["leads"]:
+    def leader() -> Any:
+        for member in members.actors:
+            if ray.get(member.ask.remote({})):
                 return member
         raise RayraftError("PySyncObj has no leader")
 
+    def put(shape: Shape, value_size: int, records: int, seconds: float) -> Calls:
+        load = {"outstanding": shape.clients, "seconds": seconds, "value_size": value_size, "records": records}
+        return _calls(ray.get(leader().ask.remote(load)), shape)
+
+    with contextlib.closing(Members(hosts, directory)) as members:
+        program = [sys.executable, str(SOURCES / "pysyncobj_load.py")]
+        addresses = [address for (address,) in members.addresses(1)]
+        journals = [str(directory / f"pysyncobj-{number}") for number in range(MEMBERS)]
+        commands = members.start([[*program, *own, *addresses] for own in zip(journals, addresses, strict=True)])
+        when_up("PySyncObj", leader)
+        yield Peer("PySyncObj", f"PySyncObj {version('pysyncobj')}, journal, never synced to the disk", commands, put)
+
+
+# --- ZooKeeper --------------------------------------------------------------------------------------------------------
+
+JAR: Final = Path("/usr/share/java/zookeeper.jar")  # of Debian's package; it names the others that it needs
+MAIN: Final = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
+TICK_MS: Final = 2000  # as in the example that comes with ZooKeeper, with the two limits below
+
 
 @contextlib.contextmanager
-def pysyncobj(directory: Path, hosts: Sequence[str] = ()) -> Iterator[PySyncObj]:
-    """Start PySyncObj on ``hosts``, as in `members`. Raises NotInstalled."""
-    if importlib.util.find_spec("pysyncobj") is None:
-        raise NotInstalled("PySyncObj is not installed (pip install rayraft[peers])")
-    with members(hosts, directory) as found:
-        program, own = str(SOURCES / "pysyncobj_load.py"), [address for (address,) in found.addresses(1)]
-        commands = [
-            [sys.executable, program, address, *(other for other in own if other != address),
-             "--journal", str(directory / f"pysyncobj-{number}")]
-            for number, address in enumerate(own)
-        ]  # fmt: skip
-        peer = PySyncObj(found, found.start(commands, directory))
-        _await(peer.leader, "PySyncObj")
-        yield peer
-
-
-# --- both -------------------------------------------------------------------------------------------------------------
-
-
-def start_peers(
-    stack: contextlib.ExitStack,
-    stage: Stage,
-    disks: Disks,
-    handle: Handle,
-    left_out: dict[str, str],
-    wanted: Sequence[str] = ("etcd", "PySyncObj"),
-) -> list[Peer]:
-    """Start the peers on the machines of a group. ``left_out`` says why some are not started, and gets the others."""
-    hosts = sorted({report.host for report in reports_of(handle)})
-    directory, found = stack.enter_context(disks.directory()), list[Peer]()
-    for name, start in (("etcd", etcd), ("PySyncObj", pysyncobj)):
-        if name not in wanted or name in left_out:
-            continue
+def kazoo_lock(directory: Path) -> Iterator[tuple[Callable[[], None], str]]:
+    """Start ZooKeeper here. Give what locks and unlocks with kazoo, and the versions. Raises NotInstalled."""
+    if importlib.util.find_spec("kazoo") is None:
+        raise NotInstalled("kazoo is not installed (pip install rayraft[peers])")
+    if not JAR.is_file() or not shutil.which("java"):
+        raise NotInstalled("ZooKeeper is not installed (Debian: zookeeper)")
+    with contextlib.closing(Members((), directory)) as members:
+        ports = [[address.rpartition(":")[2] for address in three] for three in members.addresses(3)]
+        members.start([_configure(directory / f"zookeeper-{number}", number, ports) for number in range(MEMBERS)])
+        client = when_up("ZooKeeper", lambda: _kazoo(",".join(f"127.0.0.1:{port}" for port, _, _ in ports)))
         try:
-            with stage.phase(f"Starting {name}"):
-                found.append(stack.enter_context(start(directory / name, hosts)))  # type: ignore[arg-type]
-        except NotInstalled as why:
-            left_out[name] = str(why)
-            stage.say(escape(f"{name} is not measured: {why}"))
-    return found
+            lock = client.Lock("/rayraft-bench")
+
+            def once() -> None:
+                with lock:
+                    pass
+
+            server = ".".join(map(str, client.server_version()))
+            yield once, f"ZooKeeper {server}, kazoo {version('kazoo')}"
+        finally:
+            client.stop()
+            client.close()
 
 
-def _await(condition: Any, name: str) -> None:
-    deadline = time.monotonic() + START_SECONDS
-    while True:
-        with contextlib.suppress(RayraftError, ValueError, OSError):
-            if condition():
-                return
-        if time.monotonic() > deadline:
-            raise NotInstalled(f"{name} did not start within {START_SECONDS:.0f} s")
-        time.sleep(0.1)
+def _kazoo(hosts: str) -> Any:
+    from kazoo.client import KazooClient
+    from kazoo.handlers.threading import KazooTimeoutError
+
+    quiet = logging.Logger("kazoo")  # it would print each attempt until the servers have started
+    quiet.addHandler(logging.NullHandler())
+    client = KazooClient(hosts, logger=quiet)
+    try:
+        client.start(timeout=10)
+    except KazooTimeoutError:
+        client.close()
+        return None
+    return client
 
 
-def _first_line(*command: str) -> str:
-    return subprocess.run(command, capture_output=True, text=True, timeout=30).stdout.partition("\n")[0]
+def _configure(directory: Path, number: int, ports: list[list[str]]) -> list[str]:
+    """Write the files of one server, and return its command."""
+    directory.mkdir(parents=True)
+    (directory / "myid").write_text(f"{number + 1}\n")
+    servers = "".join(f"server.{at}=127.0.0.1:{peer}:{election}\n" for at, (_, peer, election) in enumerate(ports, 1))
+    (directory / "zoo.cfg").write_text(
+        f"dataDir={directory}\nclientPortAddress=127.0.0.1\nclientPort={ports[number][0]}\n"
+        f"tickTime={TICK_MS}\ninitLimit=10\nsyncLimit=5\nadmin.enableServer=false\n4lw.commands.whitelist=envi\n{servers}"
+    )
+    return ["java", "-cp", str(JAR), MAIN, str(directory / "zoo.cfg")]

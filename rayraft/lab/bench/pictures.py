@@ -166,14 +166,14 @@ def _of(results: Results, unit: Unit) -> tuple[list[tuple[str, Row]], list[str]]
 
 def _bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns: Sequence[str]) -> None:
     width, seen = 0.84 / len(columns), list[float]()
-    for place, (column, colour) in enumerate(zip(columns, COLOURS, strict=False)):
+    for number, (column, colour) in enumerate(zip(columns, COLOURS, strict=False)):
         found = [(at, row.cells.get(column)) for at, (_, row) in enumerate(rows)]
         shown = {
             at: cell.value for at, cell in found if isinstance(cell, Figure) and cell.unit is unit and cell.value > 0
         }
         if shown:
             seen += shown.values()
-            ats = [at + (place - (len(columns) - 1) / 2) * width for at in shown]
+            ats = [at + (number - (len(columns) - 1) / 2) * width for at in shown]
             bars = axes.barh(ats, [*shown.values()], width * 0.9, color=colour, label=column)
             axes.bar_label(bars, [*map(unit.show, shown.values())], fontsize=7, color=INK, padding=2)
     if not seen:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from typing import Final, TypeAlias
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, TypeAlias, TypeVar
 
 from rich.console import Console
 from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeRemainingColumn
 
 from rayraft.console import format_rate
 
+T = TypeVar("T")
 LINE_SECONDS: Final = 5.0
 BAR_SECONDS: Final = 0.1
 RATE_SECONDS: Final = 1.0  # the current rate is that of the last second
@@ -23,8 +24,7 @@ Show: TypeAlias = Callable[[float, str], None]  # gets what is done, and the rat
 class Phase:
     """One piece of long work, which is shown once in ``every`` seconds."""
 
-    def __init__(self, say: Callable[[str], None], show: Show, every: float) -> None:
-        self.say = say  # prints a line that stays
+    def __init__(self, show: Show, every: float) -> None:
         self._show, self._every, self._next = show, every, time.monotonic() + every
         self._seen: deque[tuple[float, float]] = deque([(time.monotonic(), 0)])
 
@@ -48,13 +48,29 @@ class Stage:
         self.console = console
 
     def say(self, line: str) -> None:
+        """Print a line that stays."""
         self.console.print(line, highlight=False)
+
+    def track(self, title: str, items: Sequence[T]) -> Iterator[T]:
+        """Yield the items, each as one step of a phase."""
+        with self.phase(title, len(items)) as phase:
+            for done, item in enumerate(items, 1):
+                yield item
+                phase.advance(done)
+
+    @contextlib.contextmanager
+    def starting(self, title: str, context: contextlib.AbstractContextManager[T]) -> Iterator[T]:
+        """Be in ``context``; to enter it is a phase."""
+        with contextlib.ExitStack() as stack:
+            with self.phase(title):
+                entered = stack.enter_context(context)
+            yield entered
 
     @contextlib.contextmanager
     def phase(self, title: str, total: float | None = None) -> Iterator[Phase]:
         if not self.console.is_terminal:
             self.say(f"{title} …")
-            yield Phase(self.say, self._line(total), LINE_SECONDS)
+            yield Phase(self._line(total), LINE_SECONDS)
             return
         rate = TextColumn("{task.fields[rate]}", justify="right")
         columns = (SpinnerColumn(), TextColumn("{task.description}"), BarColumn(30), rate, TimeRemainingColumn())
@@ -62,15 +78,15 @@ class Stage:
         quiet = {"transient": True, "redirect_stdout": False, "redirect_stderr": False}
         with Progress(*columns, console=self.console, **quiet) as progress:  # type: ignore[arg-type]
             task = progress.add_task(title, total=total, rate="")
-            yield Phase(self.say, lambda done, rate: progress.update(task, completed=done, rate=rate), BAR_SECONDS)
+            yield Phase(lambda done, rate: progress.update(task, completed=done, rate=rate), BAR_SECONDS)
 
     def _line(self, total: float | None) -> Show:
         begin = time.monotonic()
 
         def show(done: float, rate: str) -> None:
             if total and done:
-                left = max(0.0, (time.monotonic() - begin) * (total - done) / done)
-                self.say(f"  {min(done / total, 1):4.0%}  {rate}  {left:.0f} s left")
+                remaining = max(0.0, (time.monotonic() - begin) * (total - done) / done)
+                self.say(f"  {min(done / total, 1):4.0%}  {rate}  {remaining:.0f} s left")
             else:
                 self.say(f"  {rate}")
 

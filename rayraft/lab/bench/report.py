@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
@@ -16,8 +16,8 @@ from rich.table import Table
 from rayraft.console import format_size, table
 from rayraft.lab.bench.compare import Comparison, compare
 from rayraft.lab.bench.figures import Series, surroundings
+from rayraft.lab.bench.plan import PUT_BYTES, Plan
 from rayraft.lab.bench.results import Results, as_text
-from rayraft.lab.bench.sections.plan import PUT_BYTES, Plan
 from rayraft.lab.bench.session import file_system
 
 FORMAT: Final = 2  # version of the JSON
@@ -80,7 +80,10 @@ class Report:
 
     def results(self, section: str) -> Results:
         """Return the results of a section: the medians of all repeats."""
-        return Results.median([repeat[section] for repeat in self.repeats if section in repeat])
+        return Results.median(self._repeats_of(section))
+
+    def _repeats_of(self, section: str) -> list[Results]:
+        return [repeat[section] for repeat in self.repeats if section in repeat]
 
     def add(self, repeat: int, name: str, found: Results) -> None:
         if len(self.repeats) == repeat:
@@ -90,9 +93,7 @@ class Report:
     @property
     def broken(self) -> list[str]:
         """The sections in which an acknowledged write was lost or damaged, or a read was stale, in any repeat."""
-        return list(
-            dict.fromkeys(name for repeat in self.repeats for name, section in repeat.items() if not section.intact)
-        )
+        return [name for name in self.sections if not all(one.intact for one in self._repeats_of(name))]
 
     @property
     def complaint(self) -> str:
@@ -125,10 +126,7 @@ class Report:
             name: {**asdict(series), "median": series.median, "min": min(series.values), "max": max(series.values)}
             for name, series in self.figures().items()
         }
-        repeats = [
-            {name: asdict(replace(section, rows=(), hidden=()))["details"] for name, section in repeat.items()}
-            for repeat in self.repeats
-        ]
+        repeats = [{name: section.as_json() for name, section in repeat.items()} for repeat in self.repeats]
         return {
             "format": FORMAT,
             "surroundings": self.surroundings,
@@ -151,23 +149,23 @@ class Report:
 
     def heading(self) -> list[tuple[str, str]]:
         """Return what every figure depends on, as names and lines of text."""
-        machine, settings = self.surroundings, self.settings
-        memory = format_size(machine["memory_bytes"])
+        host, settings = self.surroundings, self.settings
+        memory = format_size(host["memory_bytes"])
         chosen = settings["settings"]
         durable = "synced to disk by a majority before every answer" if chosen["fsync"] else "fsync OFF"
-        if not chosen.get("links", True):
+        if not chosen["links"]:
             durable += ", Ray's remote calls only"
-        versions = ", ".join(f"{name} {machine[name]}" for name in ("rayraft", "ray", "rocksdict", "python"))
+        versions = ", ".join(f"{name} {host[name]}" for name in ("rayraft", "ray", "rocksdict", "python"))
         return [
-            ("command", machine["command"]),
-            ("commit", machine["commit"]),
+            ("command", host["command"]),
+            ("commit", host["commit"]),
             ("versions", versions),
-            ("machine", f"{machine['cores']} cores ({machine['processor']}), {memory}, {machine['system']}"),
-            *([("Ray's machines", "; ".join(others))] if len(others := machine.get("machines", [])) > 1 else []),
-            ("load average", f"{machine['load_average']} before the run"),
+            ("machine", f"{host['cores']} cores ({host['processor']}), {memory}, {host['system']}"),
+            *([("Ray's machines", "; ".join(others))] if len(others := host.get("machines", [])) > 1 else []),
+            ("load average", f"{host['load_average']} before the run"),
             ("group", f"{settings['nodes']} nodes, {durable}, {settings['file_system']}"),
-            ("niceness", f"{machine['niceness']} for nodes (by default), floors and peers"),
-            ("Ray's workers", f"niceness {machine['RAY_worker_niceness']}"),
+            ("niceness", f"{host['niceness']} for nodes (by default), floors and peers"),
+            ("Ray's workers", f"niceness {host['RAY_worker_niceness']}"),
         ]
 
     def medians(self) -> Table:
@@ -179,8 +177,8 @@ class Report:
 
 
 def settings_of(plan: Plan) -> dict[str, Any]:
-    found = asdict(replace(plan, kept=None))
-    del found["kept"]
+    found = asdict(replace(plan, shared=None))
+    del found["shared"]
     disks = found.pop("disks")
     directory = plan.disks.data_dir or Path(tempfile.gettempdir())
     return {
@@ -190,3 +188,14 @@ def settings_of(plan: Plan) -> dict[str, Any]:
         "data_dir": disks["data_dir"],
         "file_system": file_system(directory),
     }
+
+
+def without_options(command: Iterable[str], *options: str) -> list[str]:
+    """Return the words of a command line without these options and their values."""
+    remaining, words = [], iter(command)
+    for word in words:
+        if word in options:
+            next(words, None)
+        elif word.partition("=")[0] not in options:
+            remaining.append(word)
+    return remaining

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from html import escape as escape_html
 from statistics import median
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -50,6 +50,9 @@ class Results:
         for row in self.rows:
             yield from (cell for cell in row.cells.values() if isinstance(cell, Figure) and cell.name)
         yield from self.hidden
+
+    def as_json(self) -> dict[str, Any]:
+        return {**asdict(replace(self, rows=(), hidden=()))["details"], "intact": self.intact}
 
     def table(self) -> Table:
         found = table(escape(self.title), self.first, *self.columns)
@@ -102,8 +105,8 @@ def as_html(found: Table) -> str:
     """Return a table as HTML."""
     rows = [[column.header for column in found.columns], *zip(*(column.cells for column in found.columns), strict=True)]
     lines = []
-    for place, row in enumerate(rows):
-        tag = "td" if place else "th"
+    for number, row in enumerate(rows):
+        tag = "td" if number else "th"
         first, *others = (escape_html(_plain(cell)).replace("  ", "&emsp;") for cell in row)
         cells = "".join(f"<{tag}>{cell}</{tag}>" for cell in others)
         lines.append(f'<tr><{tag} style="text-align: left">{first}</{tag}>{cells}</tr>')

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 from array import array
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import cycle, islice
 
 from rayraft.lab.bench.load import Recorder
@@ -21,7 +21,7 @@ class KeySet:
     def __init__(self, witness: Witness, keys: Sequence[int]) -> None:
         self.witness, self.keys, self.names = witness, keys, [key_name(key) for key in keys]
         self.ends = [[witness.value(key, version)[VERSION.size :] for key in keys] for version in range(SHIFTS)]
-        self.noted = [place for place, key in enumerate(keys) if key % witness.every == 0]
+        self.noted = [at for at, key in enumerate(keys) if key % witness.every == 0]
 
     def puts(self, version: int, count: int) -> Puts:
         """Return puts of the first ``count`` keys."""
@@ -31,46 +31,36 @@ class KeySet:
         return Puts(self, version, self.names, [begin + end for end in ends])
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Puts:
     """Puts with one version of the first keys of a set."""
 
     of: KeySet
     version: int
-    names: list[str]
-    values: list[bytes]
+    names: Sequence[str]
+    values: Sequence[bytes]
+    failed: dict[int, Exception] = field(default_factory=dict)  # by index
+    begins: Sequence[float] = ()
+    ends: Sequence[float] = ()
 
-    def ended(self, begins: Sequence[float], ends: Sequence[float], failed: Mapping[int, Exception]) -> EndedPuts:
-        """Return how the first puts ended, with their times. ``failed`` has the errors by place."""
-        return EndedPuts(self.of, self.version, array("d", begins), array("d", ends), failed)
-
-
-@dataclass(frozen=True, slots=True)
-class EndedPuts:
-    """What is kept of `Puts` until the load is over."""
-
-    of: KeySet
-    version: int
-    begins: Sequence[float]
-    ends: Sequence[float]
-    failed: Mapping[int, Exception]
+    def end(self, begins: Sequence[float], ends: Sequence[float]) -> None:
+        """Note the times of those that were sent. The values go, for all else stays until the load is over."""
+        self.begins, self.ends, self.values = array("d", begins), array("d", ends), ()
 
     def book(self, recorder: Recorder) -> None:
         """Tell the witness and ``recorder``. Those of one set must be booked in the order of their versions."""
-        begins, ends, failed, names = self.begins, self.ends, self.failed, self.of.names
+        begins, ends, failed, names = self.begins, self.ends, self.failed, self.names
         keys, witness, version = self.of.keys[: len(ends)], self.of.witness, self.version
         witness.issue(keys, version)
-        noted = [place for place in self.of.noted if place < len(ends) and place not in failed]
-        witness.notes += [
-            Note("load", Kind.WRITE, names[place], version, None, begins[place], ends[place]) for place in noted
-        ]
-        for place, error in failed.items():
+        noted = [at for at in self.of.noted if at < len(ends) and at not in failed]
+        witness.notes += [Note("load", Kind.WRITE, names[at], version, None, begins[at], ends[at]) for at in noted]
+        for at, error in failed.items():
             recorder.errors[type(error).__name__] += 1
-            witness.unsure(keys[place], version, begins[place], error)
+            witness.unsure(keys[at], version, begins[at], error)
         if failed:
-            fine = [place for place in range(len(ends)) if place not in failed]
-            keys = [keys[place] for place in fine]
-            begins, ends = ([times[place] for place in fine] for times in (begins, ends))
+            fine = [at for at in range(len(ends)) if at not in failed]
+            keys = [keys[at] for at in fine]
+            begins, ends = ([times[at] for at in fine] for times in (begins, ends))
         witness.acknowledge(keys, version)
         recorder.succeeded(Operation.UPDATE, begins, ends)
 
@@ -91,13 +81,13 @@ class Rounds:
         self._sets = [KeySet(witness, shuffled[start : start + size]) for start in whole]
         self._version = 1 + max(map(witness.issued, keys))
 
-    def take(self, total: int | None, is_over: Callable[[], bool]) -> Iterator[Puts]:
+    def puts(self, total: int | None, is_over: Callable[[], bool]) -> Iterator[Puts]:
         """Yield one set after the other until ``is_over``, or ``total`` puts in all; the last set may then be cut."""
         while True:
-            for found in self._sets:
-                count = len(found.keys) if total is None else min(total, len(found.keys))
+            for keys in self._sets:
+                count = len(keys.names) if total is None else min(total, len(keys.names))
                 if not count or is_over():
                     return
-                yield found.puts(self._version, count)
+                yield keys.puts(self._version, count)
                 total = None if total is None else total - count
             self._version += 1

@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import math
 import threading
 from array import array
 from collections import deque
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from rayraft.errors import ClientClosed
 from rayraft.lab.bench.load import BATCHES, READS, WRITES, Load, LoadResult, Recorder, Style
-from rayraft.lab.bench.rounds import EndedPuts, Puts, Rounds
+from rayraft.lab.bench.loops import pipelined
+from rayraft.lab.bench.rounds import Puts, Rounds
 from rayraft.lab.bench.stats import clock
 from rayraft.lab.bench.witness import Witness
 from rayraft.lab.bench.ycsb import Operation, key_name, operations
@@ -25,10 +27,10 @@ TICK_SECONDS: Final = 0.1
 CLOSED_SET: Final = 32  # puts that are prepared together; smaller sets cost up to a fifth of the throughput
 SETS_UNDER_WAY: Final = 16  # sets into which a pipeline divides its plain puts
 
-Answer: TypeAlias = "tuple[Any, Exception | None] | None"
-NOTHING_YET: Final[Answer] = None  # is sent before the first call
-# Yields methods of the handle with their arguments, and is sent each result and error.
-Calls: TypeAlias = Generator[tuple[Any, tuple[Any, ...]], Any, None]
+Answer: TypeAlias = "tuple[Any, Exception | None] | None"  # None before the first call
+# Makes one call at a time, without knowing how: it yields a method of the handle with its arguments, and is sent the
+# `Answer`. So threads, coroutines and pipelines share its bookkeeping.
+Caller: TypeAlias = Generator[tuple[Any, tuple[Any, ...]], Any, None]
 
 
 def run_load(
@@ -36,9 +38,9 @@ def run_load(
     load: Load,
     witness: Witness,
     on_tick: Callable[[float, int], None] = lambda elapsed, done: None,
-    until: threading.Event | None = None,
+    until: Callable[[], bool] = lambda: False,
 ) -> LoadResult:
-    """Run a load to its end, or until the event ``until`` is set.
+    """Run a load to its end, or until ``until()`` is true.
 
     ``on_tick(seconds, operations so far)`` is called ten times a second. A command without an answer within the
     handle's timeout counts as an error: its outcome is unknown, and it is not acknowledged.
@@ -55,7 +57,7 @@ def run_load(
         while alive := [thread for thread in threads if thread.is_alive()]:
             alive[0].join(TICK_SECONDS)
             on_tick(clock() - run.origin, sum(writer.done for writer in writers))
-            run.over = run.over or (until is not None and until.is_set())
+            run.over = run.over or until()
     finally:
         run.over = True
         for thread in threads:
@@ -84,18 +86,15 @@ def run_beside(
     The load ends when that is done; with ``to_the_end`` it runs to its own end. It counts from the first call on, for
     to prepare a million puts takes seconds.
     """
-    acting, over = list[Future[T]](), threading.Event()
-
+    acting: list[Future[T]] = []
     with ThreadPoolExecutor(1) as pool:
 
         def tick(elapsed: float, done: int) -> None:
             if not acting and elapsed >= after:
                 acting.append(pool.submit(act))
-                if not to_the_end:
-                    acting[0].add_done_callback(lambda _: over.set())
             on_tick(elapsed, done)
 
-        result = run_load(handle, load, witness, tick, over)
+        result = run_load(handle, load, witness, tick, lambda: not to_the_end and any(one.done() for one in acting))
         return result, acting[0].result()
 
 
@@ -122,17 +121,6 @@ class Run:
             self.error, self.over = error, True
 
 
-class Flight(NamedTuple):
-    """A call under way. The version of a write is its own; a read must find at least its version."""
-
-    operation: Operation
-    key: int
-    version: int
-    begin: float  # of the operation
-    sent: float
-    result: Any
-
-
 async def _together(writers: list[Writer]) -> None:
     await asyncio.gather(*(writer.await_each() for writer in writers))
 
@@ -143,7 +131,7 @@ class Writer:
     def __init__(self, run: Run, index: int) -> None:
         load = run.load
         self.recorder = Recorder()
-        self._ended: list[EndedPuts] = []
+        self._ended: list[Puts] = []
         self._plain_puts = 0  # that have succeeded
         self._run, self._load, self._witness = run, load, run.witness
         self._get, self._put = run.handle.get, run.handle.put
@@ -155,7 +143,8 @@ class Writer:
             if load.style is Style.PIPELINED:
                 size = max(1, load.width // SETS_UNDER_WAY)
             own = range(self._index, load.records, self._writers)
-            self._sets = Rounds(run.witness, own, size, load.seed).take(self._share, run.is_over)
+            self._sets = Rounds(run.witness, own, size, load.seed).puts(self._share, run.is_over)
+            self._set_size = size
 
     def write(self) -> None:
         load = self._load
@@ -173,60 +162,57 @@ class Writer:
 
     def book(self) -> Recorder:
         """Return what was reached, when the load is over. Only then the witness learns of plain puts."""
-        for ended in self._ended:
-            ended.book(self.recorder)
+        for puts in self._ended:
+            puts.book(self.recorder)
         return self.recorder
 
-    def _keep(self, ended: EndedPuts) -> None:
-        self._ended.append(ended)
-        self._plain_puts += len(ended.ends) - len(ended.failed)
-
-    def _failed(self, error: Exception) -> None:
-        self.recorder.errors[type(error).__name__] += 1
+    def _end(self, puts: Puts, begins: Sequence[float], ends: Sequence[float]) -> None:
+        puts.end(begins, ends)
+        self._ended.append(puts)
+        self._plain_puts += len(ends) - len(puts.failed)
 
     # --- one call at a time -------------------------------------------------------------------------------------------
 
     def _make_each(self) -> None:
-        calls, answer = self._calls(), NOTHING_YET
+        caller = self._each_put() if self._load.is_plain_puts else self._each_operation(self._operations())
+        answer: Answer = None
         with contextlib.suppress(StopIteration):
             while True:
-                method, arguments = calls.send(answer)
+                method, arguments = caller.send(answer)
                 try:
                     answer = method(*arguments), None
                 except Exception as error:
                     answer = None, error
 
     async def await_each(self) -> None:
-        calls, answer = self._calls(), NOTHING_YET
+        caller = self._each_put() if self._load.is_plain_puts else self._each_operation(self._operations())
+        answer: Answer = None
         with contextlib.suppress(StopIteration):
             while True:
-                method, arguments = calls.send(answer)
+                method, arguments = caller.send(answer)
                 try:
                     answer = await method.remote(*arguments), None
                 except Exception as error:
                     answer = None, error
 
-    def _calls(self) -> Calls:
-        return self._each_put() if self._load.is_plain_puts else self._each_operation()
-
-    def _each_put(self) -> Calls:
+    def _each_put(self) -> Caller:
         run, put, error = self._run, self._put, None
         for puts in self._sets:
-            begins, ends, failed = list[float](), list[float](), dict[int, Exception]()
+            begins, ends = list[float](), list[float]()
             for call in zip(puts.names, puts.values, strict=True):
                 begins.append(clock())
                 _, error = yield put, call
                 ends.append(clock())
                 if error is not None:
-                    failed[len(ends) - 1] = error
+                    puts.failed[len(ends) - 1] = error
                     run.over |= isinstance(error, ClientClosed)  # no more calls are possible
                 if run.over or ends[-1] >= run.deadline:
                     break
-            self._keep(puts.ended(begins, ends, failed))
+            self._end(puts, begins, ends)
 
-    def _each_operation(self) -> Calls:
+    def _each_operation(self, drawn: Iterator[tuple[Operation, int]]) -> Caller:
         witness, error = self._witness, None
-        for operation, key in self._operations():
+        for operation, key in drawn:
             begin = sent = clock()
             if operation in READS:
                 newest = witness.acknowledged(key)
@@ -244,7 +230,7 @@ class Writer:
             if error is None:
                 self.recorder.succeeded(operation, (begin,), (clock(),))
             else:
-                self._failed(error)
+                self.recorder.errors[type(error).__name__] += 1
                 self._run.over |= isinstance(error, ClientClosed)
                 error = None
 
@@ -266,100 +252,75 @@ class Writer:
 
     # --- many calls under way -----------------------------------------------------------------------------------------
 
-    def _send(self, method: Any, *arguments: Any) -> Any:
-        """Send a call. One that cannot be sent ends as one that fails."""
-        try:
-            return method.remote(*arguments)
-        except Exception as error:
-            return self._refused(error)
-
     def _refused(self, error: Exception) -> Future[Any]:
+        """Return the result of a call that could not be sent: it ends as one that fails."""
         self._run.over |= isinstance(error, ClientClosed)
         refused = Future[Any]()
         refused.set_exception(error)
         return refused
 
     def _pipeline_puts(self) -> None:
-        """Send one set of puts after another, and take the answers to the oldest one whenever enough are under way."""
-        flight, put = deque[tuple[Puts, list[float], list[Any]]](), self._put.remote
-        for puts in self._sets:
-            begins, results = list[float](), list[Any]()
-            flight.append((puts, begins, results))
-            for name, value in zip(puts.names, puts.values, strict=True):
-                begins.append(clock())
+        """Send one set of puts after another, and wait for the oldest one whenever enough are under way."""
+        width = math.ceil(self._load.width / self._set_size)
+        for puts, begins, results in pipelined(map(self._send_set, self._sets), width):
+            ends = []
+            for at, result in enumerate(results):
                 try:
-                    results.append(put(name, value))
+                    result.result()
                 except Exception as error:
-                    results.append(self._refused(error))
-                if self._run.over:
-                    break
-            if len(flight) * len(puts.names) >= self._load.width:
-                self._take_set(*flight.popleft())
-        while flight:
-            self._take_set(*flight.popleft())
+                    puts.failed[at] = error
+                ends.append(clock())
+            results.clear()  # or they would be freed within the times of the next set
+            self._end(puts, begins, ends)
 
-    def _take_set(self, puts: Puts, begins: list[float], results: list[Any]) -> None:
-        ends, failed = list[float](), dict[int, Exception]()
-        for place, result in enumerate(results):
+    def _send_set(self, puts: Puts) -> tuple[Puts, list[float], list[Any]]:
+        begins, results, put = [], [], self._put.remote
+        for name, value in zip(puts.names, puts.values, strict=True):
+            begins.append(clock())
             try:
-                result.result()
+                results.append(put(name, value))
             except Exception as error:
-                failed[place] = error
-            ends.append(clock())
-        self._keep(puts.ended(begins, ends, failed))
+                results.append(self._refused(error))
+            if self._run.over:
+                break
+        return puts, begins, results
 
     def _pipeline(self) -> None:
-        """Send one operation after another, and take an answer whenever enough are under way.
+        """Have a caller for each call under way, all with one stream of operations, and serve them in this thread.
 
         Reads and writes overtake each other, but answers of one kind come in order.
         """
-        reads, writes = deque[Flight](), deque[Flight]()
+        reads, writes = deque[tuple[float, Any, Caller]](), deque[tuple[float, Any, Caller]]()  # sent, result, by whom
 
-        def send(operation: Operation, key: int, begin: float, *, reading: bool) -> None:
-            sent = clock()
-            if reading:
-                newest = self._witness.acknowledged(key)
-                result = self._send(self._get, key_name(key))
-                reads.append(Flight(operation, key, newest, begin or sent, sent, result))
-            else:
-                version, value = self._witness.next_value(key)
-                result = self._send(self._put, key_name(key), value)
-                writes.append(Flight(operation, key, version, begin or sent, sent, result))
-
-        def take() -> None:
-            oldest = [calls for calls in (reads, writes) if calls]
-            answered = [calls for calls in oldest if calls[0].result.done()]
-            calls = min(answered or oldest, key=lambda calls: calls[0].sent)
-            operation, key, version, begin, sent, result = calls.popleft()
+        def resume(caller: Caller, answer: Answer) -> None:
             try:
-                found = result.result()
-            except Exception as error:
-                if calls is writes:
-                    self._witness.unsure(key, version, sent, error)
-                self._failed(error)
+                method, arguments = caller.send(answer)
+            except StopIteration:
                 return
-            if calls is writes:
-                self._witness.wrote(key, version, sent)
-            else:
-                self.recorder.stale_reads += self._witness.saw(key, found, sent) < version
-                if operation is Operation.READ_MODIFY_WRITE:
-                    send(operation, key, begin, reading=False)
-                    return
-            self.recorder.succeeded(operation, (begin,), (clock(),))
+            try:
+                result = method.remote(*arguments)
+            except Exception as error:
+                result = self._refused(error)
+            (reads if method is self._get else writes).append((clock(), result, caller))
 
-        for operation, key in self._operations():
-            while len(reads) + len(writes) >= self._load.width:
-                take()
-            send(operation, key, 0.0, reading=operation in READS)
-        while reads or writes:
-            take()
+        drawn = self._operations()
+        for _ in range(self._load.width):
+            resume(self._each_operation(drawn), None)
+        while under_way := [calls for calls in (reads, writes) if calls]:
+            answered = [calls for calls in under_way if calls[0][1].done()]
+            _, result, caller = min(answered or under_way, key=lambda calls: calls[0][0]).popleft()
+            try:
+                answer: Answer = result.result(), None
+            except Exception as error:
+                answer = None, error
+            resume(caller, answer)
 
     # --- batches ------------------------------------------------------------------------------------------------------
 
     def _put_batches(self) -> None:
         handle, is_one_command = self._run.handle, self._load.style is Style.MANY
         for puts in self._sets:
-            count, begin, failed = len(puts.names), clock(), dict[int, Exception]()
+            count, begin = len(puts.names), clock()
             try:
                 if is_one_command:
                     handle.put_many(dict(zip(puts.names, puts.values, strict=True)))
@@ -370,6 +331,6 @@ class Writer:
                             put(name, value)
                     _ = batch.results  # raises the error of a put that failed
             except Exception as error:
-                failed = dict.fromkeys(range(count), error)
+                puts.failed = dict.fromkeys(range(count), error)
                 self._run.over |= isinstance(error, ClientClosed)
-            self._keep(puts.ended(array("d", [begin]) * count, array("d", [clock()]) * count, failed))
+            self._end(puts, array("d", [begin]) * count, array("d", [clock()]) * count)

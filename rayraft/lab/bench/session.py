@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import ray
 from rich.console import Console
@@ -23,11 +23,9 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.operate.actors import gather
 from rayraft.ray.placement import Place
 from rayraft.ray.session import ray_session
-from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.starting import start
 
-T = TypeVar("T")
 ELSEWHERE_SECONDS: Final = 60.0  # for a function on another machine, which may be down
 
 
@@ -47,9 +45,8 @@ def bench_session(address: str | None, stage: Stage | None = None) -> Iterator[C
             log.addHandler(logging.lastResort)
             stack.callback(log.removeHandler, logging.lastResort)
         title = "Connecting to Ray" if address else "Starting Ray"
-        with contextlib.nullcontext() if ray.is_initialized() else stage.phase(title):
-            stack.enter_context(ray_session(address))
-        yield stage.console
+        with ray_session(address) if ray.is_initialized() else stage.starting(title, ray_session(address)):
+            yield stage.console
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,22 +73,18 @@ def _delete_elsewhere(path: str) -> None:
     """Delete a directory on all other machines: a node that is down cannot say where it has lived."""
     nodes, here = ray.nodes() if ray.is_initialized() else [], os.uname().nodename
     others = {node["NodeManagerAddress"] for node in nodes if node["Alive"] and node["NodeManagerHostname"] != here}
-    delete = ray.remote(num_cpus=0)(lambda: shutil.rmtree(path, ignore_errors=True))
-    tasks = {address: delete.options(**Place("", address).options()).remote() for address in others}
+    tasks = {address: task_at(Place("", address), shutil.rmtree, path, ignore_errors=True) for address in others}
     for address, error in gather(tasks, ELSEWHERE_SECONDS).items():
         if error is not None:
             logging.getLogger("rayraft").warning("%s may be left on %s: delete it there (%s)", path, address, error)
 
 
 @contextlib.contextmanager
-def store(disks: Disks, *, nodes: int, settings: Settings | None = None, machine: type = KeyValue) -> Iterator[Handle]:
-    """Start a new replicated `KeyValue`, or another ``machine``.
-
-    Shut it down at the end, and delete its data unless that is to be kept.
-    """
+def store(disks: Disks, cls: type = KeyValue, **options: Any) -> Iterator[Handle]:
+    """Start a new group with options of `start`. Shut it down at the end, and delete its data unless that is kept."""
     with disks.directory() as directory:
         name = f"bench-{secrets.token_hex(4)}"
-        handle = start(machine, name=name, nodes=nodes, data_dir=directory, settings=settings, allow_colocated=True)
+        handle = start(cls, name=name, data_dir=directory, **{"allow_colocated": True, **options})
         try:
             yield handle
         finally:
@@ -115,11 +108,14 @@ def reports_of(handle: Handle) -> list[NodeReport]:
     return [report for report in handle.cluster.reports().values() if isinstance(report, NodeReport)]
 
 
-def on_machine_of(report: NodeReport, function: Callable[..., T], *arguments: Any) -> T:
+def task_at(place: Place, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+    """Call ``function`` in a Ray task on one machine, and return the reference of its result."""
+    # A Ray task must be a Python function, and built-in ones such as `os.kill` are not.
+    return ray.remote(num_cpus=0, **place.options())(lambda: function(*arguments, **named)).remote()
+
+
+def on_host_of(report: NodeReport, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call ``function`` on the machine of the node and return its result. On other machines it runs as a Ray task."""
     if report.host == os.uname().nodename:
         return function(*arguments)
-    # A Ray task must be a Python function, and built-in ones such as `os.kill` are not.
-    task = ray.remote(num_cpus=0)(lambda: function(*arguments)).options(**report.home.options())
-    found: T = ray.get(task.remote(), timeout=ELSEWHERE_SECONDS)
-    return found
+    return ray.get(task_at(report.home, function, *arguments), timeout=ELSEWHERE_SECONDS)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
@@ -14,7 +13,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.figures import machines
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.report import Report
-from rayraft.lab.bench.sections import SECTIONS, Kept, Measure, Plan
+from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
 
 DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
 ALL: Final = "all"
@@ -36,15 +35,15 @@ def run(
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
     report, stage = report or Report.of(plan), stage or Stage(console)
     report.surroundings["machines"] = machines()
-    found = table("rayraft bench", "", "")
-    found.show_header = False
-    found.columns[1].justify = "left"
+    heading = table("rayraft bench", "", "")
+    heading.show_header = False
+    heading.columns[1].justify = "left"
     for row in report.heading():
-        found.add_row(*row)
-    console.print(found)
+        heading.add_row(*row)
+    console.print(heading)
     for warning in report.warnings():
         console.print(f"[yellow]{warning}[/]")
-    with contextlib.closing(plan.kept or Kept()):
+    try:
         for repeat, name in _course([*chosen], repeats, stage):
             try:
                 results = chosen[name](plan, stage)
@@ -53,6 +52,8 @@ def run(
                 raise
             report.add(repeat, name, results)
             console.print(results.table())
+    finally:
+        plan.release()
     if repeats > 1:
         console.print(report.medians())
     return report
@@ -66,8 +67,8 @@ def _course(names: list[str], repeats: int, stage: Stage) -> Iterator[tuple[int,
         repeat, name = step // len(names), names[step % len(names)]
         if total > 1:
             usual = sum(took.values()) / len(took) if took else 0.0
-            left = sum(took.get(names[later % len(names)], usual) for later in range(step, total))
-            rest = f", about {format_duration(round(left))} left" if took else ""
+            remaining = sum(took.get(names[later % len(names)], usual) for later in range(step, total))
+            rest = f", about {format_duration(round(remaining))} left" if took else ""
             which = f" (repeat {repeat + 1} of {repeats})" if repeats > 1 else ""
             stage.say(f"[dim][{step + 1}/{total}] {name}{which}{rest}[/]")
         begin = time.monotonic()

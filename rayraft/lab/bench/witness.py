@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import random
 import struct
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Any, Final
 
 from rayraft.errors import BadConfiguration, CommandTimeout, Overloaded
+from rayraft.lab.bench.loops import pipelined
 from rayraft.lab.bench.stats import clock
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.lab.history import History, Kind, Limits, Operation, Report, Verdict, check
@@ -113,57 +112,41 @@ class Witness:
 
     # --- many keys at once --------------------------------------------------------------------------------------------
 
-    def put_many(self, handle: Any, keys: list[int]) -> Callable[[], None]:
+    def put_many(self, handle: Any, keys: Sequence[int]) -> Callable[[], None]:
         """Send a new version of each key in one command. Return what waits for the answer, and notes it."""
         made = {key: self.next_value(key) for key in keys}
         begin = clock()
         result = handle.put_many.remote({key_name(key): value for key, (_, value) in made.items()})
 
-        def answered() -> None:
+        def wait() -> None:
             result.result()
             for key, (version, _) in made.items():
                 self.wrote(key, version, begin)
 
-        return answered
+        return wait
 
     def load(self, handle: Any, records: int, on_progress: Callable[[int], None] = lambda keys: None) -> None:
         """Write the first version of every record, many in one command: the load phase of YCSB."""
-        self._in_chunks(range(records), lambda keys: self.put_many(handle, keys), on_progress)
+        sent = (self.put_many(handle, keys) for keys in self._chunks(range(records), on_progress))
+        for wait in pipelined(sent, CHUNKS_IN_FLIGHT):
+            wait()
 
     def verify(self, handle: Any, on_progress: Callable[[int], None] = lambda keys: None) -> Verification:
         """Read and check every key that was ever written, and check the history. Nobody may write meanwhile."""
-        found = Verification(len(self._issued))
-
-        def read(keys: list[int]) -> Callable[[], None]:
-            begin, result = clock(), handle.get_many.remote([key_name(key) for key in keys])
-
-            def answered() -> None:
-                values = result.result()
-                for key in keys:
-                    self._check(found, key, values.get(key_name(key)), begin)
-
-            return answered
-
-        self._in_chunks(self._issued, read, on_progress)
+        found, chunks = Verification(len(self._issued)), self._chunks([*self._issued], on_progress)
+        sent = ((keys, clock(), handle.get_many.remote([*map(key_name, keys)])) for keys in chunks)
+        for keys, begin, result in pipelined(sent, CHUNKS_IN_FLIGHT):
+            values = result.result()
+            for key in keys:
+                self._check(found, key, values.get(key_name(key)), begin)
         found.history = self.check_history()
         return found
 
-    def _in_chunks(
-        self, keys: Iterable[int], send: Callable[[list[int]], Callable[[], None]], on_progress: Callable[[int], None]
-    ) -> None:
-        """Send chunks of the keys, a few at a time, and take the answers in order."""
-        rest, flight, done = iter(keys), deque[tuple[int, Callable[[], None]]](), 0
-        while True:
-            chunk = [*islice(rest, max(1, CHUNK_BYTES // self.value_size))]
-            if chunk:
-                flight.append((len(chunk), send(chunk)))
-            elif not flight:
-                return
-            if not chunk or len(flight) == CHUNKS_IN_FLIGHT:
-                count, answered = flight.popleft()
-                answered()
-                done += count
-                on_progress(done)
+    def _chunks(self, keys: Sequence[int], on_progress: Callable[[int], None]) -> Iterator[Sequence[int]]:
+        size = max(1, CHUNK_BYTES // self.value_size)
+        for start in range(0, len(keys), size):
+            on_progress(start)
+            yield keys[start : start + size]
 
     def _check(self, found: Verification, key: int, read: bytes | None, begin: float) -> None:
         version, acknowledged = self.saw(key, read, begin), self.acknowledged(key)

@@ -9,10 +9,8 @@ import (
 	"encoding/json"
 	"flag"
 	"fmt"
-	"math"
 	"math/rand"
 	"os"
-	"sort"
 	"strings"
 	"sync"
 	"time"
@@ -20,33 +18,22 @@ import (
 	"go.etcd.io/etcd/clientv3"
 )
 
+const connections = 8
+
 type result struct {
-	Operations int          `json:"operations"` // single puts, not transactions
-	Seconds    float64      `json:"seconds"`
-	Errors     int          `json:"errors"`
-	Error      string       `json:"error"`
-	Mean       float64      `json:"mean"`
-	Quantiles  [][2]float64 `json:"quantiles"` // (seconds, per cent that took no longer)
-}
-
-var quantiles = []float64{0, 1, 5, 10, 20, 30, 40, 50, 60, 70, 80, 90, 95, 98, 99, 99.5, 99.9, 99.99, 100}
-
-type worker struct {
-	latencies []float64 // of each put or transaction
-	errors    int
-	err       error
+	Seconds   float64   `json:"seconds"`
+	Errors    int       `json:"errors"`    // single puts, not transactions
+	Latencies []float64 `json:"latencies"` // of each put or transaction that succeeded
 }
 
 func main() {
 	endpoints := flag.String("endpoints", "127.0.0.1:2379", "addresses of the members, separated by commas")
 	clients := flag.Int("clients", 1, "goroutines, each with one put or transaction at a time")
-	connections := flag.Int("connections", 8, "number of gRPC connections")
 	batch := flag.Int("batch", 1, "puts in a transaction")
 	reads := flag.Bool("reads", false, "read instead of putting")
 	size := flag.Int("value-size", 256, "bytes of a value")
 	records := flag.Int("records", 10000, "number of keys")
 	seconds := flag.Float64("seconds", 1, "duration in seconds")
-	seed := flag.Int64("seed", 0, "seed of keys and values")
 	flag.Parse()
 	if *batch > *records {
 		fmt.Fprintf(os.Stderr, "%d puts in a transaction need as many keys, not %d\n", *batch, *records)
@@ -54,7 +41,7 @@ func main() {
 	}
 
 	var shared []*clientv3.Client
-	for i := 0; i < *connections && i < *clients; i++ {
+	for i := 0; i < connections && i < *clients; i++ {
 		client, err := clientv3.New(clientv3.Config{
 			Endpoints: strings.Split(*endpoints, ","), DialTimeout: 10 * time.Second,
 		})
@@ -74,7 +61,7 @@ func main() {
 		}
 	}
 
-	workers := make([]worker, *clients)
+	workers := make([]result, *clients)
 	var all sync.WaitGroup
 	begin := time.Now()
 	end := begin.Add(time.Duration(*seconds * float64(time.Second)))
@@ -82,18 +69,22 @@ func main() {
 		all.Add(1)
 		go func(i int) {
 			defer all.Done()
-			dice := rand.New(rand.NewSource(*seed*1000003 + int64(i)))
+			dice := rand.New(rand.NewSource(int64(i)))
 			workers[i].run(shared[i%len(shared)], dice, *batch, *size, *records, *reads, end)
 		}(i)
 	}
 	all.Wait()
-	found := summary(workers, *batch, time.Since(begin).Seconds())
+	found := result{Seconds: time.Since(begin).Seconds(), Latencies: []float64{}}
+	for _, w := range workers {
+		found.Errors += w.Errors
+		found.Latencies = append(found.Latencies, w.Latencies...)
+	}
 	if err := json.NewEncoder(os.Stdout).Encode(found); err != nil {
 		os.Exit(1)
 	}
 }
 
-func (w *worker) run(client *clientv3.Client, dice *rand.Rand, batch, size, records int, reads bool, end time.Time) {
+func (w *result) run(client *clientv3.Client, dice *rand.Rand, batch, size, records int, reads bool, end time.Time) {
 	value := make([]byte, size)
 	for time.Now().Before(end) {
 		puts := make([]clientv3.Op, 0, batch)
@@ -122,40 +113,9 @@ func (w *worker) run(client *clientv3.Client, dice *rand.Rand, batch, size, reco
 		took := time.Since(sent).Seconds()
 		cancel()
 		if err != nil {
-			w.errors += batch
-			w.err = err
+			w.Errors += batch
 			continue
 		}
-		w.latencies = append(w.latencies, took)
+		w.Latencies = append(w.Latencies, took)
 	}
-}
-
-func summary(workers []worker, batch int, seconds float64) result {
-	found := result{Seconds: seconds}
-	var all []float64
-	for _, w := range workers {
-		all = append(all, w.latencies...)
-		found.Errors += w.errors
-		if w.err != nil {
-			found.Error = w.err.Error()
-		}
-	}
-	sort.Float64s(all)
-	found.Operations = len(all) * batch
-	if len(all) == 0 {
-		return found
-	}
-	sum := 0.0
-	for _, latency := range all {
-		sum += latency
-	}
-	found.Mean = sum / float64(len(all))
-	for _, q := range quantiles {
-		rank := int(math.Ceil(q * float64(len(all)) / 100))
-		if rank < 1 {
-			rank = 1
-		}
-		found.Quantiles = append(found.Quantiles, [2]float64{all[rank-1], q})
-	}
-	return found
 }

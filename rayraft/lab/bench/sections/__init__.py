@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections.anatomy import anatomy
@@ -16,7 +17,6 @@ from rayraft.lab.bench.sections.coordination import coordination
 from rayraft.lab.bench.sections.failures import kills, recovery, snapshots
 from rayraft.lab.bench.sections.latency import offered, reads, sequential
 from rayraft.lab.bench.sections.memory import idle, memory, writes
-from rayraft.lab.bench.sections.plan import Kept, Plan
 from rayraft.lab.bench.sections.processes import processes
 from rayraft.lab.bench.sections.spread import reshard, shards
 from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes, workload
@@ -31,4 +31,4 @@ SECTIONS: Final[dict[str, Measure]] = {
     )
 }  # fmt: skip
 
-__all__ = ["SECTIONS", "Kept", "Measure", "Plan"]
+__all__ = ["SECTIONS", "Measure", "Plan"]

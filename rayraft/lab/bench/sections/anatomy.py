@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
-from typing import Any, Final
+from typing import Final
 
 from rayraft.client.trace import STEPS, Trace
-from rayraft.lab.bench import floor
 from rayraft.lab.bench.figures import Figure, Latency, part, seconds
 from rayraft.lab.bench.load import Style
-from rayraft.lab.bench.peers import Shape, start_peers
+from rayraft.lab.bench.loops import interleave
+from rayraft.lab.bench.peers import Shape, peers_beside
+from rayraft.lab.bench.plan import Plan, Target
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_beside
-from rayraft.lab.bench.sections.plan import Plan, Target
 from rayraft.lab.bench.stats import clock
 from rayraft.machine.steps import OF_FOLLOWER
 
-# Which traces stand for a percentile, by their places among all in order of time. One alone would say little.
+# Which traces stand for a percentile, by their ranks among all in order of time. One alone would say little.
 AROUND: Final = {"p50": (0.4, 0.6), "p99": (0.98, 1.0)}
 BLOCKS: Final = 10  # of traced and untraced puts in a turn
 
@@ -41,8 +40,8 @@ class Cut:
 def cuts(traces: Sequence[Trace]) -> dict[str, Cut]:
     """Return the average steps around each percentile."""
     found, ordered = {}, sorted(traces, key=lambda trace: trace.total)
-    for percentile, places in AROUND.items():
-        low, high = (round(place * len(traces)) for place in places)
+    for percentile, ranks in AROUND.items():
+        low, high = (round(rank * len(traces)) for rank in ranks)
         among = ordered[min(low, len(traces) - 1) : max(high, low + 1)]
         followers = [trace.follower for trace in among if trace.follower is not None]
         found[percentile] = Cut(
@@ -54,27 +53,21 @@ def cuts(traces: Sequence[Trace]) -> dict[str, Cut]:
 
 def anatomy(plan: Plan, stage: Stage) -> Results:
     """The steps of a put, and where its time goes."""
-    size, value, turns = plan.put_bytes, bytes(plan.put_bytes), max(1, plan.turns)
+    size, value, turns = plan.put_bytes, bytes(plan.put_bytes), plan.turns
     alone, plain, theirs = list[Trace](), list[Latency](), list[Latency]()
-    with contextlib.ExitStack() as stack:
-        target = stack.enter_context(plan.shared_group(stage, size))
-        left_out = {} if plan.settings.fsync else {"etcd": "it always syncs"}
-        peers = start_peers(stack, stage, plan.disks, target.handle, left_out, ("etcd",))
+    wanted = ["etcd"] if plan.settings.fsync else []
+    with plan.shared_group(stage) as target, peers_beside(target.handle, plan.disks, stage, *wanted) as (peers, why):
         traced = target.handle.options(trace=alone.append)
         calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
-        per_block = max(1, plan.sequential // (turns * BLOCKS))
-        with stage.phase("One put at a time", turns) as phase:
-            for turn in range(turns):
-                plain.append(floor.interleave(calls, blocks=BLOCKS, per_block=per_block, on_block=lambda _: None)[1])
-                for peer in peers:
-                    theirs.append(peer.put(Shape(1), size, target.records, plan.seconds / turns).latency)
-                phase.advance(turn + 1)
+        for _ in stage.track("One put at a time", range(turns)):
+            plain.append(interleave(calls, plan.sequential // turns, BLOCKS)[1])
+            theirs += [peer.put(Shape(1), size, target.records, plan.seconds / turns).latency for peer in peers]
         with stage.phase(f"One of {plan.callers} puts at a time"):
             busy = _among_many(plan, target, value)
-        etcd = Latency.median(theirs) if theirs else None
-        found = {"alone": cuts(alone), "busy": cuts(busy)}
         intact = target.verify().intact
-    return of_cuts(size, plan.callers, found, Latency.median(plain), etcd, left_out.get("etcd", ""), intact)
+    etcd, left_out = (Latency.median(theirs), "") if theirs else (None, why.get("etcd", "it always syncs"))
+    found = {"alone": cuts(alone), "busy": cuts(busy)}
+    return of_cuts(size, plan.callers, found, Latency.median(plain), etcd, left_out, intact)
 
 
 def of_cuts(
@@ -96,7 +89,7 @@ def of_cuts(
                 cells[percentile] = seconds(f"{name}.{percentile}.{step}", cut.steps[step])
                 cells[f"share of {percentile}"] = part(cut.steps[step] / cut.total)
             rows.append(Row(f"  {step}", cells))
-        rows.append(Row("  in all", {place: seconds(f"{name}.{place}", cut.total) for place, cut in cuts.items()}))
+        rows.append(Row("  in all", {at: seconds(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
         for step in OF_FOLLOWER if all(cut.follower for cut in cuts.values()) else ():
             times = {percentile: seconds("", cut.follower[step]) for percentile, cut in cuts.items()}
             rows.append(Row(f"  meanwhile a follower: {step}", times))
@@ -105,8 +98,7 @@ def of_cuts(
     else:
         rows.append(Row(f"etcd is not measured: {left_out}"))
     rows.append(Row("rayraft, puts that are not traced", untraced.ends("untraced")))
-    details: dict[str, Any] = {"value_size": size, "callers": callers, **found, "untraced": untraced, "etcd": etcd}
-    details |= {"left_out": left_out, "intact": intact}
+    details = dict(value_size=size, callers=callers, **found, untraced=untraced, etcd=etcd, left_out=left_out)
     notes = [f"{step}: {what}" for step, what in STEPS.items()]
     return Results(f"The steps of a put of {size} bytes", rows, notes, details=details, intact=intact)
 

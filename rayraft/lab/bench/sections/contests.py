@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from statistics import median
 from typing import Final
 
 from rayraft.lab.bench.figures import Figure, Latency, amount, cost, rate, share
 from rayraft.lab.bench.load import Load, Style
+from rayraft.lab.bench.loops import Calls
 from rayraft.lab.bench.peer_processes import MEMBERS
-from rayraft.lab.bench.peers import Outcome, Peer, Shape, start_peers
+from rayraft.lab.bench.peers import Peer, Shape, peers_beside
+from rayraft.lab.bench.plan import Plan, Target
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
-from rayraft.lab.bench.sections.plan import Plan, Target
 from rayraft.lab.bench.session import reports_of
 from rayraft.lab.bench.ycsb import PUT, WORKLOADS
 
 OURS: Final = "rayraft"
-COMMANDS: Final = (
-    "rayraft, by commands"  # each put is a command with its own answer, which a transaction does not offer
-)
+# Each put is a command with its own answer, which a transaction does not offer.
+COMMANDS: Final = "rayraft, by commands"
 # How long a turn is, with one call at a time and with many. All systems are up, and wait while another is measured. A
 # machine's speed changes within minutes: longer turns would compare different machines.
 ALONE_SECONDS: Final = 0.3
@@ -68,24 +68,23 @@ class Entrant:
     p99s: list[float] = field(default_factory=list)
 
     @classmethod
-    def of(cls, contest: str, system: str, shape: Shape, turns: Sequence[Outcome]) -> Entrant:
-        latencies, errors = [turn.latency for turn in turns], sum(turn.errors for turn in turns)
+    def of(cls, contest: str, system: str, shape: Shape, turns: Sequence[Calls]) -> Entrant:
+        latencies, errors = [turn.latency for turn in turns], sum(turn.failed for turn in turns)
         p50s, p99s = [latency.p50 for latency in latencies], [latency.p99 for latency in latencies]
         rates = [turn.rate for turn in turns]
         return cls(contest, system, str(shape), rates, Latency.median(latencies), errors, p50s, p99s)
 
     def against(self, other: Entrant, name: str) -> dict[str, Figure | str]:
         """Return the medians of the ratios to another system, each of two turns that followed one another."""
-        found: dict[str, Figure | str] = {}
+        cells: dict[str, Figure | str] = {}
         for column, figure, ours, theirs in (
-            ("median", share(name, 0), self.rates, other.rates),
-            ("p50", cost(f"{name}_p50", 0), self.p50s, other.p50s),
-            ("p99", cost(f"{name}_p99", 0), self.p99s, other.p99s),
+            ("median", partial(share, name), self.rates, other.rates),
+            ("p50", partial(cost, f"{name}_p50"), self.p50s, other.p50s),
+            ("p99", partial(cost, f"{name}_p99"), self.p99s, other.p99s),
         ):
-            ratios = [mine / their for mine, their in zip(ours, theirs, strict=True) if mine and their > 0]
-            if ratios:
-                found[column] = replace(figure, value=median(ratios))
-        return found
+            if ratios := [mine / their for mine, their in zip(ours, theirs, strict=True) if mine and their > 0]:
+                cells[column] = figure(median(ratios))
+        return cells
 
 
 def peers(plan: Plan, stage: Stage) -> Results:
@@ -93,31 +92,45 @@ def peers(plan: Plan, stage: Stage) -> Results:
 
     Each has three members that sync to disk, whatever the plan says.
     """
-    plan = replace(plan, nodes=MEMBERS, settings=replace(plan.settings, fsync=True))
-    left_out, size, entrants = dict[str, str](), plan.put_bytes, list[Entrant]()
-    # Enough, since a transaction can put a key only once and each writer has its own keys.
-    records, wanted = plan.peer_records, contests(plan)
-    with contextlib.ExitStack() as stack:
-        target = stack.enter_context(plan.shared_group(stage, size, records=records))
-        ours = [Ours(OURS, Style.MANY, target), Ours(COMMANDS, Style.PACKED, target)]
-        systems: list[Peer] = [*ours, *start_peers(stack, stage, plan.disks, target.handle, left_out)]
+    plan = replace(plan, nodes=MEMBERS).with_settings(fsync=True)
+    size, wanted, entrants, done = plan.put_bytes, contests(plan), list[Entrant](), 0
+    with (
+        plan.shared_group(stage, plan.peer_records) as target,
+        peers_beside(target.handle, plan.disks, stage, "etcd", "PySyncObj") as (others, left_out),
+    ):
+        systems = [
+            Peer(OURS, "this", [], partial(_put, target, Style.MANY)),
+            Peer(COMMANDS, "this", [], partial(_put, target, Style.PACKED)),
+            *others,
+        ]
         with stage.phase("In turns", len(wanted)) as phase:
-            done = 0
-            for place, (contest, shapes) in enumerate(wanted.items()):
+            for number, (contest, shapes) in enumerate(wanted.items()):
                 each = ALONE_SECONDS if shapes[OURS].clients == 1 else MANY_SECONDS
-                turns, outcomes = max(plan.turns, round(plan.seconds / each)), dict[str, list[Outcome]]()
+                turns, outcomes = max(plan.turns, round(plan.seconds / each)), dict[str, list[Calls]]()
                 for turn in range(1, turns + 1):
                     for system in systems:
                         if (shape := shapes.get(system.name)) is not None:
-                            outcome = system.put(shape, size, records, plan.seconds / turns)
+                            outcome = system.put(shape, size, target.records, plan.seconds / turns)
                             outcomes.setdefault(system.name, []).append(outcome)
-                            done += outcome.operations
-                    phase.advance(place + turn / turns, done)
+                            done += outcome.latency.count
+                    phase.advance(number + turn / turns, done)
                 entrants += [Entrant.of(contest, name, shapes[name], found) for name, found in outcomes.items()]
         intact, machines = target.verify().intact, len({report.host for report in reports_of(target.handle)})
     versions = {system.name: system.version for system in systems if system.name != COMMANDS}
     commands = [line for system in systems for line in system.commands]
     return of_entrants(size, entrants, versions, left_out, machines, commands=commands, intact=intact)
+
+
+def _put(target: Target, together: Style, shape: Shape, _: int, records: int, seconds: float) -> Calls:
+    """Put a load on rayraft as on a peer: batches in the style ``together``, from one thread, or from coroutines."""
+    style = together if shape.batch > 1 else Style.PIPELINED
+    if shape.awaited:
+        style = Style.AWAITED
+    elif shape == Shape(1):
+        style = Style.CLOSED
+    load = Load(WORKLOADS["C"] if shape.reads else PUT, records, style, shape.clients, shape.batch, seconds)
+    result = run_load(target.handle, load, target.witness)
+    return Calls.of(result.latencies(), result.seconds, result.recorder.errors)
 
 
 def of_entrants(
@@ -148,34 +161,13 @@ def of_entrants(
     best = {system: max([median(one.rates) for one in entrants if one.system == system] or [0]) for system in versions}
     for system, theirs in best.items():
         if system != OURS and theirs:  # 0 if everything failed
-            rows.append(
-                Row(f"rayraft's best / {system}'s", {"median": share(f"best_of_{system}", best[OURS] / theirs)})
-            )
+            ratio = share(f"best_of_{system}", best[OURS] / theirs)
+            rows.append(Row(f"rayraft's best / {system}'s", {"median": ratio}))
     rows += [Row(f"{system} is not measured: {why}") for system, why in left_out.items()]
     where = "on this machine"
     if machines > 1:
         where = f"on {machines} machines" + (" (the peers on this one)" if machines < MEMBERS else "")
     title = f"Puts (or reads) of {size} bytes, three members each {where}, in turns"
     details = {"value_size": size, "entrants": entrants, "versions": versions, "commands": commands}
-    details |= {"left_out": left_out, "intact": intact, "machines": machines}
+    details |= {"left_out": left_out, "machines": machines}
     return Results(title, rows, NOTES, details=details, intact=intact)
-
-
-class Ours:
-    """rayraft, with the interface of a peer: puts in batches, from one thread, or from coroutines."""
-
-    def __init__(self, name: str, together: Style, target: Target) -> None:
-        self.name, self._together, self._target = name, together, target
-        self.version = "this"
-        self.commands: list[str] = []
-
-    def put(self, shape: Shape, value_size: int, records: int, seconds: float) -> Outcome:
-        style = self._together if shape.batch > 1 else Style.PIPELINED
-        if shape.awaited:
-            style = Style.AWAITED
-        elif shape == Shape(1):
-            style = Style.CLOSED
-        load = Load(WORKLOADS["C"] if shape.reads else PUT, records, style, shape.clients, shape.batch, seconds)
-        result = run_load(self._target.handle, load, self._target.witness)
-        errors = sum(result.recorder.errors.values())
-        return Outcome(result.operations, result.seconds, errors, Latency.of(result.latencies()))

@@ -20,17 +20,15 @@ from rayraft.client.handle import Handle
 from rayraft.client.watch import watch
 from rayraft.coordination.locks import Lock
 from rayraft.coordination.queues import Queue
-from rayraft.lab.bench import floor
 from rayraft.lab.bench.figures import Latency, cost, rate, seconds, share
-from rayraft.lab.bench.peers import NotInstalled
+from rayraft.lab.bench.loops import in_coroutines, interleave
+from rayraft.lab.bench.peer_processes import NotInstalled
+from rayraft.lab.bench.peers import kazoo_lock
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.sections import flows
-from rayraft.lab.bench.sections.own import call_together
-from rayraft.lab.bench.sections.plan import Plan
-from rayraft.lab.bench.session import store
 from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.zookeeper import kazoo_lock
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.keyvalue import KeyValue
@@ -48,16 +46,9 @@ WAIT_SECONDS: Final = 60.0
 
 def coordination(plan: Plan, stage: Stage) -> Results:
     """Locks, queues, watches and runs of functions, next to kazoo on ZooKeeper."""
-    plan.release()
-    with contextlib.ExitStack() as stack:
-        with stage.phase(f"Starting two groups of {plan.nodes} nodes"):
-            coord, kv = (
-                stack.enter_context(store(plan.disks, nodes=plan.nodes, settings=plan.settings, machine=machine))
-                for machine in (Coordinator, KeyValue)
-            )
+    with plan.start(stage, Coordinator) as coord, plan.start(stage) as kv:
         found = _alone(plan, stage, coord, kv)
-        with stage.phase("Killing holders of a lock", plan.kills) as phase:
-            found["kills"] = [_kill(coord, phase.advance, number) for number in range(1, plan.kills + 1)]
+        found["kills"] = [_kill(coord) for _ in stage.track("Killing holders of a lock", range(plan.kills))]
         with stage.phase("Handing a lock on"):
             turns = [[asyncio.run(_hand_on(coord, waiting)) for waiting in (FEW, MANY)] for _ in range(TURNS)]
             found["few"], found["many"] = (median(times) for times in zip(*turns, strict=True))
@@ -65,7 +56,7 @@ def coordination(plan: Plan, stage: Stage) -> Results:
             span, value, jobs, puts = plan.seconds / TURNS, bytes(plan.put_bytes), list[float](), list[float]()
             for _ in range(TURNS):
                 jobs.append(asyncio.run(_work_off(coord, span)))
-                puts.append(call_together(lambda number: kv.put.remote(f"key {number}", value), WORKERS, span).rate)
+                puts.append(in_coroutines(lambda number: kv.put.remote(f"key {number}", value), WORKERS, span).rate)
             found["jobs"], found["puts"] = median(jobs), median(puts)
         runs = flows.measure(coord, kv, value, plan.kills, stage)
     with stage.phase(f"Saving {NAMED:,} locks and keys"):
@@ -133,7 +124,7 @@ def _alone(plan: Plan, stage: Stage, coord: Handle, kv: Handle) -> dict[str, Any
     kv.put("watched", 0)
     changes.next(WAIT_SECONDS)
 
-    def take_lock() -> None:
+    def lock_and_unlock() -> None:
         with lock:
             pass
 
@@ -141,17 +132,14 @@ def _alone(plan: Plan, stage: Stage, coord: Handle, kv: Handle) -> dict[str, Any
         kv.put.remote("watched", value)
         changes.next(WAIT_SECONDS)
 
-    calls: dict[str, Any] = {"put": lambda: kv.put("alone", value), "lock": take_lock, "change": see_change}
-    per_block = max(1, plan.sequential // BLOCKS)
-    with contextlib.ExitStack() as stack:
-        directory = stack.enter_context(plan.disks.directory())
+    calls: dict[str, Any] = {"put": lambda: kv.put("alone", value), "lock": lock_and_unlock, "change": see_change}
+    with plan.disks.directory() as directory, contextlib.ExitStack() as stack:
         try:
-            with stage.phase("Starting ZooKeeper"):
-                calls["kazoo"], peer = stack.enter_context(kazoo_lock(directory))
+            calls["kazoo"], peer = stack.enter_context(stage.starting("Starting ZooKeeper", kazoo_lock(directory)))
         except NotInstalled as missing:
             peer = str(missing)
-        with stage.phase("One lock at a time, in turns", len(calls) * BLOCKS * per_block) as phase:
-            found = floor.interleave([*calls.values()], blocks=BLOCKS, per_block=per_block, on_block=phase.advance)
+        with stage.phase("One lock at a time, in turns", plan.sequential) as phase:
+            found = interleave([*calls.values()], plan.sequential, BLOCKS, phase)
     return {"kazoo": None, **dict(zip(calls, found, strict=True)), "peer": peer}
 
 
@@ -163,18 +151,18 @@ class Holder:
         return os.getpid()
 
 
-def _kill(coord: Handle, advance: Any, number: int) -> float:
+def _kill(coord: Handle) -> float:
     """Return the seconds from the kill of a lock's holder until this process has the lock."""
     lock = Lock(coord, "deadly")
     holder = ray.remote(num_cpus=0)(Holder).remote()
     pid = ray.get(holder.hold.remote(lock))
     taken: list[float] = []
 
-    def take() -> None:
+    def acquire() -> None:
         with lock:
             taken.append(clock())
 
-    thread = threading.Thread(target=take, daemon=True)
+    thread = threading.Thread(target=acquire, daemon=True)
     thread.start()
     while not lock.waiting():
         time.sleep(0.01)
@@ -185,7 +173,6 @@ def _kill(coord: Handle, advance: Any, number: int) -> float:
     else:
         ray.kill(holder)
     thread.join(WAIT_SECONDS)
-    advance(number)
     return taken[0] - begin
 
 

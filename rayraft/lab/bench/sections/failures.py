@@ -4,29 +4,28 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from statistics import fmean, linear_regression, median
 from typing import Any, Final
 
 import ray
 
 from rayraft.errors import NoQuorum
-from rayraft.lab.bench.faults import strike, wait_until_whole
+from rayraft.lab.bench.faults import kill_leader, wait_until_whole
 from rayraft.lab.bench.figures import cost, rate, seconds
 from rayraft.lab.bench.load import Style
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_beside
-from rayraft.lab.bench.sections.plan import Plan
 from rayraft.lab.bench.stats import clock, longest_gap, rates
 from rayraft.lab.bench.witness import Verification
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
 
 KILL_WINDOW_SECONDS: Final = 3.0  # the time without service counts until so long after a kill
 PICTURE_SECONDS: Final = 0.02  # length of one step in the picture
-NEVER: Final = 1 << 62
+ON_DEMAND: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}  # no snapshot unless it is asked for
 WAIT_SECONDS: Final = 600.0  # for a snapshot, or for a node to come back
 POLL_SECONDS: Final = 0.01
 CALLERS: Final = 8  # threads that keep the nodes busy while these save their states
@@ -59,7 +58,7 @@ class Kills:
             found = {"p50": seconds(figure, median(times)), "max": seconds(longest, max(times))}
             rows.append(Row(name, {**found, "each, ms": _each(times)}))
         lost = f"acknowledged writes lost: {verification.lost + verification.damaged} of {self.commands:,}"
-        details = {name: getattr(self, name) for name in self.__slots__} | {"verification": verification}
+        details = {**asdict(self), "verification": verification}
         title = f"Kills of the leader's process: {len(self.without_service)}"
         return Results(title, rows, (lost,), details=details, intact=verification.intact)
 
@@ -70,32 +69,27 @@ def kills(plan: Plan, stage: Stage) -> Results:
     One client writes all the time, one command after another.
     """
     found = Kills()
-    with plan.group(stage, plan.put_bytes) as target:
+    with plan.group(stage) as target:
         cluster = target.handle.cluster
         with stage.phase(f"Killing the leader ({plan.kills} x)", plan.kills) as phase:
             for count in range(plan.kills):
                 load = target.puts(Style.CLOSED, 1, seconds=KILL_WINDOW_SECONDS + 0.5, seed=count)
                 wait_until_whole(cluster)
                 result, kill = run_beside(
-                    target.handle, load, target.witness, lambda: strike(cluster), after=0.5, to_the_end=True
+                    target.handle, load, target.witness, lambda: kill_leader(cluster), after=0.5, to_the_end=True
                 )
                 times, end = result.recorder.times, result.origin + result.seconds
                 found.without_service.append(longest_gap(times, kill.at, max(kill.at, end))[0])
-                found.node_back.append((kill.back_at or clock()) - kill.at)
+                found.node_back.append(kill.back_after or clock() - kill.at)
                 found.commands += result.commands
                 found.timeline = rates(times, kill.at, PICTURE_SECONDS)
-                found.events = [(at - kill.at, event) for at, event in kill.events() if at < end]
+                found.events = [(after, event) for after, event in kill.events if kill.at + after < end]
                 phase.advance(count + 1, found.commands)
         wait_until_whole(cluster)
         return found.results(target.verify())
 
 
 # --- snapshots under load ---------------------------------------------------------------------------------------------
-
-
-def _without_snapshots(settings: Settings) -> Settings:
-    """Return settings with which nodes take snapshots only when they are told to."""
-    return replace(settings, snapshot_entries=NEVER, snapshot_bytes=NEVER)
 
 
 def _replicas(cluster: Cluster) -> dict[int, Any]:
@@ -129,9 +123,9 @@ def pauses_of(times: Sequence[float], asked: float, ended: float) -> tuple[float
 
 def snapshots(plan: Plan, stage: Stage) -> Results:
     """How long puts pause while the nodes save their state."""
-    keys, settings, calm = plan.snapshot_keys, _without_snapshots(plan.settings), plan.seconds / 2
+    keys, calm = plan.snapshot_keys, plan.seconds / 2
     took, pauses, per_second = list[float](), list[tuple[float, float]](), list[float]()
-    with plan.group(stage, plan.put_bytes, records=keys, settings=settings) as target:
+    with plan.with_settings(**ON_DEMAND).group(stage, keys) as target:
         cluster = target.handle.cluster
         for count in range(plan.snapshots):
             # Each caller has one command at a time: with many in one answer, pauses between answers would not show.
@@ -165,7 +159,7 @@ def of_snapshots(
         rows.append(Row("pause at a snapshot / before", {"longest": cost("pause_of_quiet", max(during) / max(before))}))
     rows.append(Row("commands meanwhile", {"longest": rate("rate", per_second)}))
     details = {"keys": keys, "value_size": size, "took": took, "pauses": during, "quiet_pauses": before}
-    details |= {"rate": per_second, "intact": intact}
+    details["rate"] = per_second
     return Results(f"Snapshots of {keys:,} keys under load: {len(took)}", rows, details=details, intact=intact)
 
 
@@ -184,7 +178,7 @@ class Comeback:
 def recovery(plan: Plan, stage: Stage) -> Results:
     """How fast a killed node is back, with more and more to replay."""
     points, written = list[Comeback](), 0
-    with plan.group(stage, plan.put_bytes, settings=_without_snapshots(plan.settings)) as target:
+    with plan.with_settings(**ON_DEMAND).group(stage) as target:
         for part in plan.recovery_parts:
             more = max(1, round(part * plan.recovery_commands) - written)
             batch = min(plan.batch, more)
@@ -198,16 +192,15 @@ def recovery(plan: Plan, stage: Stage) -> Results:
 
 def of_recovery(size: int, batch: int, points: Sequence[Comeback], intact: bool = True) -> Results:
     """Return the results. A replay is the slope of a line through all points, so opening the disk does not count."""
-    back, replay, last = "until it is back", "of these opening and replaying", len(points) - 1
-    rows = []
-    for place, point in enumerate(points):
-        found = {back: seconds("longest" if place == last else "", point.seconds), replay: seconds("", point.replay)}
-        rows.append(Row(f"{point.commands:,}", found))
+    rows, replay = [], "of these opening and replaying"
+    for point in points:
+        back = seconds("longest" if point is points[-1] else "", point.seconds)
+        rows.append(Row(f"{point.commands:,}", {"until it is back": back, replay: seconds("", point.replay)}))
     commands, times = [point.commands for point in points], [point.replay for point in points]
     if len({*commands}) > 1 and (slope := linear_regression(commands, times).slope) > 0:  # else there are too few
         rows.append(Row("replay", {replay: rate("replay", 1 / slope)}))
     title = f"A follower is killed and comes back (batches of {batch:,}, values of {size} bytes)"
-    details = {"value_size": size, "batch": batch, "points": points, "intact": intact}
+    details = {"value_size": size, "batch": batch, "points": points}
     return Results(title, rows, first="commands since the last snapshot", details=details, intact=intact)
 
 

@@ -45,10 +45,6 @@ def work(_: int) -> tuple[str, float]:
     return this_process(), time.time()
 
 
-def call_notes(count: int) -> list[float]:
-    return [note(number) for number in range(count)]
-
-
 def do_work() -> float:
     """Do steps until another process goes on. Return the seconds between the last step of one and the first of that."""
     steps = pairwise(work(number) for number in itertools.count())
@@ -69,13 +65,10 @@ class Contender:
 def measure(coord: Handle, kv: Handle, value: bytes, kills: int, stage: Stage) -> list[Row]:
     """Measure steps one after the other, kills of workers, and a long run that is started again."""
     per_turn, steps, puts = STEPS // TURNS, list[float](), list[float]()
-    with stage.phase(f"Doing {STEPS:,} steps of a run, in turns with puts", TURNS) as phase:
-        for turn in range(1, TURNS + 1):
-            steps.append(median(later - earlier for earlier, later in pairwise(_go_on(coord, turn * per_turn))))
-            puts.append(median(_timed(lambda: kv.put("alone", value)) for _ in range(per_turn // TURNS)))
-            phase.advance(turn)
-    with stage.phase("Killing workers of runs", kills) as phase:
-        gaps = [_kill(coord, number, phase.advance) for number in range(1, kills + 1)]
+    for turn in stage.track(f"Doing {STEPS:,} steps of a run, in turns with puts", range(1, TURNS + 1)):
+        steps.append(median(later - earlier for earlier, later in pairwise(_go_on(coord, turn * per_turn))))
+        puts.append(median(_timed(lambda: kv.put("alone", value)) for _ in range(per_turn // TURNS)))
+    gaps = [_kill(coord, f"deadly {number}") for number in stage.track("Killing workers of runs", range(kills))]
     begin = clock()
     again = _go_on(coord, STEPS + 1)[-1] - begin
     with stage.phase("Killing all workers that Ray keeps"):
@@ -109,20 +102,16 @@ def _go_on(coord: Handle, count: int) -> list[float]:
     try:
         run.result()
     except Enough as enough:
-        return [at for at in enough.times if at >= begin]
+        return [at for at in enough.args[0] if at >= begin]
     raise AssertionError("the run goes on")
 
 
 class Enough(Exception):
-    """Ends a run, so that it can go on later."""
-
-    def __init__(self, times: list[float]) -> None:
-        super().__init__(times)
-        self.times = times
+    """Ends a run, so that it can go on later. Its argument says when each step has run."""
 
 
 def _until(count: int) -> None:
-    raise Enough(call_notes(count))
+    raise Enough([note(number) for number in range(count)])
 
 
 def _timed(call: Any) -> float:
@@ -131,16 +120,13 @@ def _timed(call: Any) -> float:
     return clock() - begin
 
 
-def _kill(coord: Handle, number: int, advance: Any) -> float:
+def _kill(coord: Handle, name: str) -> float:
     """Return the seconds from the kill of a run's worker until this process, which waits, has done the next step."""
-    name = f"deadly {number}"
     worker = ray.remote(num_cpus=0, max_concurrency=2)(Contender).remote()
     worker.work.remote(coord, name)
     _wait_for_steps(run := Flow(coord, name, do_work))
     threading.Timer(0.1, worker.__ray_call__.remote, [die]).start()  # when this process waits
-    gap: float = run.result()
-    advance(number)
-    return gap
+    return float(run.result())
 
 
 def _wait_for_steps(run: Flow) -> None:
@@ -155,21 +141,17 @@ def _in_workers(coord: Handle, function: Any) -> list[Any]:
 def _restart(coord: Handle, number: int) -> float:
     """Return the seconds without a step when no worker is ready."""
     _wait_for_steps(run := Flow(coord, f"kept {number}", do_work).start())
-    while any(map(_has_failed, _in_workers(coord, id))):  # one is still being started
+    while any(call.future().exception() for call in _in_workers(coord, id)):  # one is still being started
         time.sleep(0.1)
     _in_workers(coord, die)
-    return run.result()  # type: ignore[no-any-return]
-
-
-def _has_failed(call: Any) -> bool:
-    return call.future().exception() is not None
+    return float(run.result())
 
 
 def _let_sleep(coord: Handle) -> tuple[int, int]:
     """Return how many threads the workers keep for runs that sleep, and how many entries the group logs meanwhile."""
     for number in range(SLEEPERS):
         Flow(coord, f"asleep {number}", sleep, days=3).start()
-    while any(told["state"] != "resting" for told in coord.runs("asleep", SLEEPERS).values()):
+    while any(run["state"] != "resting" for run in coord.runs("asleep", SLEEPERS).values()):
         time.sleep(0.1)
 
     def last_index() -> int:

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import cycle
 from typing import Any, Final
 
-from rayraft.client.handle import Handle
 from rayraft.console import format_rate
 from rayraft.lab.bench import floor
 from rayraft.lab.bench.figures import Figure, Latency, amount, cost, rate, share
 from rayraft.lab.bench.load import Load, Style
+from rayraft.lab.bench.loops import LATE, Call, flow, interleave, on_schedule
+from rayraft.lab.bench.plan import Plan, Target
 from rayraft.lab.bench.progress import Phase, Stage
 from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.schedule import Answered, Schedule
-from rayraft.lab.bench.sections.plan import Plan, Target
 from rayraft.lab.bench.stats import clock
 from rayraft.lab.bench.witness import Verification, version_of
 from rayraft.lab.bench.ycsb import WORKLOADS, Distribution, key_name
@@ -30,25 +30,19 @@ GET: Final = replace(WORKLOADS["C"], name="get", description="gets", distributio
 
 def sequential(plan: Plan, stage: Stage) -> Results:
     """One put or read at a time, next to its floors."""
-    value, title = bytes(plan.put_bytes), "One command at a time, in turns with the floors"
+    value = bytes(plan.put_bytes)
     with (
         plan.disks.directory() as directory,
-        plan.shared_group(stage, plan.put_bytes) as target,
+        plan.shared_group(stage) as target,
         floor.relay() as relay,
         floor.call() as call,
         floor.synced_writer(directory) as write,
         floor.pipe(directory, plan.nodes, threads=1, fsync=plan.settings.fsync) as pipe,
     ):
-        handle = target.handle
-        put, get = partial(handle.put, "sequential", value), partial(handle.get, "sequential")
+        put, get = partial(target.handle.put, "sequential", value), partial(target.handle.get, "sequential")
         floors = [partial(each, value) for each in (relay, call, write, pipe)]
-        return one_by_one(plan.put_bytes, _in_turns(plan, stage, title, [put, get, *floors]))
-
-
-def _in_turns(plan: Plan, stage: Stage, title: str, calls: Sequence[Callable[[], Any]]) -> list[Latency]:
-    per_block = max(1, plan.sequential // BLOCKS)
-    with stage.phase(title, len(calls) * BLOCKS * per_block) as phase:
-        return floor.interleave(calls, blocks=BLOCKS, per_block=per_block, on_block=phase.advance)
+        with stage.phase("One command at a time, in turns with the floors", plan.sequential) as phase:
+            return one_by_one(plan.put_bytes, interleave([put, get, *floors], plan.sequential, BLOCKS, phase))
 
 
 def one_by_one(value_size: int, found: Sequence[Latency]) -> Results:
@@ -93,10 +87,9 @@ class Step:
 def offered(plan: Plan, stage: Stage) -> Results:
     """Latency at chosen loads, up to more than the group can carry."""
     size, each = plan.put_bytes, plan.seconds / 2
-    with plan.group(stage, size) as target:
+    with plan.group(stage) as target:
         with floor.relay() as relay, stage.phase("Relays, as a floor", RELAYS) as phase:
-            call = partial(relay, bytes(size))
-            [relayed] = floor.interleave([call], blocks=1, per_block=RELAYS, on_block=phase.advance)
+            [relayed] = interleave([partial(relay, bytes(size))], RELAYS, 1, phase)
         top = target.run("Finding the highest rate", target.puts(Style.PIPELINED, plan.outstanding, seconds=each)).rate
         steps = []
         for part in sorted(plan.offered):
@@ -111,11 +104,11 @@ def by_schedule(size: int, top: float, relay: Latency, steps: Sequence[Step], ve
     The *knee* is where throughput / mean latency, the power (Kleinrock, 1979), is highest.
     """
     rows = []
-    for place, step in enumerate(steps):
-        ratio = cost("" if place else "lightest_of_relay.p50", step.latency.p50 / relay.p50)
+    for number, step in enumerate(steps):
+        ratio = cost("" if number else "lightest_of_relay.p50", step.latency.p50 / relay.p50)
         failed = amount(step.late + sum(step.errors.values()))  # in no latency
         cells = {"offered": rate("", step.offered), "carried": rate("", step.achieved)}
-        latency = step.latency.cells("" if place else "lightest")
+        latency = step.latency.cells("" if number else "lightest")
         rows.append(Row(f"{step.offered / top:.0%}", {**cells, **latency, "p50 / relay": ratio, "failed": failed}))
     knee = max(steps, key=lambda step: step.power)
     rows.append(Row("knee", {"carried": rate("knee", knee.achieved), **knee.latency.cells("knee")}))
@@ -135,26 +128,29 @@ def by_schedule(size: int, top: float, relay: Latency, steps: Sequence[Step], ve
 def _offer(target: Target, rate: float, seconds: float, phase: Phase) -> Step:
     put, witness = target.handle.put, target.witness
 
-    def send(dice: random.Random) -> tuple[Any, Answered]:
+    def send(dice: random.Random) -> Call:
         key = int(target.records * dice.random())
         version, value = witness.next_value(key)
         sent = clock()
-
-        def answered(error: Exception | None) -> None:
-            if error is None:
-                witness.wrote(key, version, sent)
-            else:
-                witness.unsure(key, version, sent, error)
-
         try:
-            return put.remote(key_name(key), value), answered
+            result = put.remote(key_name(key), value)
         except Exception as error:
-            answered(error)
+            witness.unsure(key, version, sent, error)
             raise
 
-    load = Schedule(send, rate, seconds, target.seed)
-    load.run(phase)
-    return Step(rate, load.achieved, Latency.of(load.latencies), load.late, dict(load.errors))
+        def wait() -> None:
+            try:
+                result.result()
+            except Exception as error:
+                witness.unsure(key, version, sent, error)
+                raise
+            witness.wrote(key, version, sent)
+
+        return wait
+
+    calls = on_schedule(send, rate, seconds, target.seed, phase)
+    late = calls.errors.pop(LATE, 0)
+    return Step(rate, calls.rate, calls.latency, late, calls.errors)
 
 
 # --- kinds of reads ---------------------------------------------------------------------------------------------------
@@ -173,22 +169,20 @@ class Kind:
 
 def reads(plan: Plan, stage: Stage) -> Results:
     """Each kind of read: linearizable, lease, follower, stale."""
-    size, each = plan.put_bytes, plan.seconds / 2
-    with plan.group(stage, size, settings=replace(plan.settings, max_clock_drift=CLOCK_DRIFT)) as target:
-        batch, handles = min(plan.batch, target.records), {kind: _reading(target, kind) for kind in plan.read_kinds}
-        with floor.call() as plain:
-            gets = [partial(handle.get, key_name(0)) for handle in handles.values()]
-            calls = [partial(plain, bytes(size)), *gets]
-            call, *ones = _in_turns(plan, stage, "One read at a time, in turns with plain calls", calls)
+    size, each, count = plan.put_bytes, plan.seconds / 2, plan.sequential
+    with plan.with_settings(max_clock_drift=CLOCK_DRIFT).group(stage) as target:
+        batch, readers = min(plan.batch, target.records), {kind: _reading(target, kind) for kind in plan.read_kinds}
+        gets = [partial(reader.handle.get, key_name(0)) for reader in readers.values()]
+        with floor.call() as plain, stage.phase("One read at a time, in turns with plain calls", count) as phase:
+            call, *ones = interleave([partial(plain, bytes(size)), *gets], count, BLOCKS, phase)
         puts = target.run("Puts in batches", target.puts(Style.PACKED, plan.in_flight, plan.batch, seconds=each)).rate
-        with floor.answers(plan.in_flight) as answers, stage.phase("Plain calls with large answers"):
-            answered = answers(batch * (size + len(key_name(0))), each) * batch
-        kinds = []
-        for one, (name, handle) in zip(ones, handles.items(), strict=True):
-            load = Load(GET, target.records, Style.PIPELINED, plan.outstanding, seconds=each, seed=plan.seed)
-            single = replace(target, handle=handle).run(f"{name} reads", load)
+        with stage.phase("Plain calls with large answers"):
+            answered = floor.answers(batch * (size + len(key_name(0))), plan.in_flight, each) * batch
+        kinds, load = [], Load(GET, target.records, Style.PIPELINED, plan.outstanding, seconds=each, seed=plan.seed)
+        for one, (name, reader) in zip(ones, readers.items(), strict=True):
+            single = reader.run(f"{name} reads", load)
             with stage.phase(f"{name} reads of {batch:,} keys in a query"):
-                packed, stale = _packed(replace(target, handle=handle), batch, plan.in_flight, each)
+                packed, stale = _packed(reader, batch, plan.in_flight, each)
             kinds.append(Kind(name, one, single.rate, packed, stale + single.recorder.stale_reads))
     return by_kind(size, batch, call, puts, answered, kinds)
 
@@ -219,8 +213,9 @@ def by_kind(size: int, batch: int, call: Latency, puts: float, answers: float, k
     return Results(f"Each kind of read, values of {size} bytes", rows, notes, details=details, intact=intact)
 
 
-def _reading(target: Target, kind: str) -> Handle:
-    return target.handle.options(read=kind, max_staleness_s=STALENESS_SECONDS if kind == "stale" else None)
+def _reading(target: Target, kind: str) -> Target:
+    staleness = STALENESS_SECONDS if kind == "stale" else None
+    return replace(target, handle=target.handle.options(read=kind, max_staleness_s=staleness))
 
 
 def _packed(target: Target, batch: int, in_flight: int, seconds: float) -> tuple[float, int]:
@@ -234,19 +229,19 @@ def _packed(target: Target, batch: int, in_flight: int, seconds: float) -> tuple
         keys = {key_name(key): target.witness.acknowledged(key) for key in dice.sample(range(target.records), batch)}
         questions.append(([*keys], keys, get_many([*keys])))
     stale = sum(_stale(newest, keys) for _, keys, newest in questions)
-    turns = iter(range(1 << 62))
+    turns = cycle(questions)
 
-    def send() -> tuple[int, Any]:
-        which = next(turns) % len(questions)
-        return which, get_many.remote(questions[which][0])
+    def send() -> tuple[dict[str, int], Any, Any]:
+        names, keys, newest = next(turns)
+        return keys, newest, get_many.remote(names)
 
-    def take(sent: tuple[int, Any]) -> None:
+    def wait(sent: tuple[dict[str, int], Any, Any]) -> None:
         nonlocal stale
-        _, keys, newest = questions[sent[0]]
-        if (values := sent[1].result()) != newest:
+        keys, newest, result = sent
+        if (values := result.result()) != newest:
             stale += _stale(values, keys)
 
-    return floor.flow(send, take, in_flight, seconds) * batch, stale
+    return flow(send, wait, in_flight, seconds) * batch, stale
 
 
 def _stale(values: dict[str, Any], versions: dict[str, int]) -> int:

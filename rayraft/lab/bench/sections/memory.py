@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
-from typing import Any, Final
+from typing import Final
 
 import ray
 
@@ -17,14 +17,14 @@ from rayraft.client.handle import Handle
 from rayraft.lab.bench.faults import wait_until_whole
 from rayraft.lab.bench.figures import amount, cost, part, rate, size
 from rayraft.lab.bench.load import Style
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.sections.plan import Plan
-from rayraft.lab.bench.sections.spread import store
-from rayraft.lab.bench.session import on_machine_of, reports_of
+from rayraft.lab.bench.sections.spread import SPREAD
+from rayraft.lab.bench.session import on_host_of, reports_of, task_at
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.ray.names import find_supervisor
-from rayraft.ray.placement import MACHINE_LABEL, Machine, machines_of
+from rayraft.ray.placement import MACHINE_LABEL, machines_of
 from rayraft.ray.spec import NodeReport
 
 STEPS: Final = 8
@@ -55,7 +55,7 @@ def memory(plan: Plan, stage: Stage) -> Results:
     """Memory and disk of the nodes as the commands go through."""
     each = max(1, plan.memory_commands // STEPS)
     batch = min(plan.batch, each)
-    with plan.group(stage, plan.put_bytes) as target:
+    with plan.group(stage) as target:
         samples = [Sample.of(target.handle, 0)]
         for step in range(1, STEPS + 1):
             load = target.puts(Style.PACKED, plan.in_flight, batch, operations=each, seed=step)
@@ -78,7 +78,7 @@ def of_samples(value_size: int, batch: int, samples: Sequence[Sample], intact: b
     middle, end = samples[len(samples) // 2].rss_bytes, samples[-1].rss_bytes
     growth = max(0, *(end[node] - middle[node] for node in end))
     rows.append(Row("growth in the second half", {"highest": size("growth", growth)}))
-    details = {"value_size": value_size, "batch": batch, "samples": samples, "intact": intact}
+    details = {"value_size": value_size, "batch": batch, "samples": samples}
     title = "Memory and disk as the commands go through"
     return Results(title, rows, first="commands", details=details, intact=intact)
 
@@ -92,7 +92,7 @@ def writes(plan: Plan, stage: Stage) -> Results:
     The kernel counts them for each process: log, tables, compaction and snapshots, whatever reached the disk.
     """
     payload, rows, found = plan.put_bytes + len(key_name(0)), [], []
-    with plan.group(stage, plan.put_bytes) as target:
+    with plan.group(stage) as target:
         for shape, style, width in (
             ("sequential", Style.CLOSED, 1),
             ("single", Style.PIPELINED, plan.outstanding),
@@ -112,21 +112,25 @@ def writes(plan: Plan, stage: Stage) -> Results:
             found.append({"shape": shape, "commands": result.commands, "rate": result.rate, "node_bytes": mean,
                           "amplification": amplification.value})  # fmt: skip
         intact = target.verify().intact
-    details = {"value_size": plan.put_bytes, "payload": payload, "rows": found, "intact": intact}
+    details = {"value_size": plan.put_bytes, "payload": payload, "rows": found}
     return Results(f"Bytes written by each node for a put of {payload} bytes", rows, details=details, intact=intact)
 
 
 def _written(handle: Handle) -> dict[int, int]:
     """Return how many bytes each node's process has written to its disk, as its machine's kernel counts them."""
-    found = {report.node_id: on_machine_of(report, _written_by, report.pid) for report in reports_of(handle)}
+    found = {report.node_id: on_host_of(report, _written_by, report.pid) for report in reports_of(handle)}
     return {node: count for node, count in found.items() if count is not None}
 
 
 def _written_by(pid: int) -> int | None:
     with contextlib.suppress(OSError):
-        lines = Path(f"/proc/{pid}/io").read_text().splitlines()
-        return next(int(line.split()[1]) for line in lines if line.startswith("write_bytes:"))
+        return _counter(pid, "io", "write_bytes:")
     return None
+
+
+def _counter(pid: int, file: str, name: str) -> int:
+    lines = Path(f"/proc/{pid}/{file}").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith(name))
 
 
 # --- at rest ----------------------------------------------------------------------------------------------------------
@@ -142,18 +146,21 @@ class Cost:
 
 def idle(plan: Plan, stage: Stage) -> Results:
     """Processor and memory of groups that nobody uses."""
-    with store(plan, stage, plan.shards, supervise=True) as handle:
+    with plan.start(stage, shards=plan.shards, **SPREAD) as handle:
         groups = handle.cluster.status().values()
         reports = [report for group in groups for report in group.values() if isinstance(report, NodeReport)]
-        found_supervisor = find_supervisor(handle.name)
-        assert found_supervisor is not None
-        supervisor: int = ray.get(found_supervisor.pid.remote())
+        actor = find_supervisor(handle.name)
+        assert actor is not None
+        supervisor: int = ray.get(actor.pid.remote())
         handle.close()
         with stage.phase("Doing nothing"):
             time.sleep(SETTLE_SECONDS)
             seconds = max(plan.seconds, LEAST_SECONDS)
-            machines = machines_of(ray.nodes(), MACHINE_LABEL)
-            costs: list[Cost] = ray.get([_measure(machine, reports, supervisor, seconds) for machine in machines])
+            tasks = []
+            for machine in machines_of(ray.nodes(), MACHINE_LABEL):
+                nodes = [report.pid for report in reports if machine.is_at(report.home)]
+                tasks.append(task_at(machine.place, _cost_here, machine.name, nodes, supervisor, seconds))
+            costs: list[Cost] = ray.get(tasks)
     rows = []
     for one in costs:
         cells = {"nodes": amount(one.nodes), "of one core": part(one.cores), "memory": size("", one.memory)}
@@ -164,13 +171,6 @@ def idle(plan: Plan, stage: Stage) -> Results:
     return Results(f"Groups that nobody uses: {plan.shards}", rows, (note,), "machine", most, details=details)
 
 
-def _measure(machine: Machine, reports: Iterable[NodeReport], supervisor: int, seconds: float) -> Any:
-    """Begin to measure one machine. Returns the reference of its `Cost`."""
-    nodes = [report.pid for report in reports if machine.is_at(report.home)]
-    task = ray.remote(num_cpus=0)(_cost_here).options(**machine.place.options())
-    return task.remote(machine.name, nodes, supervisor, seconds)
-
-
 def _cost_here(machine: str, nodes: list[int], supervisor: int, seconds: float) -> Cost:
     processes = {supervisor} if _command(supervisor).startswith(OURS[-1]) else set()
     for process in nodes:
@@ -178,7 +178,7 @@ def _cost_here(machine: str, nodes: list[int], supervisor: int, seconds: float) 
     before, begin = sum(map(_processor_time, processes)), time.monotonic()
     time.sleep(seconds)
     cores = (sum(map(_processor_time, processes)) - before) / (time.monotonic() - begin)
-    return Cost(machine, len(nodes), cores, sum(map(_memory, processes)))
+    return Cost(machine, len(nodes), cores, sum(_counter(pid, "smaps_rollup", "Pss:") << 10 for pid in processes))
 
 
 def _up_to_the_actor(process: int) -> set[int]:
@@ -201,8 +201,3 @@ def _processor_time(process: int) -> float:
     """Return the seconds for which a process has had a processor."""
     threads = os.listdir(f"/proc/{process}/task")
     return sum(int(Path(f"/proc/{process}/task/{one}/schedstat").read_text().split()[0]) for one in threads) / 1e9
-
-
-def _memory(process: int) -> int:
-    lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
-    return next(int(line.split()[1]) << 10 for line in lines if line.startswith("Pss:"))

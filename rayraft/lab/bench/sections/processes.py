@@ -13,10 +13,10 @@ import ray
 import rayraft
 from rayraft.lab.bench.figures import Latency, amount, rate
 from rayraft.lab.bench.load import Load, Style
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
-from rayraft.lab.bench.sections.plan import Plan
 from rayraft.lab.bench.witness import BENCH_EVERY, Verification, Witness
 from rayraft.lab.bench.ycsb import PUT
 
@@ -41,7 +41,7 @@ class Loader:
     def __init__(self, group: str) -> None:
         self._handle = rayraft.connect(group)
 
-    def machine(self) -> str:
+    def host(self) -> str:
         return str(ray.get_runtime_context().get_node_id())
 
     def warm_up(self, load: Load) -> None:
@@ -58,19 +58,19 @@ class Loader:
 def processes(plan: Plan, stage: Stage) -> Results:
     """Puts from one client process, and from more and more."""
     most, crowds = max(plan.processes), []
-    records = max(plan.records_of(plan.put_bytes), 16 * most)
-    with plan.group(stage, plan.put_bytes, records=records) as target:
+    records = max(plan.put_records, 16 * most)
+    with plan.group(stage, records) as target:
         actor = ray.remote(num_cpus=0)(Loader).options(scheduling_strategy="SPREAD")
         loaders = [actor.remote(target.handle.name) for _ in range(most)]
         try:
             with stage.phase(f"Starting {most} client processes", most):
-                machines: list[str] = ray.get([loader.machine.remote() for loader in loaders])
+                hosts: list[str] = ray.get([loader.host.remote() for loader in loaders])
             for count in plan.processes:
                 each = max(1, plan.outstanding // count)
                 load = Load(PUT, records, Style.PIPELINED, each, seconds=plan.seconds, seed=plan.seed, among=count)
                 with stage.phase(f"{count} client processes"):
                     parts = _run(loaders[:count], load, plan.put_bytes)
-                crowds.append(Crowd.of(parts, len(set(machines[:count])), each))
+                crowds.append(Crowd.of(parts, len(set(hosts[:count])), each))
         finally:
             for loader in loaders:
                 ray.kill(loader)

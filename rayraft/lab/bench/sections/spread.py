@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import secrets
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
 import ray
 
-import rayraft
 from rayraft.lab.bench.figures import Figure, Latency, amount, rate, seconds, share
-from rayraft.lab.bench.load import Load, Style
+from rayraft.lab.bench.load import Style
+from rayraft.lab.bench.loops import in_threads
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_beside, run_load
-from rayraft.lab.bench.sections.plan import Plan
+from rayraft.lab.bench.run import run_beside
 from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.witness import BENCH_EVERY, Verification, Witness
-from rayraft.lab.bench.ycsb import PUT, key_name
+from rayraft.lab.bench.witness import Verification
+from rayraft.lab.bench.ycsb import key_name
 from rayraft.machine.routes import shard_of
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 
@@ -31,30 +28,14 @@ PART: Final = 250  # puts or keys in a call
 CALLERS: Final = 4  # for each group
 WRITERS: Final = 8  # with one put at a time each, while keys move
 LOADED: Final = 5_000  # keys in a call while the store is filled
-
-
-@contextlib.contextmanager
-def store(plan: Plan, stage: Stage, groups: int, **options: Any) -> Iterator[Any]:
-    """Start a store that is spread over so many groups."""
-    plan.release()
-    with plan.disks.directory() as directory:
-        with stage.phase(f"Starting {groups} groups"):
-            handle = rayraft.start(
-                rayraft.KeyValue, name=f"bench-{secrets.token_hex(4)}", shards=groups, nodes=plan.nodes,
-                data_dir=directory, settings=plan.settings, start_timeout_s=600, timeout_s=120,
-                **{"allow_colocated": True, "supervise": False, **options},
-            )  # fmt: skip
-        try:
-            yield handle
-        finally:
-            handle.cluster.shutdown()
+SPREAD: Final[dict[str, Any]] = {"start_timeout_s": 600, "timeout_s": 120}  # for many groups on slow machines
 
 
 # --- more machines ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class Scale:
     machines: int
     groups: int
     puts: float  # a second
@@ -75,7 +56,7 @@ def shards(plan: Plan, stage: Stage) -> Results:
     return by_machines(plan.put_bytes, steps[::-1])
 
 
-def by_machines(value_size: int, steps: Sequence[Step]) -> Results:
+def by_machines(value_size: int, steps: Sequence[Scale]) -> Results:
     first, rows = steps[0], []
     for step in steps:
         cells: dict[str, Figure | str] = {"groups": amount(step.groups)}
@@ -94,20 +75,16 @@ def by_machines(value_size: int, steps: Sequence[Step]) -> Results:
     return Results(title, rows, notes, "machines", details=details, intact=intact)
 
 
-def _step(plan: Plan, stage: Stage, machines: list[str], groups: int) -> Step:
-    records, colocated = plan.records_of(plan.put_bytes), len(machines) < plan.nodes
-    with store(plan, stage, groups, placement=machines, allow_colocated=colocated) as handle:
-        witness = Witness(plan.put_bytes, plan.seed, BENCH_EVERY)
-        with stage.phase("Loading", records) as phase:
-            witness.load(handle.options(in_parts=True), records, phase.advance)
-        callers = keys_of_callers(records, groups)
-        puts = [lambda keys=keys: witness.put_many(handle, keys)() for keys in callers]
-        gets = [partial(handle.get_many, [key_name(key) for key in keys]) for keys in callers]
+def _step(plan: Plan, stage: Stage, machines: list[str], groups: int) -> Scale:
+    where: dict[str, Any] = {"placement": machines, "allow_colocated": len(machines) < plan.nodes}
+    with plan.group(stage, shards=groups, supervise=False, **where, **SPREAD) as target:
+        callers = keys_of_callers(target.records, groups)
+        puts = [lambda keys=keys: target.witness.put_many(target.handle, keys)() for keys in callers]
+        gets = [partial(target.handle.get_many, [key_name(key) for key in keys]) for keys in callers]
         with stage.phase("Puts and reads"):
-            _repeat(puts, plan.seconds / 2)  # the machines are still busy with their start
-            written, latency = _repeat(puts, plan.seconds)
-            read, _ = _repeat(gets, plan.seconds)
-        return Step(len(machines), groups, PART * written, PART * read, latency, witness.verify(handle))
+            in_threads(puts, plan.seconds / 2)  # the machines are still busy with their start
+            written, read = in_threads(puts, plan.seconds), in_threads(gets, plan.seconds)
+        return Scale(len(machines), groups, PART * written.rate, PART * read.rate, written.latency, target.verify())
 
 
 def keys_of_callers(records: int, groups: int) -> list[list[int]]:
@@ -119,37 +96,19 @@ def keys_of_callers(records: int, groups: int) -> list[list[int]]:
     return [keys for keys in found if keys]
 
 
-def _repeat(calls: Sequence[Callable[[], Any]], seconds: float) -> tuple[float, Latency]:
-    """Have a thread for each call repeat it for some seconds. Return the calls a second, and how long they took."""
-    begin, found = clock(), list[float]()
-
-    def repeat(call: Callable[[], Any]) -> None:
-        while (sent := clock()) - begin < seconds:
-            call()
-            found.append(clock() - sent)
-
-    with ThreadPoolExecutor(len(calls)) as pool:
-        list(pool.map(repeat, calls))
-    return len(found) / (clock() - begin), Latency.of(found)
-
-
 # --- more groups ------------------------------------------------------------------------------------------------------
 
 
 def reshard(plan: Plan, stage: Stage) -> Results:
     """Twice as many groups, while programs write."""
-    groups, records = max(1, plan.shards // 2), plan.records_of(plan.put_bytes)
-    keys = max(plan.snapshot_keys, records)
-    with store(plan, stage, groups) as handle:
-        witness, parts = Witness(plan.put_bytes, plan.seed, BENCH_EVERY), handle.options(in_parts=True)
-        with stage.phase(f"Loading {keys:,} keys", keys) as phase:
-            witness.load(parts, records, phase.advance)
-            for first in range(records, keys, LOADED):
-                parts.put_many({f"other-{number}": number for number in range(first, min(first + LOADED, keys))})
-                phase.advance(first)
-        with stage.phase("Puts"):
-            load = Load(PUT, records, Style.CLOSED, WRITERS, seconds=plan.seconds, seed=plan.seed)
-            before = run_load(handle, load, witness)
+    groups, keys = max(1, plan.shards // 2), max(plan.snapshot_keys, plan.put_records)
+    with plan.group(stage, shards=groups, supervise=False, **SPREAD) as target:
+        handle: Any = target.handle
+        parts = handle.options(in_parts=True)
+        for first in stage.track(f"Loading {keys:,} keys", range(target.records, keys, LOADED)):
+            parts.put_many({f"other-{number}": number for number in range(first, min(first + LOADED, keys))})
+        load = target.puts(Style.CLOSED, WRITERS, seconds=plan.seconds)
+        before = target.run("Puts", load)
 
         def move() -> float:
             begun = clock()
@@ -157,8 +116,8 @@ def reshard(plan: Plan, stage: Stage) -> Results:
             return clock() - begun
 
         with stage.phase("Puts while keys move"):
-            during, took = run_beside(handle, replace(load, seconds=3600.0), witness, move)
-        missing, verification = keys - handle.count(), witness.verify(handle)
+            during, took = run_beside(handle, replace(load, seconds=3600.0), target.witness, move)
+        missing, verification = keys - handle.count(), target.verify()
     waits = [Latency.of(result.latencies()) for result in (before, during)]
     return of_move(groups, keys, took, (before.rate, during.rate), waits, missing, verification)
 
@@ -183,7 +142,11 @@ def of_move(
     lost = f"acknowledged writes lost: {verification.lost}, keys: {missing}"
     notes = (f"puts: a second, by {WRITERS} threads with one at a time each", lost)
     details: dict[str, Any] = {"groups": groups, "keys": keys, "seconds": took, "before": rates[0], "during": rates[1]}
-    details |= {"latency_before": waits[0], "latency_during": waits[1], "missing": missing}
-    details["verification"] = verification
+    details |= {
+        "latency_before": waits[0],
+        "latency_during": waits[1],
+        "missing": missing,
+        "verification": verification,
+    }
     title, intact = f"From {groups} to {2 * groups} groups with {keys:,} keys", verification.intact and not missing
     return Results(title, rows, notes, details=details, intact=intact)

@@ -4,23 +4,25 @@ from __future__ import annotations
 
 import contextlib
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
+from itertools import product
 from typing import Final
 
 from rayraft.console import format_size
 from rayraft.lab.bench import floor
 from rayraft.lab.bench.figures import Figure, Latency, amount, rate, share
-from rayraft.lab.bench.load import BATCHES, Load, Style
+from rayraft.lab.bench.load import BATCHES, Load, LoadResult, Style
+from rayraft.lab.bench.plan import PUT_BYTES, Plan, SharedGroup, Target
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
-from rayraft.lab.bench.sections.plan import PUT_BYTES, Kept, Plan, Target
 from rayraft.lab.bench.witness import Verification
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT, VALUE_SIZE, Workload, key_name
+from rayraft.machine.calls import encode_call
 
 CALL_BYTES: Final = 512 << 10  # limit for the values in one call, so large ones are sent in smaller batches
-WAYS: Final = {"links": True, "remote calls alone": False}
+WAYS: Final = ("links", "remote calls alone")
 TURNS: Final = 4  # how often each of these groups is measured, in turn with the other
 
 
@@ -61,7 +63,6 @@ class Throughput:
             Style.AWAITED.value: f"{self.width} coroutines, one call each",
             Style.PIPELINED.value: f"one client, {self.width} calls under way",
             Style.PACKED.value: f"batches of {self.batch}, {self.width} under way",
-            Style.MANY.value: f"{self.batch} in one command, {self.width} under way",
         }[self.style]
 
     def results(self) -> Results:
@@ -87,25 +88,20 @@ class Throughput:
         return {**cells, "puts / pipe": share(f"{name}.of_pipe", self.rate / self.pipe)} if self.pipe else cells
 
 
-def measure(
-    plan: Plan, stage: Stage, load: Load, value_size: int, title: str, packed: tuple[int, int] | None = None
-) -> Throughput:
+def measure(plan: Plan, stage: Stage, load: Load, title: str, packed: tuple[int, int] | None = None) -> Throughput:
     """Run a load on a shared group, and read every key back.
 
     ``packed``: (commands in a call, calls under way), to measure a pipe that carries as many bytes.
     """
-    with plan.shared_group(stage, value_size) as target:
-        with _pipe(plan, stage, load, value_size, packed) if packed else contextlib.nullcontext() as pipe:
-            before = pipe() if pipe else 0.0
-            result = target.run(title, load)
-            floors = (before + pipe()) / 2 if pipe else None  # because the machine's speed changes
+    with plan.shared_group(stage) as target:
+        result, pipe = _beside_pipe(plan, target, load, title, *packed) if packed else (target.run(title, load), None)
         verification, found = target.verify(), result.recorder
     return Throughput(
         load.workload.name,
         load.style.value,
         load.width,
         load.batch if load.style in BATCHES else 1,
-        value_size,
+        plan.put_bytes,
         load.records,
         result.operations,
         result.commands,
@@ -115,38 +111,39 @@ def measure(
         dict(found.errors),
         found.stale_reads,
         verification,
-        floors,
+        pipe,
     )
 
 
-@contextlib.contextmanager
-def _pipe(
-    plan: Plan, stage: Stage, load: Load, value_size: int, packed: tuple[int, int]
-) -> Iterator[Callable[[], float]]:
-    """Give a function that measures how many commands a second the pipe carries."""
-    commands, calls = packed
-    payload = commands * floor.put_bytes(value_size, key_name(0))
+def _beside_pipe(
+    plan: Plan, target: Target, load: Load, title: str, commands: int, calls: int
+) -> tuple[LoadResult, float]:
+    """Run a load. Also return the commands a second of the pipe before and after it, for a machine's speed changes."""
+    payload, stage = commands * _put_size(plan), target.stage
     with (
         plan.disks.directory() as directory,
         floor.pipe(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
     ):
-        with stage.phase("Starting the pipe"):
-            pipe(bytes(payload))
+        with stage.phase("The pipe"):
+            pipe(bytes(payload))  # until it runs
+            before = pipe.flow(payload, calls, plan.seconds / 4)
+        result = target.run(title, load)
+        with stage.phase("The pipe"):
+            return result, commands * (before + pipe.flow(payload, calls, plan.seconds / 4)) / 2
 
-        def measure() -> float:
-            with stage.phase("The pipe"):
-                return pipe.flow(payload, calls, (load.seconds or 1) / 4) * commands
 
-        yield measure
+def _put_size(plan: Plan) -> int:
+    """Return the size of one encoded put, as a client sends it."""
+    return len(encode_call("put", (key_name(0), bytes(plan.put_bytes)), {}))
 
 
 def _puts(plan: Plan, style: Style, width: int) -> Load:
-    return Load(PUT, plan.records_of(plan.put_bytes), style, width, plan.batch, plan.seconds, seed=plan.seed)
+    return Load(PUT, plan.put_records, style, width, plan.batch, plan.seconds, seed=plan.seed)
 
 
 def _packed(plan: Plan, stage: Stage, *, pipe: bool = True) -> Throughput:
     load, shape = _puts(plan, Style.PACKED, plan.in_flight), (plan.batch, plan.in_flight)
-    return measure(plan, stage, load, plan.put_bytes, f"Puts in batches of {plan.batch:,}", shape if pipe else None)
+    return measure(plan, stage, load, f"Puts in batches of {plan.batch:,}", shape if pipe else None)
 
 
 def packed(plan: Plan, stage: Stage) -> Results:
@@ -156,17 +153,17 @@ def packed(plan: Plan, stage: Stage) -> Results:
 
 def single(plan: Plan, stage: Stage) -> Results:
     """Single puts from one thread; the client packs them."""
-    client, each = plan.settings.client, floor.put_bytes(plan.put_bytes, key_name(0))
+    client, each = plan.settings.client, _put_size(plan)
     together = max(1, min(client.packet_bytes // each, client.packet_calls, plan.outstanding))
     shape = (together, max(1, min(client.max_window, plan.outstanding // together)))
     load, title = _puts(plan, Style.PIPELINED, plan.outstanding), "Single puts, packed by the client"
-    return measure(plan, stage, load, plan.put_bytes, title, shape).results()
+    return measure(plan, stage, load, title, shape).results()
 
 
 def callers(plan: Plan, stage: Stage) -> Results:
     """Many threads, each with one put at a time."""
     title = f"{plan.callers} threads, each with one put at a time"
-    return measure(plan, stage, _puts(plan, Style.CLOSED, plan.callers), plan.put_bytes, title).results()
+    return measure(plan, stage, _puts(plan, Style.CLOSED, plan.callers), title).results()
 
 
 def coroutines(plan: Plan, stage: Stage) -> Results:
@@ -175,7 +172,7 @@ def coroutines(plan: Plan, stage: Stage) -> Results:
     Python wakes them far more cheaply than threads.
     """
     title = f"{plan.callers} coroutines, each with one put at a time"
-    return measure(plan, stage, _puts(plan, Style.AWAITED, plan.callers), plan.put_bytes, title).results()
+    return measure(plan, stage, _puts(plan, Style.AWAITED, plan.callers), title).results()
 
 
 # --- the same loads with another setting ------------------------------------------------------------------------------
@@ -199,7 +196,7 @@ def sizes(plan: Plan, stage: Stage) -> Results:
 def nodes(plan: Plan, stage: Stage) -> Results:
     """Groups of 1, 3, 5 and 7 nodes."""
     plan.release()
-    alone = replace(plan, kept=None)  # all groups new, because one that has run for a while is faster
+    alone = replace(plan, shared=None)  # all groups new, because one that has run for a while is faster
     return by_nodes(
         {count: _packed(replace(alone, nodes=count), stage, pipe=plan.group_pipes) for count in plan.group_sizes}
     )
@@ -223,16 +220,15 @@ def workload(plan: Plan, stage: Stage) -> Results:
 
     Each goes on with the records that the one before has left, so one that inserts should be last, as YCSB advises.
     """
-    with contextlib.nullcontext(plan.kept) if plan.kept else contextlib.closing(Kept()) as kept:
-        plan = replace(plan, kept=kept)
-        return by_workload({one.name: _workload(plan, stage, one) for one in plan.workloads})
+    with contextlib.nullcontext(plan.shared) if plan.shared else contextlib.closing(SharedGroup()) as shared:
+        return by_workload({one.name: _workload(replace(plan, shared=shared), stage, one) for one in plan.workloads})
 
 
 def _workload(plan: Plan, stage: Stage, chosen: Workload) -> Throughput:
     style, width = (Style.CLOSED, plan.clients) if plan.clients else (Style.PIPELINED, plan.outstanding)
-    size = plan.value_size or (PUT_BYTES if chosen.name == PUT.name else VALUE_SIZE)
-    load = Load(chosen, plan.records_of(size), style, width, seconds=plan.seconds, seed=plan.seed)
-    return measure(plan, stage, load, size, f"Workload {chosen.name}: {chosen.description}")
+    plan = replace(plan, value_size=plan.value_size or (PUT_BYTES if chosen.name == PUT.name else VALUE_SIZE))
+    load = Load(chosen, plan.put_records, style, width, seconds=plan.seconds, seed=plan.seed)
+    return measure(plan, stage, load, f"Workload {chosen.name}: {chosen.description}")
 
 
 def by_workload(found: dict[str, Throughput]) -> Results:
@@ -255,25 +251,21 @@ def links(plan: Plan, stage: Stage) -> Results:
 
     Two groups are measured in turns, so that both have the same minutes of the machine.
     """
-    records = max(plan.callers, plan.records_of(plan.put_bytes))
+    records = max(plan.callers, plan.put_records)
     latencies = {(name, width): array("d") for name in WAYS for width in (1, plan.callers)}
     seconds = dict.fromkeys(latencies, 0.0)
-    with contextlib.ExitStack() as stack:
-        targets = dict[str, Target]()
-        for name, is_linked in WAYS.items():
-            settings = replace(plan.settings, links=is_linked)
-            opened = plan.group(stage, plan.put_bytes, records=records, settings=settings)
-            targets[name] = stack.enter_context(opened)
-        with stage.phase("In turns", TURNS * len(latencies)) as phase:
-            for turn in range(TURNS):
-                for step, (name, width) in enumerate(latencies, 1):
-                    target = targets[name]
-                    load = target.puts(Style.CLOSED, width, seconds=plan.seconds / TURNS, seed=turn)
-                    result = run_load(target.handle, load, target.witness)
-                    latencies[name, width] += result.latencies()
-                    seconds[name, width] += result.seconds
-                    phase.advance(turn * len(latencies) + step)
-        intact = all(target.verify().intact for target in targets.values())
+    with (
+        plan.with_settings(links=True).group(stage, records) as linked,
+        plan.with_settings(links=False).group(stage, records) as unlinked,
+    ):
+        targets = dict(zip(WAYS, (linked, unlinked), strict=True))
+        for turn, (name, width) in stage.track("In turns", [*product(range(TURNS), latencies)]):
+            target = targets[name]
+            load = target.puts(Style.CLOSED, width, seconds=plan.seconds / TURNS, seed=turn)
+            result = run_load(target.handle, load, target.witness)
+            latencies[name, width] += result.latencies()
+            seconds[name, width] += result.seconds
+        intact = linked.verify().intact and unlinked.verify().intact
     rows, found = [], []
     for name in WAYS:
         one, many = (Latency.of(latencies[name, width]) for width in (1, plan.callers))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import Field, dataclass, field, fields, replace
 from pathlib import Path
@@ -17,10 +17,11 @@ from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.session import Disks, store
 from rayraft.lab.bench.witness import BENCH_EVERY, Verification, Witness
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT, WORKLOADS, Workload
+from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.settings import SIZES, Settings, bad_size
 
 PUT_BYTES: Final = 256
-KEPT_BYTES: Final = 64 << 20  # limit for all records together, so there are fewer if values are large
+STORED_BYTES: Final = 64 << 20  # limit for all records together, so there are fewer if values are large
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,36 +40,33 @@ class Target:
 
     def run(self, title: str, load: Load) -> LoadResult:
         """Put the load on the group, and show the progress."""
-        is_timed = load.seconds is not None
-        with self.stage.phase(title, load.seconds if is_timed else load.operations) as phase:
-            return run_load(
-                self.handle,
-                load,
-                self.witness,
-                lambda elapsed, done: phase.advance(elapsed if is_timed else done, done),
-            )
+        with self.stage.phase(title, load.seconds or load.operations) as phase:
+
+            def show(elapsed: float, done: int) -> None:
+                phase.advance(elapsed if load.seconds else done, done)
+
+            return run_load(self.handle, load, self.witness, show)
 
     def verify(self) -> Verification:
         with self.stage.phase("Reading every key back", self.records) as phase:
             return self.witness.verify(self.handle, phase.advance)
 
 
-class Kept:
-    """Keeps the group of a section for the next one that needs the same kind, since starting one takes long."""
+class SharedGroup:
+    """Holds the group of a section for the next one that needs the same kind, since starting one takes long."""
 
     def __init__(self) -> None:
         self._stack = contextlib.ExitStack()
-        self._kind: Any = None
-        self._target: Target | None = None
+        self._kind: object = None
 
-    def get(self, kind: Any, make: Callable[[], AbstractContextManager[Target]]) -> Target:
-        if self._target is None or self._kind != kind:
+    def get(self, kind: object, new: AbstractContextManager[Target]) -> Target:
+        if self._kind != kind:
             self.close()
-            self._target, self._kind = self._stack.enter_context(make()), kind
+            self._target, self._kind = self._stack.enter_context(new), kind
         return self._target
 
     def close(self) -> None:
-        self._target = None
+        self._kind = None
         self._stack.close()
 
 
@@ -129,7 +127,7 @@ class Plan:
     turns: int = 3  # how often systems are measured in turn, at least; all turns of one take `seconds`
     disks: Disks = field(default_factory=Disks)
     settings: Settings = field(default_factory=Settings)
-    kept: Kept | None = None  # not None: sections share a group where they can
+    shared: SharedGroup | None = None  # not None: sections share a group where they can
 
     @classmethod
     def of(
@@ -141,16 +139,11 @@ class Plan:
         **options: Any,
     ) -> Plan:
         """Return a plan with options of `rayraft bench`. Raises BadConfiguration for what is none, or not possible."""
-        found: dict[str, Any] = {}
-        for each in fields(cls):
-            name = each.metadata.get("name") or each.name
-            if each.metadata and name in options:
-                found[each.name] = _checked(name, options.pop(name), each)
+        chosen = {one.name: _checked(name, options.pop(name), one) for name, one in OPTIONS.items() if name in options}
         if options:
-            known = sorted(one.metadata["name"] or one.name for one in fields(cls) if one.metadata)
-            raise BadConfiguration(f"no option {', '.join(options)}: there are {', '.join(known)}")
+            raise BadConfiguration(f"no option {', '.join(options)}: there are {', '.join(sorted(OPTIONS))}")
         disks = Disks(Path(data_dir) if data_dir else None, keep)
-        return cls(**found, disks=disks, settings=replace(Settings(), fsync=fsync, links=links))
+        return cls(**chosen, disks=disks).with_settings(fsync=fsync, links=links)
 
     @property
     def put_bytes(self) -> int:
@@ -162,54 +155,55 @@ class Plan:
         writers["peers"] = max(self.callers, self.in_flight)
         for section in sections:
             needed = writers.get(section, self.in_flight)
-            found = self.peer_records if section == "peers" else self.records_of(self.put_bytes)
+            found = self.peer_records if section == "peers" else self.put_records
             if found < needed:
                 raise BadConfiguration(f"section {section}: {needed} writers need as many records, not {found}")
 
     @property
     def many(self) -> int:
         """How many puts one command has: at most `batch`, and at most as many as each writer has keys."""
-        return max(1, min(self.batch, self.records_of(self.put_bytes) // self.in_flight))
+        return max(1, min(self.batch, self.put_records // self.in_flight))
 
     @property
     def peer_records(self) -> int:
         """How many records section `peers` uses: enough for transactions whose keys all differ."""
-        return max(self.records_of(self.put_bytes), self.in_flight * self.peer_batch)
+        return max(self.put_records, self.in_flight * self.peer_batch)
 
-    def records_of(self, value_size: int) -> int:
-        """Return how many records of this size to use: within `KEPT_BYTES`, but enough for every writer."""
-        return min(self.records, max(4 * self.in_flight, KEPT_BYTES // value_size))
+    @property
+    def put_records(self) -> int:
+        """How many records a group has: within `STORED_BYTES`, but enough for every writer."""
+        return min(self.records, max(4 * self.in_flight, STORED_BYTES // self.put_bytes))
+
+    def with_settings(self, **changes: Any) -> Plan:
+        return replace(self, settings=replace(self.settings, **changes))
 
     def release(self) -> None:
-        """End the group that is kept: an idle one still uses some of the machine."""
-        if self.kept is not None:
-            self.kept.close()
+        """End the shared group: an idle one still uses some of the machine."""
+        if self.shared is not None:
+            self.shared.close()
+
+    def start(self, stage: Stage, cls: type = KeyValue, **options: Any) -> AbstractContextManager[Any]:
+        """Start a new group, or with ``shards`` several, by options of `rayraft.start`. Give its handle."""
+        self.release()
+        title = f"Starting {options['shards']} groups" if "shards" in options else f"Starting {self.nodes} nodes"
+        return stage.starting(title, store(self.disks, cls, nodes=self.nodes, settings=self.settings, **options))
 
     @contextlib.contextmanager
-    def group(
-        self, stage: Stage, value_size: int, *, records: int | None = None, settings: Settings | None = None
-    ) -> Iterator[Target]:
-        """Start a new group and load every record."""
-        self.release()
-        records = records or self.records_of(value_size)
-        with contextlib.ExitStack() as stack:
-            with stage.phase(f"Starting {self.nodes} nodes"):
-                handle = stack.enter_context(store(self.disks, nodes=self.nodes, settings=settings or self.settings))
-            witness = Witness(value_size, self.seed, BENCH_EVERY)
-            with stage.phase(f"Loading {records:,} records of {value_size:,} bytes", records) as phase:
-                witness.load(handle, records, phase.advance)
+    def group(self, stage: Stage, records: int = 0, every: int = BENCH_EVERY, **options: Any) -> Iterator[Target]:
+        """Start a new store and load every record. The history of one key in ``every`` is checked."""
+        records, witness = records or self.put_records, Witness(self.put_bytes, self.seed, every)
+        with self.start(stage, **options) as handle:
+            with stage.phase(f"Loading {records:,} records of {self.put_bytes:,} bytes", records) as phase:
+                witness.load(handle.options(in_parts=True) if "shards" in options else handle, records, phase.advance)
             yield Target(handle, witness, records, self.seed, stage)
 
-    @contextlib.contextmanager
-    def shared_group(self, stage: Stage, value_size: int, *, records: int | None = None) -> Iterator[Target]:
-        """Do the same as `group`, but reuse the kept group if it fits, with all that was written to it."""
-        records = records or self.records_of(value_size)
-        if self.kept is None:
-            with self.group(stage, value_size, records=records) as found:
-                yield found
-        else:
-            kind = (self.nodes, value_size, records, self.settings)
-            yield self.kept.get(kind, lambda: self.group(stage, value_size, records=records))
+    def shared_group(self, stage: Stage, records: int = 0) -> AbstractContextManager[Target]:
+        """Do the same as `group`, but reuse the shared group if it fits, with all that was written to it."""
+        new, kind = self.group(stage, records), (self.nodes, self.put_bytes, records or self.put_records, self.settings)
+        return new if self.shared is None else contextlib.nullcontext(self.shared.get(kind, new))
+
+
+OPTIONS: Final = {one.metadata["name"] or one.name: one for one in fields(Plan) if one.metadata}  # as users call them
 
 
 def _checked(name: str, given: Any, option: Field[Any]) -> Any:
