@@ -115,7 +115,7 @@ class Cluster(GroupActors):
         supervisor = find_supervisor(self._name)
         if supervisor is None:
             return None
-        found: Supervision | Exception = result_of(supervisor.status.remote(*_which(self._name)))
+        found: Supervision | Exception = result_of(supervisor.status.remote(*_shard_argument(self._name)))
         return found
 
     @sets_deadline
@@ -378,12 +378,12 @@ def end_supervisor(name: str) -> None:
     supervisor = find_supervisor(name)
     if supervisor is None:
         return
-    result_of(supervisor.stop.remote(*_which(name)), STOP_SECONDS)
+    result_of(supervisor.stop.remote(*_shard_argument(name)), STOP_SECONDS)
     if not is_shard(name):
         ray.kill(supervisor, no_restart=True)
 
 
-def _which(name: str) -> tuple[str, ...]:
+def _shard_argument(name: str) -> tuple[str, ...]:
     """Return what to tell a supervisor besides the order: the group, if it looks after several."""
     return (name,) if is_shard(name) else ()
 

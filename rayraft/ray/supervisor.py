@@ -54,7 +54,7 @@ from rayraft.ray.supervision import (
 )
 from rayraft.ray.survey import Disk, alive_machines, mark_removed, survey
 
-LOOK_SECONDS = 2.0  # between two looks
+POLL_SECONDS = 2.0  # between two looks
 CALM_SECONDS, LONGEST_CALM = 10.0, 900.0  # between two looks while the hosts say that all is well, and in all
 MANY_GROUPS = 32  # with more, looks are rarer, so that a supervisor takes no more than a tenth of a core
 ANSWER_SECONDS = 5.0  # a node that takes longer to report counts as away
@@ -102,9 +102,9 @@ class Listing:
     @property
     def pause(self) -> float:
         """How many seconds a supervisor waits between two looks: longer if there are many."""
-        return LOOK_SECONDS * max(1.0, self.supervised / MANY_GROUPS)
+        return POLL_SECONDS * max(1.0, self.supervised / MANY_GROUPS)
 
-    def groups(self, newer_than_s: float = LOOK_SECONDS / 2) -> Groups:
+    def groups(self, newer_than_s: float = POLL_SECONDS / 2) -> Groups:
         with self._lock:
             if time.monotonic() - self._asked > newer_than_s:
                 up = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
@@ -198,7 +198,7 @@ class Supervisor:
         self._listing = Listing()
         self._released: set[str] = set()
         self._changing = threading.Lock()
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._balancer = Balancer(name[:-1], rules) if name.endswith("#") else None
         if self._balancer is None:
             self.follow(name)
@@ -220,14 +220,14 @@ class Supervisor:
 
     def _watch(self, group: str) -> None:
         """Supervise a group unless it was released. ``_changing`` is held, or it might be released just now."""
-        if group not in self._supervised and group not in self._released and not self._over.is_set():
+        if group not in self._supervised and group not in self._released and not self._stopped.is_set():
             self._supervised[group] = GroupSupervisor(group, self._rules, self._listing)
             self._listing.supervised = len(self._supervised)
 
     def stop(self, group: str = "") -> None:
         """Take no further step for a group, or for any from now on, and wait until the current ones are finished."""
         if not group:
-            self._over.set()
+            self._stopped.set()
             if self._balancer is not None:
                 self._balancer.stop()
         with self._changing:
@@ -238,7 +238,7 @@ class Supervisor:
             each.stop()
 
     def _main(self) -> None:
-        while not self._over.is_set():
+        while not self._stopped.is_set():
             if self._name.endswith("#"):
                 with contextlib.suppress(Exception):  # Ray's head is away
                     found = [group for group in self._listing.groups(CALM_SECONDS / 2) if group.startswith(self._name)]
@@ -248,7 +248,7 @@ class Supervisor:
             gone = [each.gone_since for each in list(self._supervised.values())]
             if gone and time.monotonic() - max(gone) >= GONE_SECONDS:
                 self._end()
-            self._over.wait(LOOK_SECONDS)
+            self._stopped.wait(POLL_SECONDS)
 
     def _end(self) -> None:
         """End this actor, for there is nothing to supervise: a group that is started again gets a new supervisor."""

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 import rayraft
 from rayraft.cli import app
 from rayraft.lab.history import Kind, Recording
-from rayraft.storage.backup import verify_backup
+from rayraft.storage.backup import BackupWriter, verify_backup
 from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node, wait_until
 from tests.storage.helpers import cut, flip
 
@@ -96,17 +96,17 @@ def test_a_backup_under_load_has_all_that_was_acknowledged_before_it(start_group
 
 
 @pytest.mark.slow
-def test_a_large_state_is_streamed(start_group: Start, tmp_path: Path) -> None:
+def test_a_large_state_is_streamed(start_group: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old = start_group(rayraft.KeyValue, "large", timeout_s=60)
     reference = {f"key-{number}": bytes([number]) * 1_000_000 for number in range(24)}
     for key, value in reference.items():
         old.put(key, value)
-    seen: list[tuple[int, int]] = []
-    header = rayraft.ray.operate.backup.take_backup(
-        old.cluster, tmp_path / "large.backup", timeout_s=120, progress=lambda *at: seen.append(at)
-    )
-    assert len(seen) > 20
-    assert seen[-1] == (header.snapshot_bytes, header.snapshot_bytes)
+    chunks, write = list[int](), BackupWriter.write
+    monkeypatch.setattr(BackupWriter, "write", lambda writer, data: chunks.append(len(data)) or write(writer, data))
+    header = old.cluster.backup(tmp_path / "large.backup", timeout_s=120)
+    _, *state = chunks  # after the header
+    assert len(state) > 20
+    assert sum(state) == header.snapshot_bytes
     old.cluster.shutdown()
     new = restored(start_group, tmp_path / "large.backup", "large", tmp_path, data_dir=tmp_path / "elsewhere")
     assert {key: new.get(key) for key in reference} == reference

@@ -39,7 +39,7 @@ def whole(monkeypatch: pytest.MonkeyPatch) -> Whole:
     made = Whole()
     monkeypatch.setattr(balancer, "ShardedCluster", lambda name: made)
     monkeypatch.setattr(balancer, "end_empty_groups", lambda name: None)
-    monkeypatch.setattr(balancer, "LOOK_SECONDS", 1e6)  # the test looks
+    monkeypatch.setattr(balancer, "POLL_SECONDS", 1e6)  # the test looks
     return made
 
 

@@ -31,6 +31,14 @@ def ledger(start_group: Start) -> Iterator[rayraft.Handle]:
     handle.close()
 
 
+@pytest.fixture(scope="module")
+def shared(start_shared: Start) -> Iterator[rayraft.Handle]:
+    """A group for the tests that leave its voters as they are."""
+    handle = start_shared(Ledger, "same-voters", timeout_s=60)
+    yield handle
+    handle.close()
+
+
 @pytest.mark.long
 def test_a_group_grows_and_shrinks_under_load(ledger: rayraft.Handle) -> None:
     cluster = ledger.cluster
@@ -77,9 +85,9 @@ def test_every_first_node_is_replaced_and_an_old_handle_finds_the_new_ones(ledge
     marker.assert_exactly_once()
 
 
-def test_leadership_goes_where_it_is_sent_and_to_the_preferred_node(ledger: rayraft.Handle) -> None:
-    cluster = ledger.cluster
-    with Marker(ledger, "m") as marker:
+def test_leadership_goes_where_it_is_sent_and_to_the_preferred_node(shared: rayraft.Handle) -> None:
+    cluster = shared.cluster
+    with Marker(shared, "m") as marker:
         for target in (1, 2, 3):
             cluster.transfer_leadership(target)
             assert cluster.leader() == target
@@ -144,9 +152,9 @@ def test_what_can_not_be_done_is_refused_and_leaves_nothing_behind(ledger: rayra
 
 
 def test_a_node_whose_joining_was_interrupted_leaves_a_marked_disk_and_a_used_id(
-    ledger: rayraft.Handle, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    shared: rayraft.Handle, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, change = ledger.cluster, members._change
+    cluster, change = shared.cluster, members._change
 
     def interrupted(group: Any, what: Any, *rest: Any) -> None:
         if what is not ChangeKind.REMOVE:
@@ -158,7 +166,7 @@ def test_a_node_whose_joining_was_interrupted_leaves_a_marked_disk_and_a_used_id
             patch.setattr(members, step, interrupted)
             with pytest.raises(KeyboardInterrupt):
                 cluster.add_node(learner=True)
-        assert is_marked(tmp_path / "members" / f"node-{node}"), step
+        assert is_marked(Path(cluster.found.data_dir, f"node-{node}")), step
     assert cluster.add_node(learner=True, directory=tmp_path / "elsewhere") == 6
 
 

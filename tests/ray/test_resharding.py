@@ -14,7 +14,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft import BadConfiguration, KeyValue
+from rayraft import BadCall, BadConfiguration, KeyValue
 from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.operate import launching
 from rayraft.ray.spread import balancer
@@ -89,18 +89,44 @@ def test_programs_go_on_while_the_number_of_groups_changes(options: dict[str, An
     kv.cluster.shutdown()
 
 
-def test_a_backup_is_restored_to_another_number_of_groups(options: dict[str, Any], start_group: Any) -> None:
-    where = options["data_dir"].parent
-    kv = start_group(KeyValue, "one", nodes=1, data_dir=where / "one")
-    kv.put_many(dict.fromkeys(KEYS, 1))
+@pytest.fixture(scope="module")
+def backup_of_three(start_shared: Any, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the backup of an object in three groups, which was restored from that of one group."""
+    where = tmp_path_factory.mktemp("backups")
+    kv = start_shared(KeyValue, "one", nodes=1)
+    kv.put_many(dict.fromkeys(KEYS, 1) | {"model/a": 1, "model/b": 2})
     kv.cluster.backup(where / "one.backup")
-    spread = rayraft.restore(where / "one.backup", shards=3, **options)
-    assert spread.get_many(KEYS) == dict.fromkeys(KEYS, 1)
-    assert len(spread.cluster.backup(where / "three")) == 3
-    spread.cluster.shutdown()
-    again = rayraft.restore(where / "three", shards=2, **{**options, "data_dir": where / "again"})
+    kv.cluster.shutdown()
+    spread = rayraft.restore(where / "one.backup", name="three", shards=3, nodes=1, data_dir=where, supervise=False)
+    try:
+        assert spread.get_many(KEYS) == dict.fromkeys(KEYS, 1)
+        assert len(spread.cluster.backup(where / "three")) == 3
+    finally:
+        spread.cluster.shutdown()
+    return where / "three"
+
+
+def test_a_backup_is_restored_to_another_number_of_groups(options: dict[str, Any], backup_of_three: Path) -> None:
+    kv = rayraft.restore(backup_of_three, shards=2, **options)
     assert shards_in(list_groups(), "spread") == [0, 1]
-    assert again.count() == len(KEYS)
+    assert kv.count() == len(KEYS) + 2
+    with pytest.raises(AttributeError, match=r"over 2 groups, and transfer_leadership works with one: .*groups\[0\]"):
+        kv.cluster.transfer_leadership(1)
+
+
+def test_an_object_in_one_group_is_used_as_any(options: dict[str, Any], backup_of_three: Path) -> None:
+    rayraft.restore(backup_of_three, shards=1, **options).cluster.shutdown()
+    kv = rayraft.start(KeyValue, **options)
+    kv.put_many({"model/a": 3, "other": 4})
+    assert kv.cluster.configuration().voters == (1,)
+    assert kv.cluster.take_snapshot() == {0: {}}
+    with rayraft.watch(rayraft.connect("spread"), "model/") as changes:
+        assert {changes.next(10).value for _ in range(2)} == {2, 3}
+        kv.cluster.reshard(2)
+        with pytest.raises(BadCall, match="spread over 2 groups"):
+            changes.next(10)
+        kv.cluster.reshard(1)
+        assert [changes.next(10).kind for _ in range(3)] == ["reset", "put", "put"]
 
 
 def test_a_class_says_what_it_has_by_key(options: dict[str, Any]) -> None:

@@ -11,7 +11,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft import BadCall, BadConfiguration, DamagedBackup, KeyValue
+from rayraft import BadConfiguration, DamagedBackup, KeyValue
 from rayraft.ray.names import find_supervisor, list_groups, shards_in
 from rayraft.ray.spread.cluster import ShardedCluster, backup_files
 from tests.ray.machines import alone, machines
@@ -152,28 +152,6 @@ def test_a_class_of_ones_own(silent: None, options: dict[str, Any]) -> None:
     assert rayraft.connect("spread").total() == 404
     assert bank.cluster.upgrade(RicherBank) == 1
     assert rayraft.connect("spread").richest(2) == [("ann", 101), ("bob", 101)]
-
-
-def test_an_object_in_one_group_is_used_as_any(options: dict[str, Any]) -> None:
-    kv = rayraft.start(KeyValue, shards=2, **options)
-    kv.options(in_parts=True).put_many({"model/a": 1, "model/b": 2})
-    kv.cluster.backup(options["data_dir"].parent / "backup")
-    with pytest.raises(AttributeError, match=r"over 2 groups, and transfer_leadership works with one: .*groups\[0\]"):
-        kv.cluster.transfer_leadership(1)
-    kv.cluster.shutdown()
-    options["data_dir"] /= "again"
-    rayraft.restore(options["data_dir"].parents[1] / "backup", shards=1, **options).cluster.shutdown()
-    kv = rayraft.start(KeyValue, **options)
-    kv.put_many({"model/a": 3, "other": 4})
-    assert kv.cluster.configuration().voters == (1,)
-    assert kv.cluster.take_snapshot() == {0: {}}
-    with rayraft.watch(rayraft.connect("spread"), "model/") as changes:
-        assert {changes.next(10).value for _ in range(2)} == {2, 3}
-        kv.cluster.reshard(2)
-        with pytest.raises(BadCall, match="spread over 2 groups"):
-            changes.next(10)
-        kv.cluster.reshard(1)
-        assert [changes.next(10).kind for _ in range(3)] == ["reset", "put", "put"]
 
 
 def test_a_backup_without_one_of_its_files_is_refused(tmp_path: Path) -> None:

@@ -87,7 +87,7 @@ def test_a_supervisor_without_nodes_is_ended(use: Callable[[Ray], Ray]) -> None:
 class Mortal(supervisor.Supervisor):
     def _end(self) -> None:
         super()._end()
-        self._over.set()  # as its process ends
+        self._stopped.set()  # as its process ends
 
 
 def test_a_supervisor_ends_itself_when_there_was_no_group_for_long(

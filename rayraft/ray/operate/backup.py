@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +23,8 @@ class _Unable(Exception):
 
 
 @sets_deadline
-def take_backup(
-    cluster: GroupActors, path: str | Path, *, timeout_s: float, progress: Callable[[int, int], None] | None = None
-) -> BackupHeader:
-    """Write a backup to ``path``, as `Cluster.backup` does. ``progress`` gets the bytes written, and the total."""
+def take_backup(cluster: GroupActors, path: str | Path, *, timeout_s: float) -> BackupHeader:
+    """Write a backup to ``path``, as `Cluster.backup` does."""
     path = Path(path).expanduser()
     if path.is_dir():
         raise BadConfiguration(f"{str(path)!r} is a directory: pass the path of the file to write the backup to")
@@ -37,14 +34,14 @@ def take_backup(
     leader = cluster.leader(min(timeout_s, LEADER_SECONDS))
     for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):  # ask the leader last, to spare it
         try:
-            return _fetch(cluster.actor(node), path, progress)
+            return _fetch(cluster.actor(node), path)
         except _Unable as error:
             failed[node] = error
     reasons = listed(failed)
     raise NoQuorum(f"no node of {cluster.name!r} could give a backup ({reasons}): see `rayraft status {cluster.name}`")
 
 
-def _fetch(actor: Any, path: Path, progress: Callable[[int, int], None] | None) -> BackupHeader:
+def _fetch(actor: Any, path: Path) -> BackupHeader:
     def ask(method: Any, *arguments: Any) -> Any:
         if expired():
             raise _Unable("the time is over: pass a larger timeout_s")
@@ -66,8 +63,6 @@ def _fetch(actor: Any, path: Path, progress: Callable[[int, int], None] | None) 
                     raise _Unable(f"its file ends after {held} of {header.snapshot_bytes} bytes")
                 writer.write(data)
                 held += len(data)
-                if progress is not None:
-                    progress(held, header.snapshot_bytes)
             return writer.commit()
     finally:
         if ray.is_initialized():

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any
 
 import ray
@@ -32,6 +32,7 @@ from rayraft.ray.survey import Survey
 from rayraft.storage.identity import new_cluster_id
 
 MOST_NODES = 64  # of one host: its name has them all
+_BLANK = (NodeState.BLANK, NodeState.FORMATTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,25 +81,24 @@ def hosts_for(specs: Iterable[NodeSpec]) -> list[list[NodeSpec]]:
     Nodes without links have actors of their own.
     """
     forks = "forkserver" in multiprocessing.get_all_start_methods()
-    found: dict[tuple[Place, int], list[NodeSpec]] = {}
-    there: dict[tuple[Place, str], int] = {}
+    rows: dict[tuple[Place, int], list[NodeSpec]] = {}  # the first node of each group on a machine, the second, ...
+    counts: Counter[tuple[Place, str]] = Counter()
     hosts = []
     for spec in specs:
-        row = there[spec.home, spec.group] = there.get((spec.home, spec.group), -1) + 1
+        counts[spec.home, spec.group] += 1
         if forks and spec.links:
-            found.setdefault((spec.home, row), []).append(spec)
+            rows.setdefault((spec.home, counts[spec.home, spec.group]), []).append(spec)
         else:
             hosts.append([spec])
-    for nodes in map(iter, found.values()):
-        while part := list(islice(nodes, MOST_NODES)):
-            hosts.append(part)
+    for row in rows.values():
+        hosts += [row[first : first + MOST_NODES] for first in range(0, len(row), MOST_NODES)]
     return hosts
 
 
+@own_deadline()
 def abort(launches: Iterable[Launch]) -> None:
     """End the nodes of groups that are not started after all."""
-    with own_deadline():
-        side_by_side(end_actor, [each.cluster.actor(node) for each in launches for node in each.cluster.nodes])
+    side_by_side(end_actor, [each.cluster.actor(node) for each in launches for node in each.cluster.nodes])
 
 
 def finish(launched: Launch) -> Cluster:
@@ -173,7 +173,7 @@ def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeRepo
             "Check that the disks are mounted where Ray runs, and start it again"
         )
     formatted = [node for node, report in reports.items() if report.state is NodeState.FORMATTED]
-    # The founding was interrupted between two of them. Others have not finished joining, and stay as they are.
+    # Founders, if that was interrupted between two seals. Others have not finished joining, and stay as they are.
     unsealed = [node for node in formatted if (identity := reports[node].identity) and identity.voters]
     reports = {**reports, **_on_every_node(cluster, unsealed, "seal")}
     return _check_disks(cluster.name, plan.options.nodes, reports, plan.absent, plan.aside)
@@ -196,7 +196,7 @@ def _on_every_node(cluster: Cluster, nodes: Sequence[NodeId], step: str, *argume
             f"{cluster.name!r} could not be founded, because some nodes do not answer: {listed(failed)}. Start it "
             "again: it continues from here"
         )
-    _raise_wrong(cluster.name, answers.values())
+    _raise_fatal(cluster.name, answers.values())
     return answers
 
 
@@ -216,16 +216,8 @@ def _check_disks(
     voters = configuration.all_voters()
     if nodes not in (len(first), len(voters)):
         raise _other_size(group, len(voters), nodes)
-    lost = {node: reason for node, reason in absent.items() if node in voters}
-    for node, report in reports.items():
-        if node in voters and node not in up:
-            lost[node] = str(report.error or report.state.value)
-    unseen = voters - reports.keys() - absent.keys()
-    lost |= dict.fromkeys(
-        unseen, "no directory of it under data_dir; if it has one elsewhere, put a link to that there"
-    )
-    blank = [node for node in lost if node in reports and reports[node].state in (NodeState.BLANK, NodeState.FORMATTED)]
-    lost |= {node: f"its directory {reports[node].directory} is missing or empty" for node in blank}
+    lost = {node: absent.get(node) or _why_down(reports.get(node)) for node in sorted(voters - up.keys())}
+    blank = any(reports[node].state in _BLANK for node in lost.keys() & reports.keys())
     for node in lost.keys() & aside.keys():
         lost[node] += f" (if {aside[node]} is its disk, renamed but not a copy, rename it back to node-{node})"
     if vote_result(configuration, {voter: voter in up for voter in voters}) is not VoteResult.WON:
@@ -240,6 +232,14 @@ def _check_disks(
     return lost
 
 
+def _why_down(report: NodeReport | None) -> str:
+    if report is None:
+        return "no directory of it under data_dir; if it has one elsewhere, put a link to that there"
+    if report.state in _BLANK:
+        return f"its directory {report.directory} is missing or empty"
+    return str(report.error or report.state.value)
+
+
 def _other_size(group: str, has: int, wanted: int) -> BadConfiguration:
     """Return the error for another number of nodes than the group has.
 
@@ -252,7 +252,7 @@ def _other_size(group: str, has: int, wanted: int) -> BadConfiguration:
     )
 
 
-def _raise_wrong(group: str, reports: Iterable[NodeReport]) -> None:
+def _raise_fatal(group: str, reports: Iterable[NodeReport]) -> None:
     """Raise what an operator must put right. Lost or damaged disks are raised only if no majority is left.
 
     A node that is stuck at a command counts as started: to repair that, it has to run.
@@ -281,5 +281,5 @@ def _first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, NodeReport
             f"some nodes of {cluster.name!r} did not start in time: {listed(failed)}. If their machines are slow or "
             "overloaded, pass a larger start_timeout_s"
         )
-    _raise_wrong(cluster.name, answers.values())
+    _raise_fatal(cluster.name, answers.values())
     return answers

@@ -11,7 +11,7 @@ from rayraft.ray.placement import Place
 from rayraft.ray.spread.cluster import ShardedCluster, end_empty_groups
 from rayraft.ray.supervision import Rules
 
-LOOK_SECONDS, CALM_SECONDS = 5.0, 20.0  # between two looks; the latter after one that has found nothing to do
+POLL_SECONDS, CALM_SECONDS = 5.0, 20.0  # between two looks; the latter after one that has found nothing to do
 INTERRUPTED_SECONDS = 15.0  # without a move, after which nobody is taken to be resharding any more
 EVEN_SECONDS = 60.0  # for which new machines must stay before nodes move to them
 
@@ -30,16 +30,16 @@ class Balancer:
         self._table = (-1, 0.0)  # its version, and since when it has been so
         self._known: frozenset[Place] = frozenset()  # the machines for which the nodes are placed
         self._seen: tuple[frozenset[Place], float] = frozenset(), 0.0
-        threading.Thread(target=self._main, name="rayraft-keeper", daemon=True).start()
+        threading.Thread(target=self._main, name="rayraft-balancer", daemon=True).start()
 
     def stop(self) -> None:
         """Begin nothing more."""
         self._stopped.set()
 
     def _main(self) -> None:
-        pause = LOOK_SECONDS
+        pause = POLL_SECONDS
         while not self._stopped.wait(pause):
-            pause = LOOK_SECONDS
+            pause = POLL_SECONDS
             with contextlib.suppress(Exception):  # a group does not serve, or Ray's head is away: try again
                 if self.reconcile(time.monotonic()):
                     pause = CALM_SECONDS

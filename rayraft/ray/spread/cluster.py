@@ -116,11 +116,14 @@ def lead_apart(
     side_by_side(lambda number: groups[number].prefer_leader(leaders[number], timeout_s=timeout_s), leaders)
 
 
-def _homes(group: Cluster) -> dict[NodeId, Place]:
-    """Return the machine of each voter of a group."""
-    group.look_again()
-    places = places_of(answered(group.reports()).values())
-    return {node: places[node] for node in group.configuration().voters if node in places}
+def _homes(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Place]]:
+    """Return the machine of each voter of each group."""
+    homes = {}
+    for number, group in groups.items():
+        group.look_again()
+        places = places_of(answered(group.reports()).values())
+        homes[number] = {node: places[node] for node in group.configuration().voters if node in places}
+    return homes
 
 
 def handle_of_all(name: str, handles: Sequence[Handle], routes: Mapping[str, Route], table: Table) -> ShardedHandle:
@@ -151,9 +154,8 @@ def _leaders_table(name: str, founded: int, timeout_s: float) -> Table:
 def connect_sharded(name: str, config: ClientConfig, timeout_s: float) -> ShardedHandle:
     """Return a handle of an object that is spread over groups. Raises NoSuchGroup, NoQuorum."""
     cluster = ShardedCluster(name)
-    routes = cluster.routes()
-    groups = cluster._groups
-    handles = side_by_side(lambda number: groups[number].handle(config, timeout_s), [*groups])
+    groups, routes = cluster.groups, cluster.routes()
+    handles = side_by_side(lambda group: group.handle(config, timeout_s), groups.values())
     return handle_of_all(name, handles, routes, cluster.table())
 
 
@@ -199,23 +201,16 @@ class ShardedCluster:
     def look_again(self) -> None:
         """Forget what is known of the groups: keys, or groups, may have moved."""
         vars(self).pop("_parts", None)
-        vars(self).pop("_groups", None)
 
     @property
     def groups(self) -> dict[int, Cluster]:
         """The `Cluster` of each group by its number, to look after one alone. Raises NoSuchGroup if one is gone."""
-        self.look_again()
-        return self._groups
-
-    @cached_property
-    def _groups(self) -> dict[int, Cluster]:
-        try:
+        with contextlib.suppress(NoSuchGroup):  # one without keys may just have ended
             return self._find_groups()
-        except NoSuchGroup:  # one without keys may just have ended
-            self.look_again()
-            return self._find_groups()
+        return self._find_groups()
 
     def _find_groups(self) -> dict[int, Cluster]:
+        self.look_again()
         names, groups = {number: shard_name(self.name, number) for number in self.numbers}, list_groups()
         return {number: Cluster(name, find_nodes(name, groups)) for number, name in names.items()}
 
@@ -278,17 +273,16 @@ class ShardedCluster:
         Call it when machines have come. One node moves at a time, while the object serves. Raises as
         `Cluster.replace_node`.
         """
-        homes = {number: _homes(group) for number, group in self.groups.items()}
-        moved = 0
-        for number, node, place in evening_out(homes, self.machines()):
-            self._groups[number].replace_node(node, machine=place.value, timeout_s=seconds_left())
-            moved += 1
+        groups = self.groups
+        moves = list(evening_out(_homes(groups), self.machines()))
+        for number, node, place in moves:
+            groups[number].replace_node(node, machine=place.value, timeout_s=seconds_left())
         self._lead_apart()
-        return moved
+        return len(moves)
 
     def _lead_apart(self) -> None:
         groups = self.groups
-        lead_apart(groups, {number: _homes(group) for number, group in groups.items()}, seconds_left())
+        lead_apart(groups, _homes(groups), seconds_left())
 
     def machines(self) -> list[Place]:
         """Return the machines that are up and where nodes may live. Raises NoQuorum."""
