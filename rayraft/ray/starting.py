@@ -22,7 +22,7 @@ from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.notices import warn_once
 from rayraft.ray.operate.actors import side_by_side
 from rayraft.ray.operate.attaching import attach, reconcile_code
-from rayraft.ray.operate.deadlines import deadline
+from rayraft.ray.operate.deadlines import deadline, own_deadline, seconds_left
 from rayraft.ray.operate.launching import Launch, abort, finish, launch
 from rayraft.ray.operate.start_options import StartOptions, check_arguments
 from rayraft.ray.operate.start_plan import in_use, is_whole, survey_disks
@@ -35,6 +35,7 @@ from rayraft.spread.handle import ShardedHandle
 from rayraft.spread.resharding import stored
 
 log = logging.getLogger("rayraft")
+GRACE_SECONDS = 10.0  # for what follows when a group is up: one that is stuck may have taken all the time
 
 
 def start(
@@ -129,6 +130,8 @@ def _start_group(options: StartOptions, launched: Launch | None = None) -> Handl
     with deadline(options.start_timeout_s):
         while (cluster := finish(launched) if launched else attach(options)) is None:
             launched = launch([options]).get(options.name)  # None again if another program is starting it, too
+        rest = max(seconds_left(), GRACE_SECONDS)
+    with own_deadline(rest):
         if options.supervise:
             ensure_supervisor(options.name, options.settings.rules)
         found = cluster.found
@@ -136,7 +139,7 @@ def _start_group(options: StartOptions, launched: Launch | None = None) -> Handl
         log.log(logging.WARNING if found.lost else logging.INFO, "%r: %s", cluster.name, found)
         if found.origin is not Origin.NEW:
             reconcile_code(cluster, found, options)
-    handle = cluster.handle(options.settings.client, options.timeout_s)
+        handle = cluster.handle(options.settings.client, options.timeout_s)
     resume_workers(handle)
     return handle
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import inspect
 import time
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from rayraft.ray.cluster import Cluster
+from rayraft.ray.operate import actors
 from rayraft.ray.operate.actors import side_by_side
 from rayraft.ray.operate.deadlines import (
     LAST_SECONDS,
@@ -18,6 +21,7 @@ from rayraft.ray.operate.deadlines import (
     seconds_left,
     sets_deadline,
 )
+from rayraft.ray.process.hosting.handle import HostedNode
 
 LONG = 1e6
 # These wait once, or say themselves what the limit counts for.
@@ -57,6 +61,21 @@ def test_what_undoes_something_has_its_own_time(clock: list[float]) -> None:
 def test_the_deadline_holds_for_what_is_done_side_by_side(clock: list[float]) -> None:
     with deadline(3):
         assert side_by_side(seconds_left, [2.0, 30.0]) == [2.0, 3.0]
+
+
+def test_a_host_has_its_time_to_end_one_node_when_the_operator_has_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise it is taken to hang, and is ended with the nodes of all other groups."""
+
+    def answer_after_a_second(calls: list[Any], num_returns: int, timeout: float) -> tuple[list[Any], list[Any]]:
+        return (calls, []) if timeout >= 1.0 else ([], calls)
+
+    killed: list[Any] = []
+    ray = SimpleNamespace(wait=answer_after_a_second, get=lambda _: 2, kill=lambda actor, **_: killed.append(actor))
+    monkeypatch.setattr(actors, "ray", ray)
+    host = SimpleNamespace(end=SimpleNamespace(remote=lambda group, node: "the call"))
+    with deadline(0.0):
+        actors.end_actor(HostedNode(host, "kv#0", 1))
+    assert killed == []
 
 
 def test_a_loop_ends_with_the_limit(clock: list[float], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ import ray
 from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.names import NAMESPACE, Key, actor_name, host_name
 from rayraft.ray.node import Node, concurrency_groups
-from rayraft.ray.operate.deadlines import FOREVER, seconds_left
+from rayraft.ray.operate.deadlines import FOREVER, own_deadline, seconds_left
 from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import Host
@@ -97,6 +97,7 @@ def _host_class() -> Any:
     return ray.remote(num_cpus=0)(Host)
 
 
+@own_deadline()  # a host that got too little time would be ended with the nodes of other groups
 def end_actor(node: Any) -> None:
     """End the actor of a node for good. A host goes on as long as it has other nodes."""
     if isinstance(node, HostedNode):

@@ -95,7 +95,6 @@ def hosts_for(specs: Iterable[NodeSpec]) -> list[list[NodeSpec]]:
     return hosts
 
 
-@own_deadline()
 def abort(launches: Iterable[Launch]) -> None:
     """End the nodes of groups that are not started after all."""
     side_by_side(end_actor, [each.cluster.actor(node) for each in launches for node in each.cluster.nodes])

@@ -15,7 +15,7 @@ from rayraft.machine.requests import Status
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
 from rayraft.ray.operate.actors import failures, gather, listed, result_of
-from rayraft.ray.operate.deadlines import FOREVER, expired, poll, seconds_left, sets_deadline
+from rayraft.ray.operate.deadlines import FOREVER, expired, own_deadline, poll, seconds_left, sets_deadline
 from rayraft.ray.operate.group import GroupActors, Reports, newest_leader, newest_log, running, serving_leader
 from rayraft.ray.operate.upgrades import refusal, with_new_attributes, with_state
 from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
@@ -45,7 +45,8 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
             cluster.leader(CHECK_SECONDS)
             return None
         except NoQuorum:
-            reports = cluster.reports()
+            with own_deadline():  # what they report when the time is over decides
+                reports = cluster.reports()
             is_over = time.monotonic() > end or expired()
             # Until then a node may start that can apply the command.
             if is_stuck(reports) and (is_over or len(running(reports)) == len(reports)):

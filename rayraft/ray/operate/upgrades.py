@@ -24,7 +24,7 @@ from rayraft.ray.operate.group import GroupActors, client_of
 
 log = logging.getLogger("rayraft")
 ASK_SECONDS = 10.0
-COMMAND_SECONDS = 1.0  # at least, for the command of an upgrade that was rehearsed
+COMMAND_SECONDS = 1.0  # at least, for the command of an upgrade that every node has tried
 
 
 @own_deadline(ASK_SECONDS)

@@ -47,11 +47,12 @@ def reshard(name: str, founded: int, groups: int, on_progress: OnProgress) -> No
         return clients[step.group].command(call, timeout_s, waits=True).result(timeout_s)
 
     try:
+        table = stored(carry_out(Order(0, TABLE, (-1, b""))), founded)
         # All groups must run, and all nodes be able to carry out the orders: the others would get another state.
-        for number in range(len(stored(carry_out(Order(0, TABLE, (-1, b""))), founded).joined)):
+        for number in range(len(table.joined)):
             GroupActors(shard_name(name, number)).reports()  # raises WrongVersion
         steps = steps_of_resharding(founded, groups, time.monotonic, on_progress)
-        with contextlib.suppress(StopIteration):
+        with contextlib.suppress(StopIteration):  # the steps are over
             step = next(steps)
             while True:
                 try:
