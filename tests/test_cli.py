@@ -117,7 +117,8 @@ def no_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     def session(address: str | None = None, *, local: bool = True) -> Iterator[None]:
         yield
 
-    monkeypatch.setattr(cli.groups, "ray_session", session)
+    for module in (cli.status, cli.operations):
+        monkeypatch.setattr(module, "ray_session", session)
 
 
 # --- groups -----------------------------------------------------------------------------------------------------------
@@ -188,10 +189,11 @@ class FakeCluster:
 
 @pytest.fixture
 def ledger(no_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cli.groups, "find_cluster", FakeCluster)
-    monkeypatch.setattr(cli.groups, "shut_down", FakeCluster)
-    monkeypatch.setattr(cli.groups, "list_groups", lambda: {"ledger": [1, 2, 3]})
-    monkeypatch.setattr(cli.groups, "groups_of", lambda name: [name])
+    monkeypatch.setattr(cli.operations, "shut_down", FakeCluster)
+    monkeypatch.setattr(cli.status, "list_groups", lambda: {"ledger": [1, 2, 3]})
+    for module in (cli.status, cli.operations):
+        monkeypatch.setattr(module, "find_cluster", FakeCluster)
+        monkeypatch.setattr(module, "groups_of", lambda name: [name])
 
 
 @pytest.mark.usefixtures("ledger")
@@ -308,7 +310,6 @@ def test_a_module_that_can_not_be_imported_is_one_line(
     (tmp_path / "bad_import.py").write_text("1 / 0\n")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
-    monkeypatch.setattr(cli.operations, "ray_session", cli.groups.ray_session)
     result = invoke("upgrade", "ledger", name)
     assert result.exit_code == 2
     assert f"error: '{name}' gives no class ({reason}" in result.stderr

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 from typer.testing import CliRunner
 
 import rayraft
 from rayraft.cli import app
-from rayraft.cli.top import Reports, page, page_of_groups
+from rayraft.cli.groups import GroupStatus
+from rayraft.cli.top import page, page_of_groups
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import Replica
 from rayraft.replica.durations import BOUNDS, quantile
@@ -23,8 +25,8 @@ def report(node: int, replica: Replica, pid: int = 1) -> NodeReport:
     return NodeReport(node, NodeState.RUNNING, None, None, pid, "/data", {}, "host", 1 << 20, 1 << 20, status)
 
 
-def look(group: Group, at: float, pid: int = 1) -> Reports:
-    return Reports(at, {node: report(node, replica, pid) for node, replica in group.replicas.items()})
+def look(group: Group, at: float, pid: int = 1) -> GroupStatus:
+    return GroupStatus({node: report(node, replica, pid) for node, replica in group.replicas.items()}, at)
 
 
 def test_rates_are_those_since_the_last_look() -> None:
@@ -52,10 +54,21 @@ def test_a_new_process_has_no_rates_yet() -> None:
 def test_it_says_that_there_is_no_leader_and_why() -> None:
     group = Group()
     group.elect()
-    now = Reports(2.0, {1: TimeoutError("node 1 has not answered within 3 s [red]"), 2: TimeoutError("nor has node 2")})
+    now = GroupStatus(
+        {1: TimeoutError("node 1 has not answered within 3 s [red]"), 2: TimeoutError("nor has node 2")}, 2.0
+    )
     shown = text(page("kv", look(group, 1.0), now))
     assert "no leader, so it does not serve" in shown
     assert "has not answered within 3 s [red]" in " ".join(shown.split())
+
+
+def test_of_two_that_believe_to_lead_that_of_the_newer_term_does() -> None:
+    group = Group()
+    led = report(1, group.elect())
+    assert led.replica is not None
+    newer = replace(led, node_id=2, replica=replace(led.replica, term=led.replica.term + 1))
+    now = GroupStatus({1: led, 2: newer}, 2.0)
+    assert "kv: node 2 leads" in text(page("kv", GroupStatus({}), now))
 
 
 def test_a_spread_object_has_a_line_for_each_group() -> None:
@@ -69,7 +82,7 @@ def test_a_spread_object_has_a_line_for_each_group() -> None:
     shown = text(page_of_groups("kv", before, {name: look(group, 12.0) for name, group in groups.items()}))
     assert "kv: 2 groups answer 4.0/s commands and 0.0/s reads" in shown
     assert ("3.0/s" in line_of("kv#0", shown), "1.0/s" in line_of("kv#1", shown)) == (True, True)
-    silent = Reports(12.0, {1: TimeoutError("no answer within 3 s")})
+    silent = GroupStatus({1: TimeoutError("no answer within 3 s")}, 12.0)
     shown = text(page_of_groups("kv", before, {"kv#0": look(groups["kv#0"], 12.0), "kv#1": silent, "kv#2": silent}))
     assert "no leader, so no service: kv#1, kv#2" in shown
     assert "kv#1: node 1: " in shown

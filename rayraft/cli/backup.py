@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import json
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -21,6 +20,8 @@ from rayraft.cli.common import (
     flag,
     import_from_here,
     out,
+    plural,
+    print_json,
 )
 from rayraft.console import format_size
 from rayraft.ray.cluster import find_cluster
@@ -125,8 +126,8 @@ def restore(
         )
         groups = len(handle.cluster.numbers) if isinstance(handle, ShardedHandle) else 1
         handle.close()
-    size = f"{nodes} node{'s' * (nodes > 1)}" if groups == 1 else f"{groups} groups of {nodes}"
-    out.print(f"{escape(name)} runs with {size}, restored from {escape(str(file))}", soft_wrap=True)
+    size = plural(nodes, "node") if groups == 1 else f"{groups} groups of {nodes}"
+    typer.echo(f"{name} runs with {size}, restored from {file}")
 
 
 def _show(file: Path, header: BackupHeader, as_json: bool) -> None:
@@ -142,9 +143,9 @@ def _show(file: Path, header: BackupHeader, as_json: bool) -> None:
         "bytes": header.snapshot_bytes,
     }
     if as_json:
-        typer.echo(json.dumps(facts, indent=2))
+        print_json(facts)
         return
     facts["bytes"] = format_size(header.snapshot_bytes)
     for fact, value in facts.items():
-        out.print(f"[dim]{fact:>10}[/]  {escape(str(value))}", soft_wrap=True)
+        out.print(f"[dim]{fact:>10}[/]  {escape(str(value))}")
     out.print("[green]The backup is whole: every byte matches its checksum.[/]")

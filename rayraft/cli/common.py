@@ -1,24 +1,27 @@
-"""The application, and what its commands share: options, help texts and the handling of errors."""
+"""The application, and what its commands share: options, help texts, output and the handling of errors."""
 
 from __future__ import annotations
 
 import functools
 import importlib
 import inspect
+import json
 import logging
 import os
 import re
 import signal
 import sys
 import textwrap
-from collections.abc import Callable, Collection
-from typing import Annotated, Any, Final, TypeVar, cast
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Annotated, Any, Final, NoReturn, TypeVar, cast
 
 import typer
 from rich.console import Console
 from rich.markup import escape
 
 import rayraft
+from rayraft.console import make_console, table
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.ray.settings import SIZES, bad_size
 
@@ -27,6 +30,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 # Headings of `rayraft --help`.
 TRY: Final = "Try it"
 OPERATE: Final = "Look at groups and change them"
+COORDINATE: Final = "Coordinate programs"
 BACK_UP: Final = "Backups"
 REPAIR: Final = "Repair a group that does not serve"
 MEASURE: Final = "Measure and test rayraft itself"
@@ -42,8 +46,8 @@ app = typer.Typer(
     pretty_exceptions_show_locals=False,
     add_completion=False,
 )
-err = Console(stderr=True)
-out = Console(highlight=False)
+err = Console(stderr=True, highlight=False, soft_wrap=True)
+out = Console(highlight=False, soft_wrap=True)
 
 
 def command(
@@ -58,6 +62,13 @@ def command(
         return function
 
     return register
+
+
+def subcommands(name: str, panel: str, help: str) -> typer.Typer:
+    """Register a command that has commands below it, and return it as their ``group``."""
+    group = typer.Typer(no_args_is_help=True)
+    app.add_typer(group, name=name, help=help_of(help), rich_help_panel=panel)
+    return group
 
 
 def help_of(docstring: str | None, exit_codes: str = EXIT_CODES) -> str:
@@ -127,6 +138,31 @@ def import_from_here() -> None:
         sys.path.insert(0, os.getcwd())
 
 
+def print_json(value: Any) -> None:
+    typer.echo(json.dumps(value, indent=2, default=repr))
+
+
+def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    found = table("", *columns)
+    for row in rows:
+        found.add_row(*(escape(str(cell)) for cell in row))
+    make_console().print(found)
+
+
+def format_time(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at))
+
+
+def plural(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count > 1)}"
+
+
+def fail(message: str, code: int = 1) -> NoReturn:
+    """Print an error, and end the command with this exit code."""
+    err.print(f"[bold red]error:[/] {escape(message)}")
+    raise typer.Exit(code) from None
+
+
 def one_line_errors(function: Function) -> Function:
     """Have a command print rayraft's own errors as one line, and exit with code 2 for a wrong option, else with 1."""
 
@@ -135,9 +171,7 @@ def one_line_errors(function: Function) -> Function:
         try:
             return function(*args, **options)
         except RayraftError as error:
-            text = _for_the_shell(str(error), options)
-            err.print(f"[bold red]error:[/] {escape(text)}", soft_wrap=True, highlight=False)
-            raise typer.Exit(2 if isinstance(error, BadConfiguration) else 1) from None
+            fail(_for_the_shell(str(error), options), 2 if isinstance(error, BadConfiguration) else 1)
 
     return cast("Function", run)
 

@@ -10,17 +10,14 @@ import threading
 from typing import Annotated, Any
 
 import typer
-from rich.markup import escape
 
-from rayraft.cli.common import Address, AsJson, Group, command, err, flag
+from rayraft.cli.common import COORDINATE, Address, AsJson, Group, command, err, fail, flag, print_json, print_table
 from rayraft.client.watch import watch as follow
-from rayraft.console import make_console, table
 from rayraft.coordination.locks import Held, Lock
 from rayraft.errors import BadConfiguration
 from rayraft.ray.connecting import connect
 from rayraft.ray.session import ray_session
 
-COORDINATE = "Coordinate programs"
 # Has the kernel end the command when this process ends: from then on somebody else may have the lock.
 _BOUND = """
 import ctypes, os, signal, sys
@@ -61,8 +58,7 @@ def lock(
     with ray_session(address, local=False):
         held = Lock(connect(name), lock_name).acquire(timeout=wait)
         if held is None:
-            err.print(f"[bold red]error:[/] {escape(lock_name)} was not free within {wait:g} s", highlight=False)
-            raise typer.Exit(1)
+            fail(f"{lock_name} was not free within {wait:g} s")
         with held:
             code = _run(command_line, held)
     raise typer.Exit(code)
@@ -77,7 +73,7 @@ def _run(command_line: list[str], held: Held) -> int:
         def end_it() -> None:
             held.lost.wait()
             if child.poll() is None:
-                err.print("[bold red]error:[/] the lock is lost: ending the command", highlight=False)
+                err.print("[bold red]error:[/] the lock is lost: ending the command")
                 child.terminate()
 
         threading.Thread(target=end_it, daemon=True).start()
@@ -102,17 +98,16 @@ def locks(name: Group, address: Address = None, as_json: AsJson = False) -> None
             raise BadConfiguration(f"{name!r} has no locks: its object is no rayraft.Coordinator")
         found: dict[str, dict[str, Any]] = handle.overview()
     if as_json:
-        typer.echo(json.dumps(found, indent=2, default=repr))
-        return
-    if not found:
+        print_json(found)
+    elif not found:
         typer.echo(f"nobody uses a lock, a queue or the like of {name}")
-        return
-    rows = table("", "kind", "name", "state")
-    for path, state in found.items():
-        kind, _, own_name = path.partition("/")
-        rows.add_row(kind, escape(own_name), escape(_describe(state)))
-    rows.columns[-1].overflow = "fold"
-    make_console().print(rows)
+    else:
+        print_table(("kind", "name", "state"), [_cells(path, state) for path, state in found.items()])
+
+
+def _cells(path: str, state: dict[str, Any]) -> tuple[str, str, str]:
+    kind, _, name = path.partition("/")
+    return kind, name, _describe(state)
 
 
 def _describe(state: dict[str, Any]) -> str:
@@ -147,8 +142,7 @@ def watch(
     missed changes, and what is there now follows.
     """
     with ray_session(address, local=False):
-        changes = follow(connect(name), prefix, key=key, after=after, old=old)
-        for change in changes:
+        for change in follow(connect(name), prefix, key=key, after=after, old=old):
             if as_json:
                 typer.echo(json.dumps(change._asdict(), default=repr))
             else:

@@ -2,47 +2,82 @@
 
 from __future__ import annotations
 
-import json
 import time
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
-from rich.markup import escape
 
-from rayraft.cli.common import Address, AsJson, Group, app, command, help_of
-from rayraft.cli.coordination import COORDINATE
+from rayraft.cli.common import (
+    COORDINATE,
+    Address,
+    AsJson,
+    Group,
+    command,
+    format_time,
+    print_json,
+    print_table,
+    subcommands,
+)
 from rayraft.client.handle import Handle
-from rayraft.console import format_duration, make_console, table
+from rayraft.console import format_duration
 from rayraft.coordination.flow import Flow
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.ray.connecting import connect
 from rayraft.ray.operate.events import Happened
 from rayraft.ray.session import ray_session
 
-flows = typer.Typer(no_args_is_help=True)
-app.add_typer(
-    flows,
-    name="flows",
-    help=help_of("Look at functions that survive (rayraft.Flow), go on with those that have failed, or cancel them."),
-    rich_help_panel=COORDINATE,
+flows = subcommands(
+    "flows",
+    COORDINATE,
+    "Look at functions that survive (rayraft.Flow), go on with those that have failed, or cancel them.",
 )
-LOOK_SECONDS = 5.0  # for the events of a group that may not serve
+COLUMNS = ("run", "state", "for", "steps done", "now at", "worker or error")
+CONNECT_SECONDS = 5.0  # for the events of a group that may not serve
 Run = Annotated[str, typer.Argument(metavar="RUN", help="Name of the run, as `rayraft flows list` shows it.")]
+
+
+class RunRow(NamedTuple):
+    """A run in words, for a table, an event or the page of `ui`."""
+
+    run: str
+    state: str
+    since: float
+    until: float | None
+    steps: int
+    at: str  # the steps under way, or else the last one that was done
+    who: str  # the last line of the error, or else the process that works on it
+
+    @classmethod
+    def of(cls, run: str, facts: dict[str, Any]) -> RunRow:
+        state = facts["state"]
+        if state == "resting" and facts["until"] is None and not facts["error"]:
+            state = "waits for a message"
+        if facts["doing"]:
+            at = ", ".join(facts["doing"])
+        elif facts.get("failed_at"):
+            at = f"at {facts['failed_at']}"
+        else:
+            at = f"after {facts['last']}" if facts["last"] and state != "done" else ""
+        who = facts["error"].strip().rpartition("\n")[2] or (facts["process"] if state == "working" else "")
+        return cls(run, state, facts["since"], facts["until"], facts["steps"], at, who)
+
+    def cells(self) -> tuple[object, ...]:
+        state = self.state if self.until is None else f"rests until {format_time(self.until)}"
+        lasts = format_duration(max(0.0, time.time() - self.since))
+        return self.run, state, lasts, "all" if self.state == "done" else self.steps, self.at, self.who
 
 
 def events_of_runs(name: str) -> list[Happened]:
     """Return which runs of a group have failed, and why; none if it has no runs or does not serve."""
     try:
-        with connect(name, timeout_s=LOOK_SECONDS) as handle:
+        with connect(name, timeout_s=CONNECT_SECONDS) as handle:
             found = handle.runs() if "runs" in handle._group.queries else {}
     except RayraftError:
         return []
+    failed = [RunRow.of(run, facts) for run, facts in found.items() if facts["state"] == "failed"]
     return [
-        Happened(
-            state["since"], [], f"the run {run} has failed {at_step(state)}".strip() + f": {who_or_why(state)}", True
-        )
-        for run, state in found.items()
-        if state["state"] == "failed"
+        Happened(row.since, [], f"the run {row.run} has failed {row.at}".strip() + f": {row.who}", True)
+        for row in failed
     ]
 
 
@@ -76,47 +111,11 @@ def list_runs(
     with ray_session(address, local=False):
         found: dict[str, dict[str, Any]] = _connect(name).runs(prefix)
     if as_json:
-        typer.echo(json.dumps(found, indent=2))
-        return
-    if not found:
+        print_json(found)
+    elif not found:
         typer.echo(f"{name} has no runs" + (f" that begin with {prefix}" if prefix else ""))
-        return
-    rows = table("", "run", "state", "for", "steps done", "now at", "worker or error")
-    for run, state in found.items():
-        lasts = format_duration(max(0.0, time.time() - state["since"]))
-        done = "all" if state["state"] == "done" else str(state["steps"])
-        cells = (run, _state(state), lasts, done, at_step(state), who_or_why(state))
-        rows.add_row(*map(escape, cells))
-    for column in rows.columns:
-        column.overflow = "fold"
-    make_console().print(rows)
-
-
-def in_words(state: dict[str, Any]) -> str:
-    """Return the state of a run, and whether it rests for a message."""
-    listens = state["state"] == "resting" and state["until"] is None and not state["error"]
-    return "waits for a message" if listens else str(state["state"])
-
-
-def _state(state: dict[str, Any]) -> str:
-    if state["until"] is None:
-        return in_words(state)
-    return time.strftime("rests until %Y-%m-%d %H:%M:%S", time.localtime(state["until"]))
-
-
-def at_step(state: dict[str, Any]) -> str:
-    """Return the steps under way, or else the last one that was done."""
-    if state["doing"]:
-        return ", ".join(state["doing"])
-    if state.get("failed_at"):
-        return f"at {state['failed_at']}"
-    return f"after {state['last']}" if state["last"] and state["state"] != "done" else ""
-
-
-def who_or_why(state: dict[str, Any]) -> str:
-    """Return the last line of the error, or else the process that works on the run."""
-    error: str = state["error"].strip().rpartition("\n")[2]
-    return error or (state["process"] if state["state"] == "working" else "")
+    else:
+        print_table(COLUMNS, [RunRow.of(run, facts).cells() for run, facts in found.items()])
 
 
 @command(None, group=flows)
@@ -132,17 +131,17 @@ def steps(name: Group, run: Run, address: Address = None, as_json: AsJson = Fals
         found: list[Any] = []
         while more := handle.run(run, len(found))[-1]:
             found += more
-    told = [
+    rows = [
         {"number": number, "step": call, "well": well, "at": at + ahead}
         for number, (_, (call, _, well, _, at)) in enumerate(found, 1)
     ]
     if as_json:
-        typer.echo(json.dumps(told, indent=2))
+        print_json(rows)
         return
-    for each in told:
-        at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each["at"]))
+    for each in rows:
+        at = format_time(each["at"])
         typer.echo(f"{each['number']:>5}  {at}  {each['step']}" + ("" if each["well"] else "  has raised an exception"))
-    if not told:
+    if not rows:
         typer.echo(f"{run} has no steps that are done")
 
 
@@ -164,10 +163,8 @@ def retry(
         handle = _connect(name)
         if not _known(handle, run).retry(step):
             raise BadConfiguration(f"{run} has not failed and was not cancelled")
-        typer.echo(
-            f"{run} goes on"
-            + ("" if handle.runs(run, exact=True)[run]["kept"] else " when a program asks for its result")
-        )
+        goes_by_itself = handle.runs(run, exact=True)[run]["kept"]
+    typer.echo(f"{run} goes on" if goes_by_itself else f"{run} goes on when a program asks for its result")
 
 
 @command(None, group=flows)

@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Hashable
 from typing import Annotated, Any, Literal
 
 import typer
-from rich.markup import escape
 
-from rayraft.cli.common import Address, AsJson, Group, app, command, help_of
-from rayraft.cli.coordination import COORDINATE
+from rayraft.cli.common import COORDINATE, Address, AsJson, Group, command, print_json, print_table, subcommands
 from rayraft.client.handle import Handle
-from rayraft.console import format_duration, make_console, table
+from rayraft.console import format_duration
 from rayraft.coordination.tasks import Failure
 from rayraft.errors import BadConfiguration
 from rayraft.ray.connecting import connect
 from rayraft.ray.session import ray_session
 
 KINDS = ("queue", "progress", "flow")
-jobs = typer.Typer(no_args_is_help=True)
-app.add_typer(
-    jobs,
-    name="jobs",
-    help=help_of("Look at jobs and parts of batch jobs that have failed, try them again or drop them."),
-    rich_help_panel=COORDINATE,
+COLUMNS = ("place", "id", "failures", "again", "last error", "worker")
+jobs = subcommands(
+    "jobs", COORDINATE, "Look at jobs and parts of batch jobs that have failed, try them again or drop them."
 )
 Place = Annotated[
     str, typer.Argument(metavar="PLACE", help="A queue or a batch job, as in queue/jobs or progress/embed.")
@@ -47,7 +41,7 @@ def _check(place: str) -> str:
     return place
 
 
-def shown(id: Hashable) -> str:
+def format_id(id: Hashable) -> str:
     """Return an id as people type it."""
     return id if isinstance(id, str) else repr(id)
 
@@ -66,26 +60,25 @@ def failed(
     """
     with ray_session(address, local=False):
         found: dict[str, list[list[Any]]] = _connect(name).failed(_check(place) if place else "")
-    if place:
-        found = {path: each for path, each in found.items() if path == place}
-    failures = {path: [Failure(*each) for each in all_of] for path, all_of in found.items()}
+    failures = {path: [Failure(*each) for each in all_of] for path, all_of in found.items() if place in ("", path)}
     if as_json:
-        told = {path: [each._asdict() for each in all_of] for path, all_of in failures.items()}
-        typer.echo(json.dumps(told, indent=2, default=repr))
-        return
-    if not failures:
+        print_json({path: [each._asdict() for each in all_of] for path, all_of in failures.items()})
+    elif not failures:
         typer.echo(f"no job of {place or name} has failed and was not done since")
-        return
-    rows = table("", "place", "id", "failures", "again", "last error", "worker")
-    for path, all_of in failures.items():
-        for each in all_of:
-            again = "never" if each.rests is None else f"in {format_duration(each.rests)}"
-            error = each.error.strip().rpartition("\n")[2]
-            cells = (path, shown(each.id), str(each.failures), again, error, each.worker)
-            rows.add_row(*map(escape, cells))
-    for column in rows.columns:
-        column.overflow = "fold"
-    make_console().print(rows)
+    else:
+        print_table(COLUMNS, [_cells(path, each) for path, all_of in failures.items() for each in all_of])
+
+
+def _cells(place: str, failure: Failure) -> tuple[object, ...]:
+    again = "never" if failure.rests is None else f"in {format_duration(failure.rests)}"
+    return (
+        place,
+        format_id(failure.id),
+        failure.failures,
+        again,
+        failure.error.strip().rpartition("\n")[2],
+        failure.worker,
+    )
 
 
 @command(None, group=jobs)
@@ -129,12 +122,12 @@ def settle(handle: Handle, place: str, order: Literal["retry", "drop"], id: str 
     known = {repr(each[0]): each[0] for each in handle.failed(_check(place)).get(place, ())}
     if id not in known or not getattr(handle, order)(place, [known[id]]):
         raise BadConfiguration(f"{place} has nothing called {id} any more that has failed")
-    return f"{place} {shown(known[id])} {'begins again' if order == 'retry' else 'is dropped'}"
+    return f"{place} {format_id(known[id])} {'begins again' if order == 'retry' else 'is dropped'}"
 
 
 def _each(handle: Handle, place: str, ids: list[str], method: str) -> None:
     """Call a command for each id. It may be a text, a number, or whatever else `failed` shows. Say which ones fail."""
-    known = {shown(each[0]): each[0] for each in handle.failed(place).get(place, ())}
+    known = {format_id(each[0]): each[0] for each in handle.failed(place).get(place, ())}
     unknown = []
     for typed in ids:
         meant = [known[typed]] if typed in known else [typed, *([int(typed)] if typed.isdecimal() else [])]

@@ -1,4 +1,4 @@
-"""Commands that change a group while it serves: `scale`, `reshard`, `restart` and `upgrade`."""
+"""Orders to a group that serves: `scale`, `reshard`, `restart`, `upgrade`, `snapshot` and `shutdown`."""
 
 from __future__ import annotations
 
@@ -7,23 +7,12 @@ from contextlib import contextmanager
 from typing import Annotated
 
 import typer
-from rich.console import Console
 from rich.markup import escape
 
-from rayraft.cli.common import (
-    OPERATE,
-    Address,
-    Group,
-    Timeout,
-    command,
-    find_class,
-    flag,
-    odd,
-    out,
-)
+from rayraft.cli.common import OPERATE, Address, Group, Timeout, command, err, find_class, flag, odd, out, plural
 from rayraft.machine.routes import SLOTS
 from rayraft.machine.table import Table
-from rayraft.ray.cluster import find_cluster
+from rayraft.ray.cluster import find_cluster, shut_down
 from rayraft.ray.names import list_groups
 from rayraft.ray.operate.rolling import Progress
 from rayraft.ray.session import ray_session
@@ -33,11 +22,10 @@ from rayraft.ray.spread.cluster import ShardedCluster, groups_of
 @contextmanager
 def _progress_line() -> Iterator[Progress]:
     """Show progress on stderr: one line that changes on a terminal, else a line for each step."""
-    console = Console(stderr=True, highlight=False)
-    if not console.is_terminal:
-        yield lambda text: console.print(escape(text), soft_wrap=True)
+    if not err.is_terminal:
+        yield lambda text: err.print(escape(text))
         return
-    with console.status("") as status:
+    with err.status("") as status:
         yield lambda text: status.update(escape(text))
 
 
@@ -64,8 +52,8 @@ def scale(
             for group in groups_of(name)
         }
     for group, configuration in scaled.items():
-        many = "s" * (len(configuration.voters) > 1)
-        out.print(f"{group} has {len(configuration.voters)} voter{many}: {', '.join(map(str, configuration.voters))}")
+        voters = configuration.voters
+        typer.echo(f"{group} has {plural(len(voters), 'voter')}: {', '.join(map(str, voters))}")
 
 
 @command(OPERATE)
@@ -91,7 +79,7 @@ def reshard(
             progress(f"{table.to_move()} of {SLOTS} slots of keys are to move")
 
         ShardedCluster(name).reshard(shards, timeout_s=timeout, on_progress=print_progress)
-    out.print(f"{name} is spread over {shards} group{'s' * (shards > 1)}")
+    typer.echo(f"{name} is spread over {plural(shards, 'group')}")
 
 
 @command(OPERATE)
@@ -117,7 +105,7 @@ def restart(
             find_cluster(group).restart_nodes(
                 allow_downtime=allow_downtime, timeout_s=timeout, on_progress=_of_group(progress, group)
             )
-    out.print(f"every node of {name} runs in a new process")
+    typer.echo(f"every node of {name} runs in a new process")
 
 
 @command(OPERATE)
@@ -145,4 +133,39 @@ def upgrade(
         cls = find_class(machine)
         for group in groups_of(name):
             version = find_cluster(group).upgrade(cls, without_absent=without_absent)
-    out.print(f"{name} runs {cls.__name__}, version {version} of its class")
+    typer.echo(f"{name} runs {cls.__name__}, version {version} of its class")
+
+
+@command(OPERATE, exit_codes="0 when at least one node did it, 1 when none did, 2 for a wrong argument.")
+def snapshot(name: Group, address: Address = None) -> None:
+    """Have every node save its state and shorten its log now.
+
+    Nodes do so by themselves from time to time. Use it to free disk space, or to make the next start faster. They go
+    one after the other, the leader last. Prints which nodes have saved their state, and why others have not.
+    """
+    with ray_session(address, local=False):
+        clusters = {group: find_cluster(group) for group in groups_of(name)}
+        failures = [cluster.take_snapshot() for cluster in clusters.values()]
+    saved = False
+    for (group, cluster), failed in zip(clusters.items(), failures, strict=True):
+        for node, reason in failed.items():
+            out.print(f"[yellow]node {node} did not save it:[/] {escape(' '.join(reason.split()))}")
+        if done := [node for node in cluster.nodes if node not in failed]:
+            saved = True
+            typer.echo(f"nodes {', '.join(map(str, done))} of {group} have saved their state")
+    if not saved:
+        raise typer.Exit(1)
+
+
+@command(OPERATE)
+def shutdown(name: Group, address: Address = None) -> None:
+    """Stop a group. Its data stays on disk.
+
+    rayraft.start with the same name and data_dir starts it again, with all its data.
+    """
+    with ray_session(address, local=False):
+        if groups_of(name) == [name]:
+            shut_down(name)
+        else:
+            ShardedCluster(name).shutdown()
+    typer.echo(f"{name} is shut down; its data directories are kept")

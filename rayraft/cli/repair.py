@@ -27,7 +27,7 @@ def retry(name: Group, address: Address = None) -> None:
     """
     with ray_session(address, local=False):
         stuck = retry_command(find_one(name))
-    out.print(escape(f"{name} serves again, and has applied {stuck.command}"), soft_wrap=True)
+    typer.echo(f"{name} serves again, and has applied {stuck.command}")
 
 
 @command(REPAIR)
@@ -59,11 +59,11 @@ def skip(
         cluster = find_one(name)
         stuck = stuck_command(cluster.reports())
         if stuck is not None and not yes:
-            out.print(escape(f"{stuck.command} will have no effect, on any node, for good."), soft_wrap=True)
+            typer.echo(f"{stuck.command} will have no effect, on any node, for good.")
             if not typer.confirm("Skip it?"):
                 raise typer.Exit(1)
         stuck = skip_command(cluster, without_absent=without_absent, although_answered=although_answered)
-    out.print(escape(f"{name} serves again, without {stuck.command}"), soft_wrap=True)
+    typer.echo(f"{name} serves again, without {stuck.command}")
 
 
 @command(REPAIR)
@@ -90,15 +90,14 @@ def recover(
     nodes = [node for directory in directories for node in _node_directories(directory)]
     plan = plan_recovery(nodes)
     for directory, reason in plan.unreadable.items():
-        out.print(f"[yellow]not usable:[/] {escape(str(directory))}: {escape(reason)}", soft_wrap=True)
-    out.print(escape(plan.explain()), soft_wrap=True)
+        out.print(f"[yellow]not usable:[/] {escape(str(directory))}: {escape(reason)}")
+    typer.echo(plan.explain())
     if not yes and not typer.confirm("Go on?"):
         raise typer.Exit(1)
     run_recovery(plan)
     voters = len(plan.configuration.voters)
-    out.print(
-        f"Done. Start the group with rayraft.start(..., nodes={voters}), then add nodes with cluster.add_node().",
-        soft_wrap=True,
+    typer.echo(
+        f"Done. Start the group with rayraft.start(..., nodes={voters}), then add nodes with cluster.add_node()."
     )
 
 

@@ -21,7 +21,7 @@ from typing import Any
 import ray
 
 import rayraft
-from rayraft.cli.monitoring.alerts import alerts
+from rayraft.cli.monitoring import alerts
 from rayraft.cli.monitoring.dashboard import PANELS
 from rayraft.ray.names import node_handle
 from tests.disks.support import fill

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from rayraft.cli import app
-from rayraft.cli.monitoring.alerts import alerts
+from rayraft.cli.monitoring import alerts
 from rayraft.cli.monitoring.dashboard import PANELS
 from rayraft.ray.process.metrics import COUNTERS, DURATIONS, GAUGES, LAG
 

@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 
 PER_ROW: Final = 3
 WIDTH, HEIGHT = 24 // PER_ROW, 8  # of a panel, in Grafana's units
+SOURCE: Final = {"type": "prometheus", "uid": "${DS_PROMETHEUS}"}
 
 
 class Panel(NamedTuple):
@@ -44,14 +45,12 @@ PANELS: Final = (
 )
 
 
-def dashboard() -> dict[str, Any]:
+def grafana_page() -> dict[str, Any]:
     """Return the page as Grafana imports it. Grafana asks for the Prometheus to use."""
-    panels = [_panel(number, panel) for number, panel in enumerate(PANELS)]
-    source = {"type": "prometheus", "uid": "${DS_PROMETHEUS}"}
     group = {
         "name": "group",
         "type": "query",
-        "datasource": source,
+        "datasource": SOURCE,
         "query": "label_values(ray_rayraft_members, group)",
         "refresh": 2,
         "includeAll": True,
@@ -66,7 +65,7 @@ def dashboard() -> dict[str, Any]:
         "refresh": "10s",
         "time": {"from": "now-1h", "to": "now"},
         "templating": {"list": [group]},
-        "panels": panels,
+        "panels": [_panel(number, panel) for number, panel in enumerate(PANELS)],
     }
 
 
@@ -75,7 +74,7 @@ def _panel(number: int, panel: Panel) -> dict[str, Any]:
         "id": number + 1,
         "type": "timeseries",
         "title": panel.title,
-        "datasource": {"type": "prometheus", "uid": "${DS_PROMETHEUS}"},
+        "datasource": SOURCE,
         "gridPos": {"x": number % PER_ROW * WIDTH, "y": number // PER_ROW * HEIGHT, "w": WIDTH, "h": HEIGHT},
         "fieldConfig": {"defaults": {"unit": panel.unit, "min": 0}, "overrides": []},
         "targets": [{"refId": "A", "expr": panel.query, "legendFormat": panel.legend}],

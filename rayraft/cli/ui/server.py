@@ -23,8 +23,6 @@ HEADERS: Final = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
-
-
 KEY: Final = "X-Rayraft-Key"  # a header that no other site can send, nor knows what to send
 MAX_BYTES: Final = 1 << 16  # of what a button says
 
@@ -39,7 +37,7 @@ class PageOrder(msgspec.Struct, frozen=True):
 
 
 class Server(ThreadingHTTPServer):
-    """Serves the page at ``/`` and what ``view`` returns at ``/state``. A POST to ``/change`` is what a button says.
+    """Serves the page at ``/`` and what ``state`` returns at ``/state``. A POST to ``/change`` is what a button says.
 
     1. Pages of other sites run in the same browser, so a request has to name this address as its host, and must not
        come from another site: a site's own name can be made to point here.
@@ -50,10 +48,10 @@ class Server(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, port: int, view: Callable[[], Any], change: Callable[[PageOrder], str] | None = None) -> None:
+    def __init__(self, port: int, state: Callable[[], Any], change: Callable[[PageOrder], str] | None = None) -> None:
         """Raise OSError if the port is taken. Port 0 takes a free one."""
         super().__init__((LOOPBACK, port), Request)
-        self.view = view
+        self.state = state
         self.change = change
         self.key = secrets.token_urlsafe(32) if change is not None else ""
         self.port: int = self.server_address[1]
@@ -76,7 +74,7 @@ class Request(BaseHTTPRequestHandler):
         elif self.path == "/":
             self._answer(200, "text/html; charset=utf-8", self.server.page)
         elif self.path == "/state":
-            self._answer(200, "application/json", json.dumps(self.server.view(), default=repr).encode())
+            self._answer(200, "application/json", json.dumps(self.server.state(), default=repr).encode())
         else:
             self._answer(404, "text/plain", b"there is only /\n")
 

@@ -6,23 +6,23 @@ from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from typing import Any
 
-MOST_EVENTS = 200
+from rayraft.ray.names import number_of, whole_of
+
+MOST = 200  # events, structures, runs and failures that are shown
 
 
 def with_wholes(groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the entries of groups, and before those of a spread object one for the whole."""
+    """Return the entries of groups in order, and before those of a spread object one for the whole."""
     found: list[dict[str, Any]] = []
     parts: dict[str, list[dict[str, Any]]] = {}
-    for group in groups:
-        name, _, number = group["name"].partition("#")
-        if number:
-            parts.setdefault(name, []).append(group | {"of": name})
+    for group in sorted(groups, key=lambda group: number_of(group["name"])):
+        if "#" in group["name"]:
+            parts.setdefault(whole_of(group["name"]), []).append(group)
         else:
-            found.append(group | {"of": ""})
+            found.append(group)
     for name, of_object in parts.items():
-        of_object.sort(key=lambda group: int(group["name"].partition("#")[2]))
-        found += [_whole(name, of_object), *of_object]
-    return sorted(found, key=lambda group: group["of"] or group["name"])
+        found += [_whole(name, of_object), *(part | {"of": name} for part in of_object)]
+    return sorted(found, key=lambda group: whole_of(group["name"]))
 
 
 def _whole(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
@@ -30,7 +30,6 @@ def _whole(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
     events.sort(key=lambda event: event["time"])
     return {
         "name": name,
-        "of": "",
         "parts": len(parts),
         "leader": None if any(part["leader"] is None for part in parts) else "of each group",
         "nodes": [_row(part) for part in parts],
@@ -41,11 +40,7 @@ def _whole(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
             for trouble in part["troubles"]
         ],
         "points": [_point(points) for points in zip_longest(*(part["points"][::-1] for part in parts))][::-1],
-        "events": events[-MOST_EVENTS:],
-        "places": None,
-        "places_at": 0.0,
-        "failed": [],
-        "runs": [],
+        "events": events[-MOST:],
     }
 
 

@@ -1,0 +1,214 @@
+"""Polls the nodes of all groups, and makes of their answers the state that the page shows."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from rayraft.cli.flows import RunRow
+from rayraft.cli.groups import GroupStatus, Traffic
+from rayraft.cli.jobs import format_id, settle
+from rayraft.cli.ui.server import PageOrder
+from rayraft.cli.ui.whole import MOST, with_wholes
+from rayraft.client.handle import Handle
+from rayraft.client.reads import FOR_SCREEN
+from rayraft.errors import NoSuchGroup
+from rayraft.machine.steps import OF_FOLLOWER, OF_LEADER, LeaderSteps
+from rayraft.ray.cluster import Cluster
+from rayraft.ray.connecting import connect
+from rayraft.ray.names import find_nodes, list_groups
+from rayraft.ray.operate.actors import ask
+from rayraft.ray.operate.events import events_of
+from rayraft.ray.spec import NodeReport
+
+REPORT_SECONDS = 0.25  # between two reports of a node
+STALE_SECONDS = 1.0  # after which a node without an answer is shown as one
+POLL_SECONDS = 1.0  # between two points of a line, and two polls of groups, members or events
+STRUCTURE_SECONDS = 2.0  # between two polls of locks and the like
+CHANGE_SECONDS = 10.0  # for a button to do its work
+STOP_SECONDS = 5.0
+MOST_POINTS = 300
+MOST_FAILED = 20  # of each queue
+CALLS_RAY = "rayraft-ui"  # the name of all threads that call Ray
+IDLE = Traffic(0.0, 0.0, math.nan, math.nan)
+
+
+def _poll(step: Callable[[], None], seconds: float, stopped: threading.Event, needed: Callable[[], bool]) -> None:
+    """Repeat ``step`` in a thread of its own, so that it holds up no other one, for as long as it is ``needed``."""
+
+    def run() -> None:
+        while needed() and not stopped.is_set():
+            with contextlib.suppress(Exception):  # Ray's head is away, nobody leads, or this process ends
+                step()
+            stopped.wait(seconds)
+
+    threading.Thread(target=run, name=CALLS_RAY, daemon=True).start()
+
+
+class PolledGroups:
+    """All groups of the Ray cluster."""
+
+    def __init__(self) -> None:
+        self._stopped = threading.Event()
+        self._groups: dict[str, PolledGroup] = {}
+        self._error = "asking Ray for the groups"
+
+    def start(self) -> None:
+        _poll(self._poll_groups, POLL_SECONDS, self._stopped, lambda: True)
+
+    def stop(self) -> None:
+        """Wait for the threads, but not for one that waits for a node.
+
+        They have to end before this process leaves Ray: a later call would connect it again.
+        """
+        self._stopped.set()
+        deadline = time.monotonic() + STOP_SECONDS
+        for thread in threading.enumerate():
+            if thread.name == CALLS_RAY and thread.is_alive():
+                thread.join(max(0.0, deadline - time.monotonic()))
+
+    def _poll_groups(self) -> None:
+        try:
+            found = list_groups()
+        except Exception as error:
+            self._error = f"Ray's head does not answer: {error}"
+            return
+        self._error = ""
+        for name in found.keys() - self._groups.keys():
+            self._groups[name] = PolledGroup(name, self._stopped)
+        for name in self._groups.keys() - found.keys():
+            self._groups.pop(name).exists = False
+
+    def state(self) -> dict[str, Any]:
+        groups = [group.state() for group in self._groups.copy().values()]
+        return {"time": time.time(), "error": self._error, "groups": with_wholes(groups)}
+
+    def change(self, order: PageOrder) -> str:
+        """Do what a button says, and return in words what was done. The thread must end with its request."""
+        threading.current_thread().name = CALLS_RAY
+        group = self._groups.get(order.group)
+        if group is None:
+            raise NoSuchGroup(f"{order.group!r} does not run any more")
+        handle = connect(order.group, timeout_s=CHANGE_SECONDS)
+        done = settle(handle, order.place, order.order, order.id)
+        group.structures = _structures(handle)
+        return done
+
+
+class PolledGroup:
+    """One group: the newest reports of its nodes, points of its lines, events, and structures of a coordinator."""
+
+    def __init__(self, name: str, stopped: threading.Event) -> None:
+        self.name = name
+        self.exists = True  # an actor of the group is left
+        self.structures: dict[str, Any] = {}
+        self._stopped = stopped
+        self._nodes: set[int] = set()
+        self._reports: dict[int, tuple[float, NodeReport | Exception]] = {}
+        self._before = GroupStatus({})
+        self._points: deque[list[float | None]] = deque(maxlen=MOST_POINTS)
+        self._events: list[dict[str, Any]] = []
+        self._handle: Handle | None = None
+        self._may_coordinate = True
+        for step in (self._poll_members, self._add_point, self._poll_events):
+            _poll(step, POLL_SECONDS, stopped, lambda: self.exists)
+        _poll(self._poll_structures, STRUCTURE_SECONDS, stopped, lambda: self.exists and self._may_coordinate)
+
+    def _poll_members(self) -> None:
+        handles = find_nodes(self.name)
+        cluster, known, self._nodes = Cluster(self.name, handles), self._nodes, set(handles)
+        for node in self._nodes - known:
+            _poll(partial(self._poll_node, cluster, node), REPORT_SECONDS, self._stopped, partial(self._has, node))
+        for node in known - self._nodes:
+            self._reports.pop(node, None)
+
+    def _has(self, node: int) -> bool:
+        return self.exists and node in self._nodes
+
+    def _poll_node(self, cluster: Cluster, node: int) -> None:
+        try:
+            answer = ask({node: cluster.actor(node)}, "report", 10.0)[node]
+        except Exception as error:  # this process has lost Ray, or ends
+            answer = error
+        self._reports[node] = time.monotonic(), answer
+
+    def _status(self) -> GroupStatus:
+        """Return the status by the newest reports. One that is old tells nothing of now."""
+        now = time.monotonic()
+        reports = {
+            node: TimeoutError(f"no answer for {now - at:.1f} s") if now - at > STALE_SECONDS else report
+            for node, (at, report) in sorted(self._reports.copy().items())
+            if node in self._nodes  # or it was removed, and has answered since
+        }
+        return GroupStatus(reports, now)
+
+    def _add_point(self) -> None:
+        before, now = self._before, self._status()
+        self._before = now
+        traffic = now.traffic(before, now.leader) or IDLE
+        self._points.append([time.time(), *(None if math.isnan(value) else value for value in traffic)])
+
+    def _poll_events(self) -> None:
+        found, _ = events_of(Cluster(self.name, find_nodes(self.name)))
+        self._events = [event._asdict() for event in found[-MOST:]]
+
+    def _poll_structures(self) -> None:
+        if self._handle is None:
+            found = connect(self.name, timeout_s=STRUCTURE_SECONDS)
+            self._may_coordinate = "overview" in found._group.queries
+            if not self._may_coordinate:
+                return
+            self._handle = Handle(found._access, found._group, STRUCTURE_SECONDS, FOR_SCREEN)
+        self.structures = _structures(self._handle)
+
+    def state(self) -> dict[str, Any]:
+        now = self._status()
+        return {
+            "name": self.name,
+            "leader": now.leader,
+            "nodes": [row | {"well": node in now.running and not now.error(node)} for node, row in now.rows.items()],
+            "steps": _lanes(now.steps) if now.steps else [],
+            "troubles": [{"nodes": nodes, "text": text} for nodes, text in now.troubles()],
+            "points": list(self._points.copy()),
+            "events": self._events,
+            **self.structures,
+        }
+
+
+def _structures(handle: Handle) -> dict[str, Any]:
+    """Return the locks, queues and the like of a coordinator, with the time; its runs, and the jobs that failed."""
+    failed = handle.failed("", MOST_FAILED) if "failed" in handle._group.queries else {}
+    runs = handle.runs("", MOST) if "runs" in handle._group.queries else {}
+    return {
+        "places": dict(list(handle.overview().items())[:MOST]),
+        "places_at": time.time(),
+        "runs": [RunRow.of(run, facts)._asdict() for run, facts in reversed(runs.items())],
+        "failed": [
+            {
+                "place": path,
+                "id": repr(id),
+                "shown": format_id(id),
+                "failures": failures,
+                "error": error,
+                "worker": worker,
+                "rests": rests,
+            }
+            for path, all_of in failed.items()
+            for id, _, failures, error, worker, _, rests in all_of
+        ][:MOST],
+    }
+
+
+def _lanes(steps: LeaderSteps) -> list[dict[str, Any]]:
+    """Return where the time of recent commands went: the steps of the leader, then what a follower did meanwhile."""
+    lanes = [{"who": "leader", "steps": [[name, getattr(steps, name)] for name in OF_LEADER]}]
+    if steps.follower is not None:
+        meanwhile = [[name, getattr(steps.follower, name)] for name in OF_FOLLOWER]
+        lanes.append({"who": "a follower meanwhile", "steps": meanwhile})
+    return lanes
