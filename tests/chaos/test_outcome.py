@@ -10,9 +10,9 @@ import pytest
 from rich.console import Console
 
 from rayraft.lab.chaos.nemesis import Injection
-from rayraft.lab.chaos.run import PEACE, ChaosPlan, Outcome, gaps_by_kind, write_json
+from rayraft.lab.chaos.report import draw_timeline, figures, gap_table, leader_rows, write_json
+from rayraft.lab.chaos.run import PEACE, ChaosPlan, Outcome, gaps_by_kind
 from rayraft.lab.chaos.schedule import FaultKind
-from rayraft.lab.chaos.show import figures, gap_table
 
 
 @pytest.fixture
@@ -98,16 +98,11 @@ def test_the_record_can_be_read(outcome: Outcome, tmp_path: Path) -> None:
 
 def test_the_timeline_is_a_picture(outcome: Outcome, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
-    from rayraft.lab.chaos.picture import draw_timeline
-
     draw_timeline(outcome, tmp_path / "timeline.png")
     assert (tmp_path / "timeline.png").read_bytes().startswith(b"\x89PNG")
 
 
 def test_a_spread_object_has_a_row_for_each_group(outcome: Outcome) -> None:
-    pytest.importorskip("matplotlib")
-    from rayraft.lab.chaos.picture import leader_rows
-
     assert leader_rows(outcome) == ["m1", "m2", "m3", "m4", "m5"]
     leaders = [(0.0, 1, 1, 1, 0), (0.0, 1, 2, 3, 1), (9.0, 2, 1, 2, 1)]
     spread = replace(outcome, plan=replace(outcome.plan, shards=2), leaders=leaders)

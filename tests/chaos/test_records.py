@@ -22,7 +22,7 @@ from rayraft.lab.chaos.run import longest_gap
 from rayraft.lab.history import Kind, Operation, Verdict, check
 from rayraft.lab.history.models import KeyValueEntry
 
-SEEN = Seen(1.0, 2, 3, 77, "running", "leader", 4, 3, True, 1, 9, 8, 7, [1, 2, 3])
+SEEN = Seen(1.0, 2, 3, 77, "running", "leader", 4, 3, True, 9, 8, 7, [1, 2, 3])
 
 
 def call(
@@ -54,11 +54,11 @@ def test_a_journal_is_read_while_it_grows(tmp_path: Path) -> None:
     written = [*append(1, "x", 1, 2), failed(2.5, 3, Kind.APPEND, "y", certain=False), SEEN]
     for record in written[:2]:
         journal.write(record)
-    assert list(tail.news()) == written[:2]
-    assert list(tail.news()) == []
+    assert list(tail.poll()) == written[:2]
+    assert list(tail.poll()) == []
     for record in written[2:]:
         journal.write(record)
-    assert list(tail.news()) == written[2:]
+    assert list(tail.poll()) == written[2:]
 
 
 def test_what_came_while_journals_were_read_waits_for_the_next_look(
@@ -70,17 +70,17 @@ def test_what_came_while_journals_were_read_waits_for_the_next_look(
     journal, tail = Journal(tmp_path / "a.jsonl"), Tail(tmp_path)
     journal.write(begun)
     journal.write(ended)
-    assert list(tail.news()) == [begun]
-    assert list(tail.news()) == []
+    assert list(tail.poll()) == [begun]
+    assert list(tail.poll()) == []
     monkeypatch.setattr(records, "time", SimpleNamespace(monotonic=lambda: 2.5))
-    assert list(tail.news()) == [ended]
+    assert list(tail.poll()) == [ended]
 
 
 def test_a_line_that_was_cut_off_is_no_record(tmp_path: Path) -> None:
     Journal(tmp_path / "a.jsonl").write(SEEN)
     with (tmp_path / "a.jsonl").open("ab") as file:
         file.write(b'{"type":"ended","at":1')
-    assert list(Tail(tmp_path).news()) == [SEEN]
+    assert list(Tail(tmp_path).poll()) == [SEEN]
 
 
 def test_histories_of_answers_and_of_silence() -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from itertools import islice
 
 import pytest
+from rich.console import Console
 
 from rayraft.lab.chaos import disks, sync_errors
 from rayraft.lab.chaos.machines import BedError
-from rayraft.lab.chaos.run import ChaosPlan, View, run_chaos
+from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import PLAIN, FaultKind
 from rayraft.ray.settings import Settings
 from tests.machines.support import need_machines
@@ -46,7 +47,7 @@ def test_what_cannot_be_done_here_is_left_out_of_the_schedule(monkeypatch: pytes
 def test_a_spread_object_keeps_everything_while_its_keys_move() -> None:
     need_machines()
     kinds = FaultKind.KEYS_MOVED, FaultKind.HOST_KILLED, FaultKind.NODES_MOVED, FaultKind.LEADER_MACHINE_KILLED
-    outcome = run_chaos(ChaosPlan(seed=5, minutes=1.5, machines=4, kinds=kinds, shards=2), View())
+    outcome = run_chaos(ChaosPlan(seed=5, minutes=1.5, machines=4, kinds=kinds, shards=2), Console())
     assert outcome.good, outcome.violation or outcome.lost or outcome.repeated or outcome.digests
     assert set(outcome.by_kind) >= {kind.value for kind in kinds}
     assert not outcome.not_whole, outcome.injections
@@ -60,15 +61,9 @@ def test_a_spread_object_keeps_everything_while_its_keys_move() -> None:
 def test_a_short_run_is_clean() -> None:
     need_machines()
     kinds = (FaultKind.LEADER_KILLED, FaultKind.FOLLOWER_CUT, FaultKind.LEADER_PAUSED, FaultKind.LEADER_MOVED)
-    told: list[str] = []
-
-    class Notes(View):
-        def say(self, line: str) -> None:
-            told.append(line)
-
-    outcome = run_chaos(ChaosPlan(seed=1, machines=3, kinds=kinds, repeats=1, election_timeout=2.0), Notes())
+    outcome = run_chaos(ChaosPlan(seed=1, machines=3, kinds=kinds, repeats=1, election_timeout=2.0), Console())
     assert outcome.good, outcome.violation or outcome.lost or outcome.repeated or outcome.digests
-    assert outcome.by_kind == {kind.value: 1 for kind in kinds}, told
+    assert outcome.by_kind == {kind.value: 1 for kind in kinds}, outcome.injections
     assert outcome.commands > 100
     assert len(outcome.digests) == 3
     assert outcome.longest_gap > 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import islice
 
+import pytest
 from typer.testing import CliRunner
 
 from rayraft.cli import app
@@ -51,3 +52,10 @@ def test_an_unknown_kind_is_refused() -> None:
     assert result.exit_code == 2
     assert "there are: leader process killed" in result.output
     assert "with --shards also: host killed" in result.output
+
+
+def test_an_even_number_of_nodes_is_refused_before_machines_are_made(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayraft.cli.lab.chaos.why_not", lambda: "it has come too far")
+    result = CliRunner().invoke(app, ["chaos", "--machines", "4"], env={"COLUMNS": "200"})
+    assert result.exit_code == 2
+    assert "an even number adds no fault tolerance" in result.output

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rayraft.lab.chaos.records import Worked
-from rayraft.lab.chaos.work import Work
+from rayraft.lab.chaos.work import work_problems
 
 GOOD = [
     Worked(1.0, "a", "puts", "a.1"),
@@ -24,10 +24,7 @@ LEFT = ["a.2"]
 
 
 def problems(*more: Worked, left: list[str] = LEFT) -> list[str]:
-    work = Work()
-    for record in (*GOOD, *more):
-        work.add(record)
-    return work.problems(left)
+    return work_problems([*GOOD, *more], left)
 
 
 def test_good_work_has_no_problem() -> None:

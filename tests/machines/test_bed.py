@@ -159,7 +159,7 @@ def test_nothing_is_left_after_an_exception() -> None:
 def test_ray_goes_first_only_while_it_starts() -> None:
     with Machines(1) as machines:
         threads = [int(name) for each in machines.processes(1) for name in os.listdir(f"/proc/{each.id}/task")]
-        assert len(machines.find(1, "ray::")) > 0
+        assert len(machines.processes(1, "ray::")) > 0
         assert {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads} == {0}
 
 

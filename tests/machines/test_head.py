@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from rayraft.lab.chaos.group import Group
+from rayraft.lab.chaos.station import ClientPlan
 from tests.machines.support import assert_equal_states, assert_nothing_lost, group_on
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
@@ -73,7 +74,7 @@ def test_cold_start_over_the_old_disks() -> None:
         for machine in (1, 2, 3):
             group.machines.start_machine(machine)
         group.start()
-        group.start_stations()
+        group.start_stations(ClientPlan())
         group.wait_until_whole()
         group.wait_for_commands(100)
         assert_nothing_lost(group)

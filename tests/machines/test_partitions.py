@@ -35,7 +35,7 @@ def group(shared: Group) -> Iterator[Group]:
 
 
 def commands_of(group: Group, machine: int) -> int:
-    group.look()
+    group.poll()
     return sum(client.startswith(f"m{machine}-") for _, client in group.books.acknowledged)
 
 

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import secrets
+from itertools import islice
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
-from rich.markup import escape
 
-from rayraft.cli.common import MEASURE, command, err, flag
+from rayraft.cli.common import MEASURE, command, fail, flag, odd
 from rayraft.console import make_console
+from rayraft.lab.chaos.machines import BedError, why_not
+from rayraft.lab.chaos.report import report
+from rayraft.lab.chaos.run import ChaosPlan, run_chaos
+from rayraft.lab.chaos.schedule import PLAIN, SPREAD, FaultKind
 
 GROUP: Final = "The group"
 
@@ -101,51 +106,33 @@ def chaos(
     Prints each fault, how soon the group was whole again, and in the end whether an acknowledged command was lost,
     applied twice or answered wrongly.
     """
-    from rayraft.lab.chaos import picture, run, schedule, show
-    from rayraft.lab.chaos.machines import BedError, why_not
-
-    possible = schedule.PLAIN if shards is None else tuple(schedule.FaultKind)
-    kinds = tuple(kind for kind in possible if _chosen(kind.value, faults))
-    if not kinds:
-        others = f"; with --shards also: {', '.join(k.value for k in schedule.SPREAD)}" if shards is None else ""
-        raise typer.BadParameter(
-            f"no kind of fault begins like that; there are: {', '.join(k.value for k in possible)}{others}"
-        )
-    seed = run.new_seed() if seed is None else seed
-    plan = run.ChaosPlan(minutes, seed, machines, kinds, repeats, pause, election_timeout, links, out_dir, shards)
-    console = make_console()
+    seed = secrets.randbelow(1 << 32) if seed is None else seed
+    kinds = _kinds(faults, spread=shards is not None)
+    plan = ChaosPlan(minutes, seed, machines, kinds, repeats, pause, election_timeout, links, out_dir, shards)
     if plan_only:
-        for _, fault in zip(range(2 * len(kinds)), plan.faults(), strict=False):
-            console.print(str(fault), highlight=False)
+        for fault in islice(plan.faults(), 2 * len(kinds)):
+            typer.echo(fault)
         return
+    if shards is None:
+        odd(machines)  # each gets a node: refuse it before they are started
     if reason := why_not():
-        err.print(f"[bold red]error:[/] machines cannot be simulated here: {reason}")
-        raise typer.Exit(1)
+        fail(f"machines cannot be simulated here: {reason}")
+    console = make_console()
     console.print(f"[bold]rayraft chaos[/], seed {seed}: run it again with --seed {seed}", highlight=False)
-    view = show.LiveView(console)
     try:
-        outcome = run.run_chaos(plan, view)
+        outcome = run_chaos(plan, console)
     except BedError as error:
-        err.print(f"[bold red]error:[/] {escape(str(error))}", highlight=False)
-        raise typer.Exit(1) from None
-    finally:
-        view.end()
-    out_dir.mkdir(parents=True, exist_ok=True)
-    run.write_json(outcome, out_dir / "chaos.json")
-    console.print(show.figures(outcome))
-    console.print(show.gap_table(outcome))
-    for line in (*outcome.lost[:5], *outcome.repeated[:5], *outcome.wrong_work[:5], outcome.violation):
-        if line:
-            console.print(f"[red]{escape(line)}[/]", highlight=False)
-    try:
-        picture.draw_timeline(outcome, out_dir / "timeline.png")
-        console.print(f"Timeline: {out_dir / 'timeline.png'}; record: {out_dir / 'chaos.json'}")
-    except ImportError as error:
-        console.print(f"[yellow]The picture is left out: {escape(str(error))}[/]")
+        fail(str(error))
+    report(outcome, console)
     if not outcome.good:
         raise typer.Exit(1)
 
 
-def _chosen(kind: str, wanted: str) -> bool:
-    beginnings = [each.strip() for each in wanted.split(",") if each.strip()]
-    return not beginnings or any(kind.startswith(beginning) for beginning in beginnings)
+def _kinds(wanted: str, spread: bool) -> tuple[FaultKind, ...]:
+    possible = tuple(FaultKind) if spread else PLAIN
+    beginnings = tuple(each.strip() for each in wanted.split(",") if each.strip())
+    if kinds := tuple(kind for kind in possible if not beginnings or kind.value.startswith(beginnings)):
+        return kinds
+    names = ", ".join(kind.value for kind in possible)
+    others = "" if spread else f"; with --shards also: {', '.join(kind.value for kind in SPREAD)}"
+    raise typer.BadParameter(f"no kind of fault begins like that; there are: {names}{others}")

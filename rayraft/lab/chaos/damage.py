@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import enum
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -32,7 +31,7 @@ def flip_bit(path: Path, offset: int) -> None:
 
 def flip(node: Path, part: Part) -> Path:
     """Flip a bit in this part of the disk of ``node``, and return the file. Raise BedError if the part is empty."""
-    return _FLIPS[part](node)
+    return {Part.LOG: _flip_log, Part.HARD_STATE: _flip_hard_state, Part.SNAPSHOT: _flip_snapshot}[part](node)
 
 
 def _flip_log(node: Path) -> Path:
@@ -73,10 +72,3 @@ def _flip_snapshot(node: Path) -> Path:
 def _logs(node: Path) -> list[Path]:
     """Return the files of RocksDB's write-ahead log."""
     return list((node / "log" / "rocksdb").glob("*.log"))
-
-
-_FLIPS: Final[dict[Part, Callable[[Path], Path]]] = {
-    Part.LOG: _flip_log,
-    Part.HARD_STATE: _flip_hard_state,
-    Part.SNAPSHOT: _flip_snapshot,
-}

@@ -48,7 +48,7 @@ class LoopDisk:
         """
         if problem := self.unmount():
             return problem
-        if _output("losetup", "-j", self._image):
+        if subprocess.run(["losetup", "-j", self._image], capture_output=True, timeout=120).stdout:
             copy = self._image.with_suffix(".copy")
             if problem := _run("cp", "--sparse=always", self._image, copy):
                 return problem
@@ -69,14 +69,6 @@ def why_not() -> str | None:
     return None if shutil.which("mkfs.ext4") else "mkfs.ext4 is not installed"
 
 
-def _run(*words: object) -> str:
-    done = _done(*words)
+def _run(*words: str | Path) -> str:
+    done = subprocess.run(words, capture_output=True, text=True, timeout=120)
     return (done.stderr.strip() or f"{words[0]} failed") if done.returncode else ""
-
-
-def _output(*words: object) -> str:
-    return _done(*words).stdout
-
-
-def _done(*words: object) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([str(word) for word in words], capture_output=True, text=True, check=False, timeout=120)

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from rayraft.errors import RayraftError
-from rayraft.lab.chaos.machines import BedError, Machines, Process, wait_for
+from rayraft.lab.chaos.machines import HEAD, BedError, Machines, Process, wait_for
 from rayraft.lab.chaos.orders import NAME, read_everything, start_group, transfer_leadership
 from rayraft.lab.chaos.records import Books, Seen, Tail, Worked, lost_commands, repeated_commands
 from rayraft.lab.chaos.station import STOP, ClientPlan, Station, start_on_each
-from rayraft.lab.chaos.work import Work, finish_work, start_workers
+from rayraft.lab.chaos.work import finish_work, start_workers, work_problems
 from rayraft.lab.history import Kind, Limits, Operation, Report, check
 from rayraft.lab.history import Verdict as Judgement
 from rayraft.lab.history.models import KeyValueEntry
@@ -24,6 +24,7 @@ from rayraft.ray.settings import Settings
 NODES: Final = 3  # of each group of a spread object
 FRESH_SECONDS: Final = 1.0  # older reports of a node are ignored
 EVERYTHING_SECONDS: Final = 120.0  # the limit of most waits: the machines may be slow
+DRIVER_SECONDS: Final = 400.0  # the limit for a driver that carries out an order
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +35,6 @@ class Verdict:
     history: Report
     lost: list[Operation]
     repeated: list[str]
-    errors: dict[str, int]
 
     @property
     def good(self) -> bool:
@@ -42,15 +42,13 @@ class Verdict:
 
 
 class Group:
-    """The group and its clients. Call `look` often: it reads what the stations have written since the last call.
+    """The group and its clients. Call `poll` often: it reads what the stations have written since the last call.
 
     The object may also be spread over several groups. One of them is the ``chosen`` one then: what is said of a leader,
     or of the node on a machine, is said of this group.
     """
 
-    def __init__(
-        self, machines: Machines, homes: Sequence[int], *, settings: Settings | None = None, shards: int | None = None
-    ) -> None:
+    def __init__(self, machines: Machines, homes: Sequence[int], settings: Settings, shards: int | None = None) -> None:
         """Place one node on each machine in ``homes``: node 1 on the first, and so on.
 
         With ``shards`` so many groups have `NODES` nodes each, on any of these machines.
@@ -60,55 +58,54 @@ class Group:
         self.shards = shards
         self.nodes = len(self.homes) if shards is None else NODES
         self.chosen = 0
-        self.settings = settings or Settings(snapshot_entries=2_000, snapshot_trailing=200, digest_entries=500)
+        self.settings = settings
         self.books = Books()
-        self.work = Work()
+        self.worked: list[Worked] = []
         self.seen: list[Seen] = []
         self._newest: dict[tuple[int, int], Seen] = {}  # by group and machine
         self._journals = machines.shared / "journals"
         self._journals.mkdir(exist_ok=True)
-        self._looking = threading.Lock()  # the live view may call `look` at the same time as the nemesis
+        self._polling = threading.Lock()  # the status line may call `poll` at the same time as the nemesis
         self._tail = Tail(self._journals)
 
     # --- its life -----------------------------------------------------------------------------------------------------
 
-    def start(self, on: int = 1) -> None:
-        """Start the group, or resume it from the machines' disks, with a driver on machine ``on``."""
-        arguments = self.homes, self.nodes, self.shards, self.machines.data, self.settings
-        self.machines.call(on, start_group, *arguments, timeout_s=400)
+    def order(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function as an operator does: in a new driver, on the machine of Ray's head."""
+        return self.machines.call(HEAD, function, *arguments, timeout_s=DRIVER_SECONDS)
 
-    def start_stations(self, on: int = 1, plan: ClientPlan | None = None) -> None:
+    def start(self) -> None:
+        """Start the group, or resume it from the machines' disks."""
+        self.order(start_group, self.homes, self.nodes, self.shards, self.machines.data, self.settings)
+
+    def start_stations(self, plan: ClientPlan) -> None:
         """Start clients and an observer on every machine."""
-        self.machines.call(
-            on, start_on_each, sorted(self.machines.machines), Station, NAME, self._journals, plan or ClientPlan(),
-            timeout_s=400,
-        )  # fmt: skip
+        self.order(start_on_each, sorted(self.machines.machines), Station, NAME, self._journals, plan)
         wait_for(self.leader, EVERYTHING_SECONDS, "no observer reports a leader")
 
-    def start_workers(self, on: int = 1) -> None:
+    def start_workers(self) -> None:
         """Start a coordinator, and a worker on every machine."""
-        arguments = sorted(self.machines.machines), self.machines.data, self._journals, STOP
-        self.machines.call(on, start_workers, *arguments, timeout_s=400)
+        self.order(start_workers, sorted(self.machines.machines), self.machines.data, self._journals)
 
-    def finish_work(self, on: int = 1) -> list[str]:
+    def finish_work(self) -> list[str]:
         """Have the rest of the work done, and return what was wrong with it. The stations must have stopped."""
         try:
-            left = self.machines.call(on, finish_work, timeout_s=400)
+            left = self.order(finish_work)
         except (BedError, RayraftError) as error:
             return [f"the work was not finished: {error}"]
-        self.look()
-        return self.work.problems(left)
+        self.poll()
+        return work_problems(self.worked, left)
 
     def stop_stations(self) -> None:
         (self._journals / STOP).touch()
 
     # --- what is seen -------------------------------------------------------------------------------------------------
 
-    def look(self) -> None:
-        with self._looking:
-            for record in self._tail.news():
+    def poll(self) -> None:
+        with self._polling:
+            for record in self._tail.poll():
                 if isinstance(record, Worked):
-                    self.work.add(record)
+                    self.worked.append(record)
                 elif isinstance(record, Seen):
                     self.seen.append(record)
                     self._newest[record.group, record.machine] = record
@@ -126,7 +123,7 @@ class Group:
 
     def now(self, group: int | None = None) -> dict[int, Seen]:
         """Return, by machine, the newest report of each node that answers."""
-        self.look()
+        self.poll()
         group = self.chosen if group is None else group
         horizon = time.monotonic() - FRESH_SECONDS
         return {
@@ -141,17 +138,14 @@ class Group:
 
     def wait_for_leader(self, among: list[int] | None = None, timeout_s: float = EVERYTHING_SECONDS) -> Seen:
         where = f" on the machines {among}" if among else ""
-        found: Seen = wait_for(lambda: self.leader(among), timeout_s, f"no leader serves{where}")
-        return found
+        return wait_for(lambda: self.leader(among), timeout_s, f"no leader serves{where}")
 
     def wait_until_whole(self, timeout_s: float = EVERYTHING_SECONDS) -> None:
         """Wait until every node votes, runs, knows the one leader, and has applied what is committed now."""
         goals = {group: max((seen.commit for seen in self.now(group).values()), default=0) for group in self.numbers}
-
-        def whole() -> bool:
-            return all(self._is_whole(group, goal) for group, goal in goals.items())
-
-        self.wait_until(whole, "the group is not whole", timeout_s)
+        self.wait_until(
+            lambda: all(self._is_whole(*each) for each in goals.items()), "the group is not whole", timeout_s
+        )
 
     def _is_whole(self, group: int, goal: int) -> bool:
         seen = [each for each in self.now(group).values() if each.state == "running"]
@@ -164,27 +158,20 @@ class Group:
             and min(each.applied for each in seen) >= goal
         )
 
-    def wait_until_replaced(self, node: int, timeout_s: float = EVERYTHING_SECONDS) -> None:
+    def wait_until_replaced(self, node: int) -> None:
         """Wait until ``node`` is no voter any more."""
-
-        def replaced() -> bool:
-            leader = self.leader()
-            return leader is not None and node not in leader.voters
-
-        self.wait_until(replaced, f"node {node} is not replaced", timeout_s)
+        self.wait_until(lambda: (leader := self.leader()) and node not in leader.voters, f"node {node} is not replaced")
 
     def disk_of(self, seen: Seen) -> Path:
         """Return the directory of a node, as a path for this process."""
         disk = self.machines.machines[seen.machine].disk
         return (disk if self.shards is None else disk / f"{SHARD_DIRECTORY}{seen.group}") / f"node-{seen.node}"
 
-    def wait_for_commands(self, count: int, timeout_s: float = EVERYTHING_SECONDS) -> None:
+    def wait_for_commands(self, count: int) -> None:
         """Wait until ``count`` more commands are acknowledged."""
-        self.look()
+        self.poll()
         goal = len(self.books.acknowledged) + count
-
-        late = f"fewer than {count} commands were acknowledged"
-        self.wait_until(lambda: len(self.books.acknowledged) >= goal, late, timeout_s)
+        self.wait_until(lambda: len(self.books.acknowledged) >= goal, f"fewer than {count} commands were acknowledged")
 
     def explain(self) -> str:
         machines = sorted(self.machines.machines)
@@ -201,49 +188,39 @@ class Group:
 
         def find() -> Process | None:
             seen = self.now().get(machine)
-            running = self.machines.processes(machine) if seen is not None and seen.state == "running" else []
-            return next((process for process in running if seen and process.inner_id == seen.pid), None)
+            if seen is None or seen.state != "running":
+                return None
+            return next((each for each in self.machines.processes(machine) if each.inner_id == seen.pid), None)
 
-        found: Process = wait_for(find, EVERYTHING_SECONDS, f"no node runs on m{machine}")
-        return found
+        return wait_for(find, EVERYTHING_SECONDS, f"no node runs on m{machine}")
 
     # --- the verdict --------------------------------------------------------------------------------------------------
 
-    def verdict(self, on: int = 1) -> Verdict:
+    def verdict(self) -> Verdict:
         """Read the whole state, and look for one order of all operations that explains every answer."""
         begun = time.monotonic()
-        final = self.machines.call(on, read_everything)
+        final = self.order(read_everything)
         ended = time.monotonic()
-        self.look()
+        self.poll()
         history = self.books.history()
         lost = lost_commands(history, final, begun)
         for key in history.by_key():
-            operation = Operation("final", Kind.READ, key, None, final.get(key), begun, ended)
-            history.operations.append(operation)
-        return Verdict(
-            commands=len(self.books.acknowledged),
-            history=check(history, KeyValueEntry(), Limits(steps=5_000_000)),
-            lost=lost,
-            repeated=repeated_commands(final),
-            errors=self.books.errors,
-        )
+            history.operations.append(Operation("final", Kind.READ, key, None, final.get(key), begun, ended))
+        report = check(history, KeyValueEntry(), Limits(steps=5_000_000))
+        return Verdict(len(self.books.acknowledged), report, lost, repeated_commands(final))
 
-    def transfer_to(self, machine: int, on: int = 1) -> Seen:
+    def transfer_to(self, machine: int) -> Seen:
         """Transfer leadership to the node of ``machine``, and return its report as the leader."""
         node = self.now()[machine].node
-        self.machines.call(on, transfer_leadership, self.name, node)
-        self.wait_until(lambda: self.is_leader(machine), f"m{machine} does not lead")
+        self.order(transfer_leadership, self.name, node)
+        self.wait_until(lambda: (leader := self.leader()) and leader.machine == machine, f"m{machine} does not lead")
         return self.now()[machine]
 
-    def is_leader(self, machine: int) -> bool:
-        leader = self.leader()
-        return leader is not None and leader.machine == machine
-
     def wait_until(self, condition: Callable[[], Any], otherwise: str, timeout_s: float = EVERYTHING_SECONDS) -> Any:
-        """Wait until ``condition`` holds, and `look` meanwhile. Raise BedError with ``otherwise`` and all reports."""
+        """Wait until ``condition`` holds, and `poll` meanwhile. Raise BedError with ``otherwise`` and all reports."""
 
         def probe() -> Any:
-            self.look()
+            self.poll()
             return condition()
 
         try:

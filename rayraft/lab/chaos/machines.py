@@ -28,8 +28,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import cloudpickle
 
@@ -38,6 +37,9 @@ from rayraft.lab.chaos import shares, sync_errors
 from rayraft.lab.chaos.disks import LoopDisk
 from rayraft.ray.placement import MACHINE_LABEL
 
+T = TypeVar("T")
+
+HEAD: Final = 1  # the machine of Ray's head
 RAY_PORT: Final = 6379
 OBJECT_STORE_BYTES: Final = 80_000_000  # Ray's minimum; rayraft stores nothing there
 SHARED_MEMORY: Final = "160m"
@@ -47,6 +49,7 @@ START_ATTEMPTS: Final = 3
 # Ray gives up its start if one of its processes takes longer than 15 s to get ready. That can happen here, where all
 # machines share the processors. So these processes start with a higher priority, and lose it once Ray runs.
 START_NICENESS: Final = -10
+BEGUN: Final = ".begun"  # ends the name of the file that a driver creates just before it calls its function
 TOOLS: Final = ("ip", "iptables", "unshare", "nsenter", "setpriv", "mount", "umount")
 _INIT: Final = """
 import os, time
@@ -118,20 +121,11 @@ class Process:
 
 
 @dataclass(frozen=True, slots=True)
-class _Start:
-    """A machine that is starting, and the command that starts Ray on it."""
-
-    machine: Machine
-    process: subprocess.Popen[bytes] | None
-
-
-@dataclass(frozen=True, slots=True)
 class RayOptions:
     """How Ray runs on the machines."""
 
     # Keep the state of Ray's head on its disk, so that the head can be restarted (Ray's `RAY_gcs_storage=rocksdb`).
     durable_head: bool = True
-    cpus: int = 1
     environment: Mapping[str, str] = field(default_factory=dict)
     # The part of a core that each machine but the first gets, once Ray runs there; 0: no limit.
     cores: float = 0.0
@@ -159,13 +153,13 @@ class Machines:
         self.network = f"rr{secrets.token_hex(4)}"
         self._token = secrets.token_hex(32)
         self._cuts: set[tuple[int, int]] = set()
-        self._small_disks = dict(disk_bytes or {})
+        self.small_disks = dict(disk_bytes or {})
         self.base = Path(tempfile.mkdtemp(prefix="rrbed-"))  # short: sockets need short paths
         self.data = self.base / "data"
         self.shared = self.base / "shared"  # seen by all machines, on the disk of none
         self._ray_dir = self.base / "ray"
         self.machines = {i: Machine(i, f"10.77.0.{i}", self.base / f"m{i}") for i in range(1, count + 1)}
-        self._loops = {i: LoopDisk(self.machines[i].room / "image", self.machines[i].disk) for i in loop_disks}
+        self.loop_disks = {i: LoopDisk(self.machines[i].room / "image", self.machines[i].disk) for i in loop_disks}
 
     # --- the life of the bed ------------------------------------------------------------------------------------------
 
@@ -174,27 +168,23 @@ class Machines:
             self._make_rooms()
             _run("ip", "link", "add", self.network, "type", "bridge")
             _run("ip", "link", "set", self.network, "up")
-            self.start_machine(1)
-            joining = [self._begin_machine(i) for i in self.machines if i != 1]
-            for start in joining:
-                self._finish_or_repeat(start)
+            self.start_machine(HEAD)
+            self.start_machine(*(i for i in self.machines if i != HEAD))
         except BaseException:
             self.close()
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
         """End all processes of the machines and remove all that was made for them. Safe to call twice."""
-        for machine in self.machines.values():
-            self._power_off(machine)
+        for i in self.machines:
+            self.kill_machine(i)
         _run("ip", "link", "del", self.network, check=False)
         shares.remove(self.network)
-        for i in (*self._small_disks, *self._loops):
+        for i in (*self.small_disks, *self.loop_disks):
             _run("umount", "--lazy", str(self.machines[i].disk), check=False)
         shutil.rmtree(self.base, ignore_errors=True)
 
@@ -204,60 +194,67 @@ class Machines:
         for machine in self.machines.values():
             machine.disk.mkdir(parents=True)
             (machine.room / "ray").mkdir()
-        for i, size in self._small_disks.items():
+        for i, size in self.small_disks.items():
             _run("mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(self.machines[i].disk))
-        for loop in self._loops.values():
-            _expect(loop.create(LOOP_DISK_BYTES))
+        for loop in self.loop_disks.values():
+            if problem := loop.create(LOOP_DISK_BYTES):
+                raise BedError(problem)
 
     # --- machines -----------------------------------------------------------------------------------------------------
 
     @property
     def head(self) -> str:
-        return f"{self.machines[1].address}:{RAY_PORT}"
+        return f"{self.machines[HEAD].address}:{RAY_PORT}"
 
     @property
     def up(self) -> list[int]:
         return [i for i, machine in self.machines.items() if machine.up]
 
-    @property
-    def small_disks(self) -> list[int]:
-        return sorted(self._small_disks)
-
-    @property
-    def loop_disks(self) -> list[int]:
-        return sorted(self._loops)
-
-    def start_machine(self, i: int) -> None:
-        """Power the machine on with its old disk, and wait until a new Ray node runs there."""
-        self._finish_or_repeat(self._begin_machine(i))
+    def start_machine(self, *indexes: int) -> None:
+        """Power these machines on with their old disks, and wait until a new Ray node runs on each."""
+        starting = {i: self._boot(self.machines[i]) for i in indexes}
+        for i, process in starting.items():
+            self._wait_for_ray(self.machines[i], process)
 
     def kill_machine(self, i: int) -> None:
         """Power the machine off without a shutdown. What it has written stays on its disk."""
-        self._power_off(self.machines[i])
+        machine = self.machines[i]
+        holder, machine.holder = machine.holder, None
+        if holder is None:
+            return
+        with contextlib.suppress(ProcessLookupError):
+            if machine.init:
+                os.kill(machine.init, signal.SIGKILL)
+        machine.init = 0
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            holder.wait(5.0)  # it ends after the last process of the machine
+        holder.kill()
+        holder.wait()
 
     def lose_power(self, i: int) -> None:
         """Power the machine off and lose what was not synced. It must be one of the ``loop_disks``."""
-        if i not in self._loops:
+        if i not in self.loop_disks:
             raise BedError(f"m{i} has no disk that can lose power: name it in `loop_disks`")
-        self._loops[i].lose_power()
-        self._power_off(self.machines[i])
-        _expect(self._loops[i].mount_again())
+        self.loop_disks[i].lose_power()
+        self.kill_machine(i)
+        if problem := self.loop_disks[i].mount_again():
+            raise BedError(problem)
 
-    def _begin_machine(self, i: int) -> _Start:
-        machine = self.machines[i]
+    def _boot(self, machine: Machine) -> subprocess.Popen[bytes] | None:
+        """Power the machine on, and return the command that starts Ray there."""
         if machine.up:
             raise BedError(f"{machine.name} is up already")
         self._power_on(machine)
-        for cut in self._cuts:
-            if cut[1] == i:
-                self._drop(*cut)
-        return _Start(machine, self._start_ray(machine, self._ray) if self._ray is not None else None)
+        for source, target in self._cuts:
+            if target == machine.index:
+                self._drop(source, target)
+        return self._start_ray(machine, self._ray) if self._ray is not None else None
 
     def _power_on(self, machine: Machine) -> None:
         mounts = [
             f"mount --bind {machine.disk} {self.data}",
             f"mount --bind {machine.room / 'ray'} {self._ray_dir}",
-            *(f"umount {loop.mount_point}" for loop in self._loops.values()),  # or it would stay in use
+            *(f"umount {loop.mount_point}" for loop in self.loop_disks.values()),  # or it would stay in use
             f"mount -t tmpfs -o size={SHARED_MEMORY} tmpfs /dev/shm",
             f"hostname {machine.name}",
         ]
@@ -272,7 +269,7 @@ class Machines:
             stderr=subprocess.DEVNULL,
         )
         wait_for(ready.exists, 20.0, f"the namespaces of {machine.name} did not get ready")
-        machine.init = _only_child(machine.holder.pid)
+        machine.init = int(Path(f"/proc/{machine.holder.pid}/task/{machine.holder.pid}/children").read_text())
         self._connect(machine)
 
     def _connect(self, machine: Machine) -> None:
@@ -290,63 +287,44 @@ class Machines:
             *("nice", "-n", str(START_NICENESS)),
             *(sys.executable, "-m", "ray.scripts.scripts", "start"),
             f"--node-ip-address={machine.address}",
-            f"--num-cpus={options.cpus}",
+            "--num-cpus=1",
             f"--object-store-memory={OBJECT_STORE_BYTES}",
             f"--labels={MACHINE_LABEL}={machine.name}",
             f"--temp-dir={self._ray_dir}",
             "--include-log-monitor=false",
             "--disable-usage-stats",
         ]
-        command += (
-            ["--head", f"--port={RAY_PORT}", "--include-dashboard=false"]
-            if machine.index == 1
-            else [f"--address={self.head}"]
-        )
+        if machine.index == HEAD:
+            command += ["--head", f"--port={RAY_PORT}", "--include-dashboard=false"]
+        else:
+            command += [f"--address={self.head}"]
         environment = {}
-        if machine.index == 1 and options.durable_head:
+        if machine.index == HEAD and options.durable_head:
             environment = {"RAY_gcs_storage": "rocksdb", "RAY_gcs_storage_path": str(self.data / "gcs")}
         # Not tied: Ray's processes outlive the command that starts them, and end with the machine.
         return self.popen(machine.index, command, environment=environment, log=machine.room / "start.log", tied=False)
 
-    def _finish_or_repeat(self, start: _Start) -> None:
+    def _wait_for_ray(self, machine: Machine, process: subprocess.Popen[bytes] | None, attempt: int = 1) -> None:
         """Wait until Ray runs. Start the machine again if Ray gives up, as it may on a busy computer."""
-        for _ in range(START_ATTEMPTS - 1):
-            try:
-                return self._finish(start)
-            except BedError:
-                self._power_off(start.machine)
-                start = self._begin_machine(start.machine.index)
-        return self._finish(start)
-
-    def _finish(self, start: _Start) -> None:
-        if start.process is None:
+        if process is None or self._ray is None:
             return
         try:
-            code = start.process.wait(START_SECONDS)
+            code = process.wait(START_SECONDS)
         except subprocess.TimeoutExpired:
-            start.process.kill()
+            process.kill()
             code = -1
-        if code != 0:
-            said = (start.machine.room / "start.log").read_text(errors="replace")
-            raise BedError(f"Ray did not start on {start.machine.name} (exit {code}):\n{said[-3000:]}")
-        while any(_take_usual_priority(process) for process in self.processes(start.machine.index)):
-            pass  # one of them may just have started another
-        if self._ray is not None and self._ray.cores and start.machine.index != 1:
-            name = f"{self.network}-{start.machine.name}"
-            shares.limit(name, self._ray.cores, [process.id for process in self.processes(start.machine.index)])
-
-    def _power_off(self, machine: Machine) -> None:
-        holder, machine.holder = machine.holder, None
-        if holder is None:
-            return
-        with contextlib.suppress(ProcessLookupError):
-            if machine.init:
-                os.kill(machine.init, signal.SIGKILL)
-        machine.init = 0
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            holder.wait(5.0)  # it ends after the last process of the machine
-        holder.kill()
-        holder.wait()
+        if code == 0:
+            while any(map(_reset_priority, self.processes(machine.index))):
+                pass  # one of them may just have started another
+            if self._ray.cores and machine.index != HEAD:
+                processes = [each.id for each in self.processes(machine.index)]
+                shares.limit(f"{self.network}-{machine.name}", self._ray.cores, processes)
+        elif attempt < START_ATTEMPTS:
+            self.kill_machine(machine.index)
+            self._wait_for_ray(machine, self._boot(machine), attempt + 1)
+        else:
+            said = (machine.room / "start.log").read_text(errors="replace")
+            raise BedError(f"Ray did not start on {machine.name} (exit {code}):\n{said[-3000:]}")
 
     # --- commands on a machine ----------------------------------------------------------------------------------------
 
@@ -406,35 +384,33 @@ class Machines:
 
         Raise BedError if the driver itself fails or takes too long.
         """
-        place = self.shared / f"call-{secrets.token_hex(4)}"
-        self.run(i, self._calling(place, function, arguments), timeout_s=timeout_s)
-        result, error = cloudpickle.loads(place.read_bytes())
+        file = self.shared / f"call-{secrets.token_hex(4)}"
+        self.run(i, self._driver_command(file, function, arguments), timeout_s=timeout_s)
+        result, error = cloudpickle.loads(file.read_bytes())
         if error is not None:
             raise error
         return result
 
     def begin_call(self, i: int, function: Callable[..., Any], *arguments: Any) -> subprocess.Popen[bytes]:
         """Start a `call`, and return the driver's process when it is about to call the function."""
-        place = self.shared / f"call-{secrets.token_hex(4)}"
-        process = self.popen(i, self._calling(place, function, arguments), log=place.with_suffix(".log"))
-        wait_for(lambda: calling(place).exists() or process.poll() is not None, 120.0, "the driver did not get ready")
+        file = self.shared / f"call-{secrets.token_hex(4)}"
+        process = self.popen(i, self._driver_command(file, function, arguments), log=file.with_suffix(".log"))
+        begun = file.with_suffix(BEGUN)
+        wait_for(lambda: begun.exists() or process.poll() is not None, 120.0, "the driver did not get ready")
         return process
 
-    def _calling(self, place: Path, function: Callable[..., Any], arguments: tuple[Any, ...]) -> list[str]:
-        place.write_bytes(cloudpickle.dumps((function, arguments)))
-        return [sys.executable, "-m", "rayraft.lab.chaos.remote", str(place)]
+    def _driver_command(self, file: Path, function: Callable[..., Any], arguments: tuple[Any, ...]) -> list[str]:
+        file.write_bytes(cloudpickle.dumps((function, arguments)))
+        return [sys.executable, "-m", "rayraft.lab.chaos.remote", str(file)]
 
-    def processes(self, i: int) -> list[Process]:
-        """Return all processes of machine ``i``."""
+    def processes(self, i: int, title: str = "") -> list[Process]:
+        """Return the processes of machine ``i``, or those whose command begins with ``title``."""
         machine = self.machines[i]
         if not machine.up:
             return []
         namespace = os.readlink(f"/proc/{machine.init}/ns/pid")
-        return [found for pid in _pids() if (found := _look_at(pid, namespace)) is not None]
-
-    def find(self, i: int, title: str) -> list[Process]:
-        """Return the processes of machine ``i`` whose command begins with ``title``."""
-        return [process for process in self.processes(i) if process.command.startswith(title)]
+        pids = [int(name) for name in os.listdir("/proc") if name.isdecimal()]
+        return [found for pid in pids if (found := _read_process(pid, namespace)) and found.command.startswith(title)]
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -487,7 +463,7 @@ class Machines:
 
     def fill(self, i: int) -> None:
         """Fill the disk of machine ``i``, which must be one of the small ones of ``disk_bytes``."""
-        if i not in self._small_disks:
+        if i not in self.small_disks:
             raise BedError(f"m{i} has no disk of its own to fill: give it one with `disk_bytes`")
         with contextlib.suppress(OSError), (self.machines[i].disk / "ballast").open("ab", buffering=0) as file:
             while True:
@@ -509,7 +485,7 @@ def paused(process: Process) -> Iterator[None]:
             os.kill(process.id, signal.SIGCONT)
 
 
-def wait_for(probe: Callable[[], Any], timeout_s: float, otherwise: str, every_s: float = 0.02) -> Any:
+def wait_for(probe: Callable[[], T | None], timeout_s: float, otherwise: str, every_s: float = 0.02) -> T:
     """Return the first true value of ``probe``. Raise BedError with the message ``otherwise`` after ``timeout_s``."""
     deadline = time.monotonic() + timeout_s
     while not (found := probe()):
@@ -519,17 +495,7 @@ def wait_for(probe: Callable[[], Any], timeout_s: float, otherwise: str, every_s
     return found
 
 
-def calling(place: Path) -> Path:
-    """Return the path of the file that a driver creates just before it calls the function stored at ``place``."""
-    return place.with_suffix(".begun")
-
-
-def _expect(problem: str) -> None:
-    if problem:
-        raise BedError(problem)
-
-
-def _take_usual_priority(process: Process) -> bool:
+def _reset_priority(process: Process) -> bool:
     """Take back the higher priority that a process has from Ray's start; return whether it had one."""
     preferred = False
     with contextlib.suppress(OSError):  # it has ended
@@ -540,15 +506,7 @@ def _take_usual_priority(process: Process) -> bool:
     return preferred
 
 
-def _only_child(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
-
-
-def _pids() -> list[int]:
-    return [int(name) for name in os.listdir("/proc") if name.isdecimal()]
-
-
-def _look_at(pid: int, namespace: str) -> Process | None:
+def _read_process(pid: int, namespace: str) -> Process | None:
     """Return the process ``pid``, or None if it has ended or is in another namespace."""
     with contextlib.suppress(OSError):
         if os.readlink(f"/proc/{pid}/ns/pid") == namespace:
@@ -559,8 +517,7 @@ def _look_at(pid: int, namespace: str) -> Process | None:
     return None
 
 
-def _run(*words: str, check: bool = True) -> str:
+def _run(*words: str, check: bool = True) -> None:
     done = subprocess.run(words, capture_output=True, text=True, timeout=30, stdin=subprocess.DEVNULL)
     if check and done.returncode:
         raise BedError(f"{' '.join(words)}: {done.stderr.strip()}")
-    return done.stdout

@@ -108,7 +108,7 @@ def rebalance() -> int:
     return ShardedCluster(NAME).rebalance(timeout_s=RESHARD_SECONDS)
 
 
-def wait_until_tidy(timeout_s: float = 100.0) -> None:
+def wait_until_tidy() -> None:
     """Wait until there are no learners and no spare actors. Raise BedError if that takes too long."""
 
     def tidy() -> bool:
@@ -116,7 +116,7 @@ def wait_until_tidy(timeout_s: float = 100.0) -> None:
         found = [(cluster.configuration(), sorted(cluster.nodes)) for cluster in clusters]
         return not any(each.learners or nodes != sorted(each.voters) for each, nodes in found)
 
-    wait_for(tidy, timeout_s, "learners or spare nodes of an interrupted order are still there", every_s=0.5)
+    wait_for(tidy, 100.0, "learners or spare nodes of an interrupted order are still there", every_s=0.5)
 
 
 def digests() -> dict[int, dict[int, tuple[int, str]]]:
@@ -130,6 +130,5 @@ def digests() -> dict[int, dict[int, tuple[int, str]]]:
 
 
 def read_everything() -> dict[str, Any]:
-    handle = rayraft.connect(NAME, timeout_s=60)
-    with contextlib.closing(handle):
+    with rayraft.connect(NAME, timeout_s=60) as handle:
         return dict(handle.scan())

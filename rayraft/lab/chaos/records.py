@@ -43,8 +43,7 @@ class Seen(msgspec.Struct, frozen=True, tag="seen", omit_defaults=True):
     term: int = 0
     leader: int = 0
     serves: bool = False
-    first: int = 0  # of its log, like ``last``
-    last: int = 0
+    last: int = 0  # of its log
     commit: int = 0
     applied: int = 0
     voters: list[int] = []
@@ -69,13 +68,11 @@ Record: TypeAlias = Call | Seen | Worked
 class Journal:
     """A file to which one process appends records. A record is in the file when `write` returns."""
 
-    _encoder: ClassVar = msgspec.json.Encoder()
-
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
 
     def write(self, record: Record) -> None:
-        os.write(self._file, self._encoder.encode(record) + b"\n")
+        os.write(self._file, msgspec.json.encode(record) + b"\n")
 
 
 class Tail:
@@ -88,7 +85,7 @@ class Tail:
         self._offsets: dict[Path, int] = {}
         self._newer: list[Record] = []
 
-    def news(self) -> Iterator[Record]:
+    def poll(self) -> Iterator[Record]:
         """Yield the records that were completed since the last call, without those from after this one began.
 
         The journals are read one after another: an answer in the last one may be due to a command that was not yet in
@@ -147,8 +144,8 @@ def lost_commands(history: History, final: dict[str, Any], read_at: float) -> li
     lost: list[Operation] = []
     for key, operations in history.by_key().items():
         done = [each for each in operations if each.returned is not None and each.returned < read_at]
-        items = final.get(key) if isinstance(final.get(key), tuple) else ()
-        lost += [each for each in done if each.kind is Kind.APPEND and each.input not in (items or ())]
+        items = final[key] if isinstance(final.get(key), tuple) else ()
+        lost += [each for each in done if each.kind is Kind.APPEND and each.input not in items]
         increments = [each for each in done if each.kind is Kind.INCREMENT]
         missing = sum(each.input for each in increments) - (final.get(key) or 0) if increments else 0
         lost += increments[: max(0, missing)]  # it is unknown which of them

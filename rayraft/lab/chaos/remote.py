@@ -9,19 +9,19 @@ from pathlib import Path
 import cloudpickle
 import ray
 
-from rayraft.lab.chaos.machines import calling
+from rayraft.lab.chaos.machines import BEGUN
 
 
-def main(place: Path) -> None:
-    function, arguments = cloudpickle.loads(place.read_bytes())
+def main(file: Path) -> None:
+    function, arguments = cloudpickle.loads(file.read_bytes())
     outcome: tuple[object, BaseException | None]
     try:
         ray.init(address="auto", log_to_driver=False, logging_level=logging.ERROR)
-        calling(place).touch()
+        file.with_suffix(BEGUN).touch()
         outcome = (function(*arguments), None)
     except Exception as error:
         outcome = (None, error)
-    place.write_bytes(cloudpickle.dumps(outcome))
+    file.write_bytes(cloudpickle.dumps(outcome))
 
 
 if __name__ == "__main__":

@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 import contextlib
-import json
-import secrets
 import threading
 import time
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise, takewhile
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
+
+from rich.console import Console
+from rich.markup import escape
 
 from rayraft.lab.bench import stats
-from rayraft.lab.bench.figures import surroundings
 from rayraft.lab.chaos import disks, sync_errors
-from rayraft.lab.chaos.group import Group, Verdict
-from rayraft.lab.chaos.machines import BedError, Machines, RayOptions
-from rayraft.lab.chaos.nemesis import HEAD, Injection, Nemesis
+from rayraft.lab.chaos.group import Group
+from rayraft.lab.chaos.machines import HEAD, BedError, Machines, RayOptions
+from rayraft.lab.chaos.nemesis import Injection, Nemesis
 from rayraft.lab.chaos.orders import digests
+from rayraft.lab.chaos.records import Seen
 from rayraft.lab.chaos.schedule import PLAIN, Fault, FaultKind, draw, repeat
-from rayraft.lab.chaos.station import ClientPlan
+from rayraft.lab.chaos.station import ClientPlan, in_thread
+from rayraft.lab.chaos.work import work_counts
 from rayraft.ray.settings import Settings
 
 SMALL_DISK_BYTES: Final = 256 << 20
@@ -37,7 +40,8 @@ RAY: Final = {
     "RAY_health_check_failure_threshold": "25",
 }
 WARM_UP_SECONDS: Final = 2.0
-LOOK_SECONDS: Final = 0.25
+POLL_SECONDS: Final = 0.25
+RATE_SECONDS: Final = 5.0  # over which the status line counts commands
 WRITERS: Final = frozenset({1, 2})  # the machines with clients in a measurement: no fault strikes both
 PEACE: Final = "no fault"  # stands in `Outcome.gaps` for the times between two faults
 
@@ -145,93 +149,77 @@ class Outcome:
         return dict(Counter(injection.kind.value for injection in self.injections if not injection.failed))
 
 
-class View:
-    """Shows the progress of a run. This one shows nothing."""
-
-    def begin(self, plan: ChaosPlan, group: Group, nemesis: Nemesis, origin: float) -> None: ...
-
-    def say(self, line: str) -> None: ...
-
-    def refresh(self) -> None: ...
-
-
-def run_chaos(plan: ChaosPlan, view: View) -> Outcome:
-    """Carry out the plan, and return the outcome. Raise BedError if the machines or the group do not start."""
+def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
+    """Carry out the plan, and print what happens. Raise BedError if the machines or the group do not start."""
+    say = partial(console.print, highlight=False, soft_wrap=True)
     faults = plan.possible_faults()
     for kind, reason in plan.left_out().items():
-        view.say(f"[yellow]{kind.value} is left out: {reason}[/]")
+        say(f"[yellow]{kind.value} is left out: {reason}[/]")
     with plan.make_machines() as machines:
-        view.say(f"{plan.machines} machines are up, Ray's head is on m1")
-        group = Group(machines, sorted(machines.machines), settings=plan.settings, shards=plan.shards)
+        say(f"{plan.machines} machines are up, Ray's head is on m1")
+        group = Group(machines, sorted(machines.machines), plan.settings, plan.shards)
         group.start()
-        group.start_stations(plan=plan.client_plan)
+        group.start_stations(plan.client_plan)
         if plan.works:
             group.start_workers()
         group.wait_until_whole()
-        nemesis = Nemesis(group)
-        origin = time.monotonic()
-        view.begin(plan, group, nemesis, origin)
-        with _looking(group, view):
+        nemesis, origin = Nemesis(group), time.monotonic()
+        if plan.repeats is None:
+            faults = takewhile(lambda _: time.monotonic() - origin < plan.minutes * 60, faults)
+        with _polling(group, console, lambda: _status_line(plan, group, nemesis, origin)):
             time.sleep(WARM_UP_SECONDS)
-            _torment(plan, faults, nemesis, view, origin)
+            for fault in faults:
+                say(f"[dim]{fault}[/]")
+                say(f"   {escape(str(nemesis.strike(fault)))}")
             end = time.monotonic()
         group.stop_stations()
-        view.say("reading the state, and checking that all answers are linearizable")
-        verdict = group.verdict()
-        wrong = group.finish_work() if plan.works else []
-        states = machines.call(1, digests, timeout_s=300)
-        outcome = _outcome(plan, group, nemesis, verdict, origin, end, states)
-        return replace(outcome, work=group.work.counts if plan.works else {}, wrong_work=wrong)
-
-
-def _torment(plan: ChaosPlan, faults: Iterable[Fault], nemesis: Nemesis, view: View, origin: float) -> None:
-    if plan.repeats is None:
-        faults = takewhile(lambda _: time.monotonic() - origin < plan.minutes * 60, faults)
-    for fault in faults:
-        view.say(f"[dim]{fault}[/]")
-        injection = nemesis.strike(fault)
-        late = f"NOT WHOLE in time: {injection.missing}"
-        whole = f"whole {injection.whole - injection.healed:.1f} s later" if injection.whole else late
-        failed = f"; failed: {injection.failed}" if injection.failed else ""
-        view.say(f"   {injection.target or 'nobody'}; {whole}{failed}")
+        say("reading the state, and checking that all answers are linearizable")
+        return _outcome(plan, group, nemesis.done, origin, end)
 
 
 @contextlib.contextmanager
-def _looking(group: Group, view: View) -> Iterator[None]:
-    """Read the journals and refresh the view, in a thread, while the nemesis works."""
-    over = threading.Event()
+def _polling(group: Group, console: Console, line: Callable[[], str]) -> Iterator[None]:
+    """Read the journals in a thread while the nemesis works. A terminal shows a ``line`` that is always new."""
+    over, status = threading.Event(), console.status("Starting")
 
-    def look() -> None:
-        while not over.wait(LOOK_SECONDS):
-            group.look()
-            view.refresh()
+    def poll() -> None:
+        while not over.wait(POLL_SECONDS):
+            group.poll()
+            status.update(line())
 
-    thread = threading.Thread(target=look, daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        over.set()
-        thread.join()
+    with status if console.is_terminal else contextlib.nullcontext():
+        thread = in_thread(poll)
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join()
+
+
+def _status_line(plan: ChaosPlan, group: Group, nemesis: Nemesis, origin: float) -> str:
+    now, acknowledged, fault = time.monotonic(), group.books.acknowledged, nemesis.under_way
+    total = "" if plan.repeats is not None else f" of {plan.minutes * 60:.0f}"
+    recent = sum(1 for at, _ in acknowledged[-10_000:] if at > now - RATE_SECONDS) / RATE_SECONDS
+    struck = f"[red]{fault.kind.value}[/] {fault.target}" if fault is not None else "[green]peace[/]"
+    return (
+        f"[bold]{now - origin:.0f}{total} s[/]   {len(acknowledged):,} commands   {recent:,.0f}/s   "
+        f"{len(nemesis.done)} faults   {struck}\n{escape(group.explain())}"
+    )
 
 
 # --- figures ----------------------------------------------------------------------------------------------------------
 
 
-def _outcome(
-    plan: ChaosPlan,
-    group: Group,
-    nemesis: Nemesis,
-    verdict: Verdict,
-    origin: float,
-    end: float,
-    states: dict[int, dict[int, tuple[int, str]]],
-) -> Outcome:
+def _outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], origin: float, end: float) -> Outcome:
+    """Check what the group and the workers have done. The stations must have stopped."""
+    verdict = group.verdict()
+    wrong_work = group.finish_work() if plan.works else []
+    states = group.order(digests)
     times = sorted(at for at, _ in group.books.acknowledged if origin <= at <= end)
     gap, gap_at = longest_gap(times, origin, end)
     relative = [
         replace(each, began=each.began - origin, healed=each.healed - origin, whole=max(0.0, each.whole - origin))
-        for each in nemesis.done
+        for each in done
     ]
     return Outcome(
         plan=plan,
@@ -242,24 +230,22 @@ def _outcome(
         repeated=verdict.repeated,
         linearizable=verdict.history.verdict.value,
         violation=verdict.history.explain(),
-        errors=verdict.errors,
+        errors=group.books.errors,
         injections=relative,
         longest_gap=gap,
         longest_gap_at=gap_at - origin,
-        gaps=gaps_by_kind(times, nemesis.done),
-        leaders=[(max(0.0, at - origin), *rest) for at, *rest in _leaders(group)],  # type: ignore[misc]
+        gaps=gaps_by_kind(times, done),
+        leaders=_leaders(group, origin),
         throughput=stats.rates([*times, end], origin, 1.0)[:-1],
         digests={
             f"{node}" if plan.shards is None else f"{number}.{node}": state
             for number, nodes in states.items()
             for node, state in nodes.items()
         },
-        not_whole=sum(not each.whole and not _is_companion(each, nemesis.done) for each in nemesis.done),
+        not_whole=sum(bool(each.missing) for each in done),
+        work=work_counts(group.worked) if plan.works else {},
+        wrong_work=wrong_work,
     )
-
-
-def _is_companion(injection: Injection, done: Sequence[Injection]) -> bool:
-    return any(other.began < injection.began < other.healed for other in done if other is not injection)
 
 
 def longest_gap(times: Sequence[float], begin: float, end: float) -> tuple[float, float]:
@@ -285,22 +271,10 @@ def gaps_by_kind(times: Sequence[float], done: Sequence[Injection]) -> dict[str,
     return dict(gaps)
 
 
-def _leaders(group: Group) -> list[tuple[float, int, int, int, int]]:
+def _leaders(group: Group, origin: float) -> list[tuple[float, int, int, int, int]]:
     """Return (time, term, node, machine, group) for each term: when its leader was first seen to lead."""
-    found: dict[tuple[int, int], tuple[float, int, int, int, int]] = {}
+    first: dict[tuple[int, int], Seen] = {}
     for seen in sorted(group.seen, key=lambda seen: seen.at):
-        if seen.role == "leader" and (seen.group, seen.term) not in found:
-            found[seen.group, seen.term] = (seen.at, seen.term, seen.node, seen.machine, seen.group)
-    return sorted(found.values())
-
-
-def write_json(outcome: Outcome, path: Path) -> None:
-    def default(value: Any) -> Any:
-        return value.value if isinstance(value, FaultKind) else str(value)
-
-    record = {"surroundings": surroundings(), **asdict(outcome), "by_kind": outcome.by_kind}
-    path.write_text(json.dumps(record, indent=1, default=default) + "\n")
-
-
-def new_seed() -> int:
-    return secrets.randbelow(1 << 32)
+        if seen.role == "leader":
+            first.setdefault((seen.group, seen.term), seen)
+    return [(max(0.0, seen.at - origin), seen.term, seen.node, seen.machine, seen.group) for seen in first.values()]

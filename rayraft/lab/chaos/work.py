@@ -12,9 +12,8 @@ import queue
 import random
 import secrets
 import signal
-import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from functools import cache
 from itertools import pairwise
@@ -24,7 +23,7 @@ from typing import Any, Final
 import rayraft
 from rayraft.errors import CommandTimeout, RayraftError
 from rayraft.lab.chaos.records import Journal, Worked
-from rayraft.lab.chaos.station import connect, start_on_each
+from rayraft.lab.chaos.station import STOP, connect, in_thread, start_on_each
 
 GROUP: Final = "chaos-coordinator"
 NODES: Final = 3
@@ -36,6 +35,13 @@ TTL: Final = 20.0  # so that a machine that was switched off does not hold up al
 PAUSE_SECONDS: Final = 0.05
 TIMEOUT_SECONDS: Final = 10.0
 REST_SECONDS: Final = 180.0  # for the work that is left in the end: until then the dead have let go
+COUNTED: Final = {
+    "locked": "locks taken",
+    "put": "jobs put",
+    "done": "jobs and parts done",
+    "started": "runs started",
+    "died": "workers killed",
+}
 
 
 @rayraft.step
@@ -62,22 +68,25 @@ def run_steps(name: str, directory: Path) -> None:
 class Worker:
     """Takes locks and does jobs on one machine, and dies now and then."""
 
-    def __init__(self, machine: int, directory: Path, stop: str) -> None:
+    def __init__(self, machine: int, directory: Path) -> None:
         self._name = f"work-m{machine}-{secrets.token_hex(3)}"
-        self._journal, self._stop = Journal(directory / f"{self._name}.jsonl"), directory / stop
-        self._dice = random.Random(self._name)
+        self._journal, self._stop = Journal(directory / f"{self._name}.jsonl"), directory / STOP
+        self._rng = random.Random(self._name)
         self._count, self._next_run = 0, 0.0
-        threading.Thread(target=self._work, daemon=True).start()
-
-    def ready(self) -> bool:
-        return True
+        in_thread(self._work)
 
     def _work(self) -> None:
         coord = connect(GROUP, TIMEOUT_SECONDS)
-        deeds: list[Callable[[rayraft.Handle], None]] = [self._lock, self._put, self._take, self._do_part, self._start]
+        deeds: list[Callable[[rayraft.Handle], None]] = [
+            self._lock,
+            self._put,
+            self._do_job,
+            self._do_part,
+            self._start,
+        ]
         while not self._stop.exists():
             try:
-                self._dice.choice(deeds)(coord)
+                self._rng.choice(deeds)(coord)
             except (RayraftError, queue.Empty) as error:
                 self._note("error", type(error).__name__)
             time.sleep(PAUSE_SECONDS)
@@ -86,7 +95,7 @@ class Worker:
         self._journal.write(Worked(time.monotonic(), self._name, deed, what, token, began))
 
     def _may_die(self) -> None:
-        if self._dice.random() < DEATH:
+        if self._rng.random() < DEATH:
             self._note("died")
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -97,7 +106,7 @@ class Worker:
         with held:
             began = time.monotonic()
             self._may_die()
-            time.sleep(self._dice.uniform(0.0, 0.01))
+            time.sleep(self._rng.uniform(0.0, 0.01))
             if not held.lost.is_set():
                 self._note("locked", LOCK, held.token, began)
 
@@ -108,7 +117,7 @@ class Worker:
         rayraft.Queue(coord, JOBS).put(job)
         self._note("put", job)
 
-    def _take(self, coord: rayraft.Handle) -> None:
+    def _do_job(self, coord: rayraft.Handle) -> None:
         job = rayraft.Queue(coord, JOBS, ttl=TTL).take(timeout=1.0)
         self._may_die()
         self._finish(job, f"job {job.value}")
@@ -136,54 +145,35 @@ class Worker:
         self._note("done" if done else "lost", what)
 
 
-class Work:
-    """What the workers have written down."""
+def work_counts(records: Sequence[Worked]) -> dict[str, int]:
+    found = Counter(record.deed for record in records)
+    return {name: found[deed] for deed, name in COUNTED.items()}
 
-    def __init__(self) -> None:
-        self._records: list[Worked] = []
 
-    def add(self, record: Worked) -> None:
-        self._records.append(record)
-
-    def _all(self, deed: str) -> list[str]:
-        return [record.what for record in self._records if record.deed == deed]
-
-    @property
-    def counts(self) -> dict[str, int]:
-        """How often each thing was done."""
-        names = {
-            "locked": "locks taken",
-            "put": "jobs put",
-            "done": "jobs and parts done",
-            "started": "runs started",
-            "died": "workers killed",
-        }
-        found = Counter(record.deed for record in self._records)
-        return {name: found[deed] for deed, name in names.items()}
-
-    def problems(self, left: Sequence[str]) -> list[str]:
-        """Return what is wrong. ``left`` are the jobs that were still to do in the end, and were done then."""
-        done, finishing = Counter(self._all("done")), set(self._all("finishes"))
-        found = [f"{what} was acknowledged {times} times" for what, times in done.items() if times > 1]
-        found += [f"job {job} was done, and was still in the queue" for job in left if done[f"job {job}"]]
-        lost = {f"job {job}" for job in self._all("put")} - finishing - {f"job {job}" for job in left}
-        found += [f"{job} is lost" for job in sorted(lost)]
-        results = Counter(what for what, _ in {(each.what, each.token) for each in self._records if each.deed == "saw"})
-        found += [f"{what} had {count} results" for what, count in results.items() if count > 1]
-        found += [
-            f"run {run} has not ended" for run in self._all("started") if not results[f"step {STEPS - 1} of {run}"]
-        ]
-        locked = sorted((record for record in self._records if record.deed == "locked"), key=lambda each: each.token)
-        for earlier, later in pairwise(locked):
-            if earlier.token == later.token or earlier.at > later.began:
-                found.append(f"{earlier.worker} and {later.worker} had the lock at the same time")
-        return found
+def work_problems(records: Sequence[Worked], left: Sequence[str]) -> list[str]:
+    """Return what is wrong. ``left`` are the jobs that were still to do in the end, and were done then."""
+    deeds = defaultdict[str, list[str]](list)
+    for record in records:
+        deeds[record.deed].append(record.what)
+    done, finishing = Counter(deeds["done"]), set(deeds["finishes"])
+    found = [f"{what} was acknowledged {times} times" for what, times in done.items() if times > 1]
+    found += [f"job {job} was done, and was still in the queue" for job in left if done[f"job {job}"]]
+    lost = {f"job {job}" for job in deeds["put"]} - finishing - {f"job {job}" for job in left}
+    found += [f"{job} is lost" for job in sorted(lost)]
+    results = Counter(what for what, _ in {(each.what, each.token) for each in records if each.deed == "saw"})
+    found += [f"{what} had {count} results" for what, count in results.items() if count > 1]
+    found += [f"run {run} has not ended" for run in deeds["started"] if not results[f"step {STEPS - 1} of {run}"]]
+    locked = sorted((record for record in records if record.deed == "locked"), key=lambda each: each.token)
+    for earlier, later in pairwise(locked):
+        if earlier.token == later.token or earlier.at > later.began:
+            found.append(f"{earlier.worker} and {later.worker} had the lock at the same time")
+    return found
 
 
 # --- called on a machine ----------------------------------------------------------------------------------------------
 
 
-def start_workers(machines: Sequence[int], data: Path, directory: Path, stop: str) -> None:
+def start_workers(machines: Sequence[int], data: Path, directory: Path) -> None:
     rayraft.start(
         rayraft.Coordinator,
         name=GROUP,
@@ -193,7 +183,7 @@ def start_workers(machines: Sequence[int], data: Path, directory: Path, stop: st
         settings=rayraft.Settings(rebuild_after=2.0, snapshot_entries=1_000, snapshot_trailing=200),
         start_timeout_s=300,
     ).close()
-    start_on_each(machines, Worker, directory, stop)
+    start_on_each(machines, Worker, directory)
 
 
 def finish_work() -> list[str]:

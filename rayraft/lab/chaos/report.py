@@ -1,12 +1,22 @@
-"""One picture of a chaos run: commands per second, who led in which term, and what was done to the machines."""
+"""The report of a chaos run: tables of figures, a record in JSON, and a picture."""
 
 from __future__ import annotations
 
+import json
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from rich.console import Console
+from rich.markup import escape
+from rich.table import Table
+
+from rayraft.console import format_duration, table
+from rayraft.lab.bench.figures import surroundings
 from rayraft.lab.bench.pictures import EVENT_COLOURS, FAINT, INK, LATENCY, clean, draw_rates, new_drawing, png
+from rayraft.lab.bench.stats import percentile
 from rayraft.lab.chaos.run import Outcome
+from rayraft.lab.chaos.schedule import FaultKind
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -16,8 +26,68 @@ _ROW: Final = 0.24  # inches for each machine and each kind of fault
 _TERM_LABELS: Final = 60  # more terms than that get no number
 
 
+def report(outcome: Outcome, console: Console) -> None:
+    """Print the figures and what was wrong, and write the record and the picture."""
+    record, picture = outcome.plan.out / "chaos.json", outcome.plan.out / "timeline.png"
+    outcome.plan.out.mkdir(parents=True, exist_ok=True)
+    write_json(outcome, record)
+    console.print(figures(outcome))
+    console.print(gap_table(outcome))
+    for line in (*outcome.lost[:5], *outcome.repeated[:5], *outcome.wrong_work[:5], outcome.violation):
+        if line:
+            console.print(f"[red]{escape(line)}[/]", highlight=False)
+    try:
+        draw_timeline(outcome, picture)
+        console.print(f"Timeline: {picture}; record: {record}")
+    except ImportError as error:
+        console.print(f"[yellow]The picture is left out: {escape(str(error))}[/]")
+
+
+def write_json(outcome: Outcome, path: Path) -> None:
+    record = {"surroundings": surroundings(), **asdict(outcome), "by_kind": outcome.by_kind}
+    text = json.dumps(record, indent=1, default=lambda each: each.value if isinstance(each, FaultKind) else str(each))
+    path.write_text(text + "\n")
+
+
+def figures(outcome: Outcome) -> Table:
+    found = table("", "", "value")
+    rows = {
+        "lasted": format_duration(outcome.seconds),
+        "commands acknowledged": f"{outcome.commands:,}",
+        "operations in the histories": f"{outcome.operations:,}",
+        "acknowledged commands lost": _good(not outcome.lost, f"{len(outcome.lost)}"),
+        "commands applied twice": _good(not outcome.repeated, f"{len(outcome.repeated)}"),
+        "linearizable": _good(outcome.linearizable == "yes", outcome.linearizable),
+        "states of the replicas": _good(outcome.agree, f"{len(outcome.digests)} compared"),
+        "terms": f"{len(outcome.leaders)}",
+        "longest time without service": f"{format_duration(outcome.longest_gap)}, at {outcome.longest_gap_at:.0f} s",
+        **{name: f"{count:,}" for name, count in outcome.work.items()},
+        "calls that failed": ", ".join(f"{count:,} {error}" for error, count in outcome.errors.items()) or "0",
+        "faults": f"{sum(outcome.by_kind.values())}",
+        "faults that could not be injected": f"{sum(bool(each.failed) for each in outcome.injections)}",
+        "not whole in time after a fault": _good(not outcome.not_whole, f"{outcome.not_whole}"),
+    }
+    if outcome.work:
+        rows["work lost or done twice"] = _good(not outcome.wrong_work, f"{len(outcome.wrong_work)}")
+    for name, value in rows.items():
+        found.add_row(name, value)
+    return found
+
+
+def gap_table(outcome: Outcome) -> Table:
+    """Return a table of the times without service, by kind of fault."""
+    found = table("", "fault", "times", "p50", "p90", "longest")
+    for kind, gaps in sorted(outcome.gaps.items()):
+        found.add_row(kind, f"{len(gaps)}", *(format_duration(percentile(sorted(gaps), p)) for p in (50, 90, 100)))
+    return found
+
+
+def _good(good: bool, text: str) -> str:
+    return f"[green]{escape(text)}[/]" if good else f"[bold red]{escape(text)}[/]"
+
+
 def draw_timeline(outcome: Outcome, path: Path) -> None:
-    """Raises ImportError without matplotlib."""
+    """Draw commands per second, who led in which term, and the faults. Raises ImportError without matplotlib."""
     kinds = sorted({injection.kind.value for injection in outcome.injections}, reverse=True)
     heights = [2.2, _ROW * len(leader_rows(outcome)) + 0.3, _ROW * max(1, len(kinds)) + 0.3]
     title = (
