@@ -71,14 +71,8 @@ def failed(
 
 def _cells(place: str, failure: Failure) -> tuple[object, ...]:
     again = "never" if failure.rests is None else f"in {format_duration(failure.rests)}"
-    return (
-        place,
-        format_id(failure.id),
-        failure.failures,
-        again,
-        failure.error.strip().rpartition("\n")[2],
-        failure.worker,
-    )
+    error = failure.error.strip().rpartition("\n")[2]
+    return place, format_id(failure.id), failure.failures, again, error, failure.worker
 
 
 @command(None, group=jobs)

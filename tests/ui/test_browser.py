@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import urllib.request
@@ -61,10 +62,23 @@ def test_the_page_follows_a_change_of_leader(
     assert f"node {other} leads, in term" in page
 
 
-def test_names_are_text(address: str, start_group: Callable[..., rayraft.Handle], tmp_path: Path) -> None:
+def test_names_are_text_and_a_button_works(
+    address: str, start_group: Callable[..., rayraft.Handle], tmp_path: Path
+) -> None:
     coord = start_group(rayraft.Coordinator, "places", nodes=1)
     with rayraft.Lock(coord, "<b onclick=x>bold</b>"):
         wait_until(lambda: told(address, "places").get("places"))
         page = shown(f"{address}#places", tmp_path)
     assert "&lt;b onclick=x&gt;bold&lt;/b&gt;" in page
     assert "<b onclick" not in page
+
+    queue = rayraft.Queue(coord, "mail", attempts=1)
+    queue.put("letter", id="first")
+    with pytest.raises(OSError, match="no stamp"), queue.take():
+        raise OSError("no stamp")
+    [job] = wait_until(lambda: told(address, "places")["failed"])
+    key = re.findall(r'name="key" content="([^"]+)"', page)[0]
+    order = json.dumps({"group": "places", "place": job["place"], "order": "retry", "id": job["id"]}).encode()
+    with urllib.request.urlopen(urllib.request.Request(f"{address}change", order, {"X-Rayraft-Key": key})) as answer:
+        assert answer.read() == b"queue/mail first begins again"
+    assert queue.qsize() == 1
