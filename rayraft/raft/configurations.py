@@ -16,13 +16,14 @@ class Configurations:
     2. The newest is in force; when its entry is truncated, the one before it is in force again.
     """
 
-    __slots__ = ("_found", "indexes", "newest")
+    __slots__ = ("_values", "indexes", "newest")
 
     def __init__(self, index: int, configuration: Configuration, entries: Iterable[Entry] = ()) -> None:
         self.indexes = [index]
-        self._found = [configuration]
+        self._values = [configuration]
         self.newest = configuration
-        self.append(entries)
+        for entry in entries:
+            self.append(entry)
 
     @property
     def newest_index(self) -> int:
@@ -30,26 +31,25 @@ class Configurations:
 
     def at(self, index: int) -> Configuration:
         """Return the configuration in force at ``index``, which is at or above the first that is known."""
-        return self._found[max(0, bisect_right(self.indexes, index) - 1)]
+        return self._values[max(0, bisect_right(self.indexes, index) - 1)]
 
-    def append(self, entries: Iterable[Entry]) -> None:
-        for entry in entries:
-            if entry.kind is EntryKind.CONFIGURATION:
-                self.indexes.append(entry.index)
-                self.newest = decode_configuration(entry.data)
-                self._found.append(self.newest)
+    def append(self, entry: Entry) -> None:
+        if entry.kind is EntryKind.CONFIGURATION:
+            self.indexes.append(entry.index)
+            self.newest = decode_configuration(entry.data)
+            self._values.append(self.newest)
 
     def truncate(self, first: int) -> None:
         """Forget the configurations from index ``first`` on, because their entries are gone."""
         while len(self.indexes) > 1 and self.indexes[-1] >= first:
             self.indexes.pop()
-            self._found.pop()
-        self.newest = self._found[-1]
+            self._values.pop()
+        self.newest = self._values[-1]
 
     def forget_before(self, index: int) -> None:
         """Forget the configurations that were in force only before ``index``: nobody will ask for them."""
         while len(self.indexes) > 1 and self.indexes[1] <= index:
-            del self.indexes[0], self._found[0]
+            del self.indexes[0], self._values[0]
 
     def has_removed(self, node: NodeId, upto: int) -> bool:
         """Return whether ``node`` was removed by the configuration at ``upto``, a committed index: that is final.
@@ -61,4 +61,4 @@ class Configurations:
 
     def check(self) -> None:
         assert self.indexes == sorted(set(self.indexes)), "1: indexes ascend"
-        assert self.newest is self._found[-1], "2: the newest is in force"
+        assert self.newest is self._values[-1], "2: the newest is in force"

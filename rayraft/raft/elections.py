@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from rayraft.raft.hunt import Shortcuts
+from rayraft.raft.hunt import Hunt
 from rayraft.raft.lease import NEVER
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.ready import Role
@@ -34,19 +34,6 @@ class Elections:
     5. Votes are counted until there is a leader, and then forgotten.
     """
 
-    __slots__ = (
-        "_leader_heard",
-        "_promised_until",
-        "_question",
-        "_raft",
-        "_rng",
-        "_shortcuts",
-        "_votes",
-        "due",
-        "promise_renewed",
-        "rest_is_new",
-    )
-
     def __init__(self, raft: Raft, rng: random.Random) -> None:
         self._raft = raft
         self._rng = rng
@@ -57,7 +44,7 @@ class Elections:
         # A restarted node may have promised to follow a leader: it keeps still for as long as a promise lasts.
         self._promised_until = raft.now + raft.config.election_timeout if raft.term else NEVER
         self.promise_renewed = False  # a leader was heard since the last call of `Raft.ready`
-        self._shortcuts = Shortcuts(self, raft)
+        self._hunt = Hunt(self, raft)
         self.due = raft.now  # when to campaign, unless a leader is heard before
         self.reset_timer()
 
@@ -66,14 +53,14 @@ class Elections:
     def campaign(self) -> None:
         """Stand for election, with a pre-vote first if that is on; a node that may not do so asks if it was removed."""
         raft = self._raft
-        if raft.is_leader or not self._may_campaign() or self.is_promised():
+        if raft.is_leader or self.is_promised():
             self.reset_timer()
-            if not raft.is_leader and not self.is_promised():
-                raft.follow(NO_NODE)
-                if not raft.removed:
-                    self._ask_whether_removed()
-            return
-        if raft.config.pre_vote:
+        elif not self._may_campaign():
+            self.reset_timer()
+            raft.follow(NO_NODE)
+            if not raft.removed:
+                self._ask_whether_removed()
+        elif raft.config.pre_vote:
             self._become_pre_candidate()
         else:
             self._become_candidate()
@@ -96,7 +83,7 @@ class Elections:
     def _become_pre_candidate(self) -> None:
         raft = self._raft
         raft.role = Role.PRE_CANDIDATE
-        self._shortcuts.on_pre_vote_begun()
+        self._hunt.asked += 1
         raft.follow(NO_NODE)
         self._ask_for_votes(raft.term + 1, pre_vote=True)
 
@@ -111,12 +98,12 @@ class Elections:
         raft = self._raft
         self.reset_timer()
         self._votes = {raft.id: True}
-        if pre_vote:
-            self._votes |= {offer.src: True for offer in self._shortcuts.offers if self._is_eligible(offer)}
+        if pre_vote and self._hunt.active:
+            self._votes |= {offer.src: True for offer in self._hunt.offered.values() if self._is_eligible(offer)}
         self._question = RequestVote(
             term, raft.id, NO_NODE, raft.log.last_index(), raft.log.last_term(), pre_vote, transfer
         )
-        for node in raft.configuration.all_voters() - self._votes.keys() - {self._shortcuts.gone}:
+        for node in raft.configuration.all_voters() - self._votes.keys() - {self._hunt.gone}:
             raft.admit(msgspec.structs.replace(self._question, dst=node))
         self._count_votes()
 
@@ -143,8 +130,8 @@ class Elections:
         return self._question is not None and self._question.transfer
 
     def _win(self) -> None:
-        self._votes, tails = {}, self._shortcuts.tails
-        self._shortcuts.end()
+        self._votes, tails = {}, self._hunt.tails
+        self._hunt.end()
         self._raft.become_leader(tails)
 
     def obey_timeout_now(self) -> None:
@@ -155,7 +142,10 @@ class Elections:
     def reset_timer(self) -> None:
         """Draw a new random timeout (§5.2): a short one after a crash of the leader, while the others learn of it."""
         raft, timeout = self._raft, self._raft.config.election_timeout
-        least, most = (timeout, 2 * timeout) if self._shortcuts.hunt is None else self._shortcuts.timeouts
+        least, most = timeout, 2 * timeout
+        if raft.now < self._hunt.until:
+            least = self._hunt.patience() * raft.config.crash_stagger
+            most = 3 * least
         self.due = raft.now + (least + (most - least) * self._rng.random())
 
     def campaign_next(self) -> None:
@@ -167,23 +157,23 @@ class Elections:
 
     def on_request_vote(self, message: RequestVote) -> None:
         """Grant a vote or a pre-vote that is free, to a candidate whose log is at least as up to date (§5.4.1)."""
-        raft, shortcuts = self._raft, self._shortcuts
-        shortcuts.note_tail(message)
+        raft, hunt = self._raft, self._hunt
+        hunt.note_tail(message)
         if message.term > raft.term and not message.transfer and self._hears_from_leader():
-            shortcuts.ignored = message if message.pre_vote else None
+            hunt.ignored = message if message.pre_vote else None
             return  # the term does not change either, so a removed or isolated node disturbs nobody
         if message.term > raft.term and not message.pre_vote:
             raft.become_follower(message.term, NO_NODE)
         free = self._is_free(message)
         granted = free and raft.log.is_up_to_date(message.last_index, message.last_term)
         if granted and message.pre_vote:
-            granted = shortcuts.give_way(message)
+            granted = hunt.give_way(message)
         elif granted:
             raft.vote = message.src
             self.reset_timer()  # only for a vote that is granted: a refused candidate must not delay a good one
         self.answer(message.src, message.term if granted else raft.term, granted=granted, pre_vote=message.pre_vote)
         if free and not granted:
-            shortcuts.on_refused(message)
+            hunt.on_refused(message)
 
     def _is_free(self, message: RequestVote) -> bool:
         """Return whether this node may give the vote that is asked for: one in each term (§5.2)."""
@@ -209,12 +199,12 @@ class Elections:
             return
         if message.pre_vote:
             if pre_granted and raft.role is Role.FOLLOWER:
-                self._shortcuts.offered[message.src] = message
+                self._hunt.offered[message.src] = message
             expected = raft.role is Role.PRE_CANDIDATE and (not message.granted or self._is_eligible(message))
         else:
             expected = raft.role is Role.CANDIDATE and message.term == raft.term
         if expected:
-            self._shortcuts.note_tail(message)
+            self._hunt.note_tail(message)
             self.count(message.src, granted=message.granted)
 
     def count(self, voter: NodeId, *, granted: bool) -> None:
@@ -234,15 +224,14 @@ class Elections:
         raft = self._raft
         self._leader_heard = raft.now
         self._promised_until, self.promise_renewed = raft.now + raft.config.election_timeout, True
-        self._shortcuts.ignored, self._shortcuts.offered = None, {}
+        self._hunt.ignored, self._hunt.offered = None, {}
         self.reset_timer()
 
     def on_time(self, passed: float) -> None:
-        """Count the silence from now if it was announced since the last look at the clock, which may be seconds ago."""
-        if self.rest_is_new:
-            self.rest_is_new = False
-            self._leader_heard += passed
-            self.due += passed
+        """Count the silence from now: it was announced since the last look at the clock, which may be seconds ago."""
+        self.rest_is_new = False
+        self._leader_heard += passed
+        self.due += passed
 
     def quiesce(self, seconds: float) -> None:
         """Expect the next word of the leader, which was heard just now, so much later than usual."""
@@ -265,8 +254,7 @@ class Elections:
 
         The clock may have been read some time before the leader's message came: the promise would end too early.
         """
-        if self.promise_renewed:
-            self._promised_until, self.promise_renewed = self._raft.now + self._raft.config.election_timeout, False
+        self._promised_until, self.promise_renewed = self._raft.now + self._raft.config.election_timeout, False
 
     def is_promised(self) -> bool:
         """Return whether a leader may rely, for its lease, on this node taking no part in an election."""
@@ -287,18 +275,18 @@ class Elections:
     def on_leader_gone(self, leader: NodeId) -> None:
         """Campaign soon, because the process of ``leader`` seems to have ended, but keep a promise to it."""
         self._leader_heard = NEVER
-        self._shortcuts.begin(leader, self._promised_until if self.is_promised() else self._raft.now)
+        self._hunt.begin(leader, self._promised_until if self.is_promised() else self._raft.now)
 
     # --- what becomes of the node otherwise ---------------------------------------------------------------------------
 
     def on_new_term(self) -> None:
-        self._shortcuts.offered = {}
+        self._hunt.offered = {}
 
     def on_following(self, leader: NodeId) -> None:
         """Forget the votes: the node is a follower now, of ``leader`` if one is known."""
         self._votes = {}
         if leader:
-            self._shortcuts.end()
+            self._hunt.end()
 
     def check(self) -> None:
         """Verify invariant 5, the only one that one node can see."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count, repeat
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -64,25 +63,7 @@ class LeaderRole:
        them anything else.
     """
 
-    __slots__ = (
-        "_departing",
-        "_raft",
-        "_rest_asked",
-        "_transfer_tried",
-        "busy_at",
-        "heartbeat_due",
-        "lease_void",
-        "noop_index",
-        "notice_due",
-        "progress",
-        "quorum_checked",
-        "reads",
-        "standbys",
-        "transfer",
-        "uncommitted",
-    )
-
-    def __init__(self, raft: Raft, tails: Mapping[NodeId, tuple[int, int]] = MappingProxyType({})) -> None:
+    def __init__(self, raft: Raft, tails: Mapping[NodeId, tuple[int, int]]) -> None:
         """Begin to lead. ``tails`` has the last index and term that other nodes reported; they may be out of date."""
         self._raft = raft
         self.progress: dict[NodeId, FollowerProgress] = {}
@@ -271,14 +252,9 @@ class LeaderRole:
             self._make_room_for_a_preferred_leader()
 
     def _quorum_active(self) -> bool:
-        return vote_result(self._raft.configuration, self._active()) is VoteResult.WON
+        return vote_result(self._raft.configuration, self.active()) is VoteResult.WON
 
-    @property
-    def answering(self) -> tuple[NodeId, ...]:
-        """Return the other nodes that have answered within an election timeout, in ascending order."""
-        return tuple(sorted(node for node, active in self._active().items() if active and node != self._raft.id))
-
-    def _active(self) -> dict[NodeId, bool]:
+    def active(self) -> dict[NodeId, bool]:
         """Return for each node whether it has answered within an election timeout."""
         horizon = self._raft.now - self._raft.config.election_timeout
         active = {node: progress.last_response >= horizon for node, progress in self.progress.items()}
@@ -465,7 +441,7 @@ class LeaderRole:
         """Raise ChangeRefused unless new voters have caught up and a quorum answers, so that the change can commit."""
         commit = self._raft.log.commit
         heard = {node for node, progress in self.progress.items() if progress.match} | {self._raft.id}
-        active = {node: active and node in heard for node, active in self._active().items()}
+        active = {node: active and node in heard for node, active in self.active().items()}
         if vote_result(configuration, active) is not VoteResult.WON:
             silent = sorted(node for node in configuration.all_voters() if not active.get(node))
             raise ChangeRefused(f"no quorum of the new voters answers (silent: {silent}): start these nodes first")
@@ -502,7 +478,7 @@ class LeaderRole:
         if self.transfer is not None:
             return  # an entry now would delay the target; whoever leads after the transfer goes on with this
         if raft.configuration.is_joint and raft.configuration.auto_leave:
-            self._append_leave(raft.configuration)
+            self._append_configuration(leave_joint(raft.configuration))
         elif self._dismissed:
             self._resign()
 
@@ -511,9 +487,6 @@ class LeaderRole:
         """Return whether this node is no longer a voter, and that is committed: then it must not go on leading."""
         log, configuration = self._raft.log, self._raft.configuration
         return log.configurations.newest_index <= log.commit and self._raft.id not in configuration.all_voters()
-
-    def _append_leave(self, configuration: Configuration) -> None:
-        self._append_configuration(leave_joint(configuration))
 
     def _forget_departed(self) -> None:
         for node in [node for node, until in self._departing.items() if until <= self._raft.now]:
@@ -535,7 +508,7 @@ class LeaderRole:
 
     def successor(self, avoid: Collection[NodeId] = ()) -> NodeId:
         """Return the follower that answers and has most of the log, so it would lead soonest; 0 if none answers."""
-        active = self._active()
+        active = self.active()
         ready = [p for p in self.progress.values() if active[p.node] and self.may_lead(p.node) and p.node not in avoid]
         return max(ready, key=lambda p: (p.match, -p.node)).node if ready else NO_NODE
 
@@ -572,7 +545,7 @@ class LeaderRole:
         """Hand over to a preferred node that is healthy and close behind; tried only now and then."""
         raft = self._raft
         preferred, patience = raft.configuration.preferred, 5 * raft.config.election_timeout
-        if not preferred or self.transfer is not None or raft.now - self._transfer_tried < patience:
+        if self.transfer is not None or raft.now - self._transfer_tried < patience:
             return
         recently = raft.now - 3 * raft.config.heartbeat_interval
         for node in preferred:

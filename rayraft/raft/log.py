@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -13,16 +14,34 @@ _COMMAND = EntryKind.COMMAND  # looking up a member of an enum class costs a cal
 
 
 class LogReader(Protocol):
-    """The reading half of a log store; `rayraft.storage.protocol.LogStore` states the contract."""
+    """The reading half of a log store (`rayraft.storage.protocol`). Reads see every write at once, synced or not."""
 
-    def hard_state(self) -> HardState: ...
-    def snapshot(self) -> SnapshotMeta: ...
-    def first_index(self) -> int: ...
-    def last_index(self) -> int: ...
-    def term(self, index: int) -> int: ...
-    def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]: ...
-    def configuration_indexes(self) -> list[int]: ...
-    def repair_indexes(self) -> list[int]: ...
+    def hard_state(self) -> HardState:
+        """Return the last hard state written; ``HardState()`` on a new disk."""
+
+    def snapshot(self) -> SnapshotMeta:
+        """Return the newest snapshot recorded; on a new disk index 0 with the initial configuration."""
+
+    def first_index(self) -> int:
+        """Return the first index held (``last_index() + 1`` when the log is empty)."""
+
+    def last_index(self) -> int:
+        """Return the last index held, or the snapshot's index when the log is empty."""
+
+    def term(self, index: int) -> int:
+        """Return the term of the entry at ``index``, or at ``first_index() - 1``. Raises KeyError for all others."""
+
+    def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
+        """Return the entries of ``[low, high)``, cut after ``max_bytes`` (sum of `Entry.size`), but at least one.
+
+        Raises KeyError when ``low`` or ``high - 1`` is outside the log. An empty range gives no entries.
+        """
+
+    def configuration_indexes(self) -> list[int]:
+        """Return the indexes, ascending, of the entries of kind CONFIGURATION above the snapshot."""
+
+    def repair_indexes(self) -> list[int]:
+        """Return the indexes, ascending, of the entries of kind REPAIR above the snapshot."""
 
 
 class RaftLog:
@@ -38,22 +57,6 @@ class RaftLog:
     6. ``configurations`` has exactly those of the snapshot and of the entries above it; ``repairs`` has those of the
        entries.
     """
-
-    __slots__ = (
-        "_base_term",
-        "_cache_bytes",
-        "_offset",
-        "_store",
-        "_tail",
-        "_tail_bytes",
-        "applied",
-        "commit",
-        "configurations",
-        "last",
-        "offered",
-        "repairs",
-        "stable",
-    )
 
     def __init__(self, store: LogReader, *, cache_bytes: int = 16 << 20) -> None:
         self._store = store
@@ -122,15 +125,9 @@ class RaftLog:
         return tail[start:end]
 
     def last_index_of_term(self, term: int, upto: int) -> int | None:
-        """Return the last index ``<= upto`` that has ``term``, or None. Bisection works because of invariant 4."""
-        low, high = self.first_index() - 1, min(upto, self.last_index())
-        while low < high:
-            middle = (low + high + 1) // 2
-            if (self.term(middle) or 0) <= term:
-                low = middle
-            else:
-                high = middle - 1
-        return low if self.term(low) == term else None
+        """Return the last index ``<= upto`` that has ``term``, or None."""
+        index = self._last_below_term(term + 1, min(upto, self.last))
+        return index if self.term(index) == term else None
 
     def conflict(self, prev_index: int) -> tuple[int, int]:
         """Return where a leader should look after a refusal at ``prev_index``: (conflict term, its first index)."""
@@ -139,19 +136,15 @@ class RaftLog:
         term = self.term(prev_index)
         if term is None:  # compacted here, so it is committed: the leader can go on above the commit index
             return 0, self.commit + 1
-        before = self.last_index_of_term_below(term, prev_index)
-        return term, max(before, self.commit) + 1
+        return term, max(self._last_below_term(term, prev_index), self.commit) + 1
 
-    def last_index_of_term_below(self, term: int, upto: int) -> int:
-        """Return the last index ``<= upto`` whose term is below ``term``, or ``first_index - 1`` if there is none."""
-        low, high = self.first_index() - 1, upto
-        while low < high:
-            middle = (low + high + 1) // 2
-            if (self.term(middle) or 0) < term:
-                low = middle
-            else:
-                high = middle - 1
-        return low
+    def _last_below_term(self, term: int, upto: int) -> int:
+        """Return the last index ``<= upto`` whose term is below ``term``, or ``first_index - 1`` if there is none.
+
+        Bisection works because of invariant 4.
+        """
+        first = self.first_index()
+        return first - 1 + bisect_left(range(first, upto + 1), term, key=lambda index: self.term(index) or 0)
 
     # --- growing ------------------------------------------------------------------------------------------------------
 
@@ -163,8 +156,8 @@ class RaftLog:
         for entry in entries:
             size += len(entry.data)
             if entry.kind is not _COMMAND:
-                self.configurations.append((entry,))
-                self.repairs.append((entry,))
+                self.configurations.append(entry)
+                self.repairs.append(entry)
         self._tail_bytes += size
         return size
 
@@ -214,8 +207,6 @@ class RaftLog:
 
     def offer(self) -> list[Entry]:
         """Return the entries that were not handed out for writing yet; they count as handed out from now on."""
-        if self.offered >= self.last:
-            return []
         fresh = self._tail[self.offered + 1 - self._offset :]
         self.offered = self.last
         return fresh

@@ -21,8 +21,6 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Sequence, Set
-from dataclasses import dataclass, field
-from typing import NoReturn
 
 import msgspec
 
@@ -58,11 +56,13 @@ class MembershipChange(msgspec.Struct, frozen=True, array_like=True):
 def simple(configuration: Configuration, changes: Iterable[MembershipChange]) -> Configuration:
     """Return the configuration after ``changes`` of at most one voter and any number of learners (thesis §4.2.1)."""
     _require_settled(configuration)
-    draft = _Draft.of(configuration)
+    draft = _Draft(configuration)
     draft.apply(changes)
     after = draft.finish()
     if len(set(configuration.voters) ^ set(after.voters)) > 1:
-        _refuse("more than one voter would change at once: use joint consensus, or one change after the other")
+        raise ChangeRefused(
+            "more than one voter would change at once: use joint consensus, or one change after the other"
+        )
     return after
 
 
@@ -75,8 +75,8 @@ def enter_joint(
     """
     _require_settled(configuration)
     if not configuration.voters:
-        _refuse("there are no voters yet: make the first one a member by a simple change")
-    draft = _Draft.of(configuration)
+        raise ChangeRefused("there are no voters yet: make the first one a member by a simple change")
+    draft = _Draft(configuration)
     draft.outgoing = set(draft.voters)
     draft.auto_leave = auto_leave
     draft.apply(changes)
@@ -86,8 +86,8 @@ def enter_joint(
 def leave_joint(configuration: Configuration) -> Configuration:
     """Return the second half: the new voters decide alone, and demoted voters become learners."""
     if not configuration.is_joint:
-        _refuse("no joint configuration is in force: there is nothing to leave")
-    draft = _Draft.of(configuration)
+        raise ChangeRefused("no joint configuration is in force: there is nothing to leave")
+    draft = _Draft(configuration)
     draft.outgoing = set()
     draft.learners |= draft.learners_next
     draft.learners_next = set()
@@ -98,16 +98,16 @@ def leave_joint(configuration: Configuration) -> Configuration:
 def prefer(configuration: Configuration, nodes: Sequence[NodeId]) -> Configuration:
     """Return the same members with ``nodes`` as preferred leaders, the most preferred first."""
     for node in nodes:
-        if node not in set(configuration.members()):
-            _refuse(f"node {node} is not a member, so it cannot be preferred: add it first")
+        if not configuration.has_member(node):
+            raise ChangeRefused(f"node {node} is not a member, so it cannot be preferred: add it first")
         if node in configuration.witnesses:
-            _refuse(f"node {node} is a witness and never leads: prefer one that stores data")
+            raise ChangeRefused(f"node {node} is a witness and never leads: prefer one that stores data")
     return msgspec.structs.replace(configuration, preferred=tuple(dict.fromkeys(nodes)))
 
 
 def needs_joint(configuration: Configuration, changes: Iterable[MembershipChange]) -> bool:
     """Return whether more than one voter would change, which `simple` refuses and `enter_joint` may allow."""
-    draft = _Draft.of(configuration)
+    draft = _Draft(configuration)
     draft.apply(changes)
     return len(set(configuration.voters) ^ draft.voters) > 1
 
@@ -115,63 +115,40 @@ def needs_joint(configuration: Configuration, changes: Iterable[MembershipChange
 def check_fresh(configuration: Configuration, changes: Iterable[MembershipChange]) -> None:
     """Raise ChangeRefused if an id would be used again: votes that were given under it may be on a lost disk."""
     members = set(configuration.members())
-    highest = max(members, default=configuration.highest_id)
-    highest = max(highest, configuration.highest_id)
+    highest = max([configuration.highest_id, *members])
     removed: set[NodeId] = set()
     for change in changes:
         if change.kind is ChangeKind.REMOVE:
             removed.add(change.node)
         elif change.node in removed or (change.node not in members and NO_NODE < change.node <= highest):
-            _refuse(
+            raise ChangeRefused(
                 f"node {change.node} was a member before, and ids are never used again: use {highest + 1} or higher"
             )
 
 
-@dataclass(slots=True)
 class _Draft:
     """A configuration that is being changed."""
 
-    voters: set[NodeId]
-    outgoing: set[NodeId]
-    learners: set[NodeId]
-    learners_next: set[NodeId]
-    auto_leave: bool
-    witnesses: set[NodeId]  # also those that these changes remove again
-    preferred: list[NodeId]
-    highest_id: NodeId
-    with_data: set[NodeId] = field(init=False)  # likewise, the members that are not witnesses
-
-    @classmethod
-    def of(cls, c: Configuration) -> _Draft:
-        return cls(
-            voters=set(c.voters),
-            outgoing=set(c.outgoing),
-            learners=set(c.learners),
-            learners_next=set(c.learners_next),
-            auto_leave=c.auto_leave,
-            witnesses=set(c.witnesses),
-            preferred=list(c.preferred),
-            highest_id=c.highest_id,
-        )
-
-    def __post_init__(self) -> None:
-        self.with_data = self.members() - self.witnesses
-        self.highest_id = max(self.highest_id, max(self.members(), default=NO_NODE))
-
-    def members(self) -> set[NodeId]:
-        return self.voters | self.outgoing | self.learners | self.learners_next
+    def __init__(self, before: Configuration) -> None:
+        self.voters, self.outgoing = set(before.voters), set(before.outgoing)
+        self.learners, self.learners_next = set(before.learners), set(before.learners_next)
+        self.auto_leave = before.auto_leave
+        self.witnesses = set(before.witnesses)  # also those that these changes remove again
+        self.with_data = set(before.members()) - self.witnesses  # likewise, the members that are not witnesses
+        self.preferred = list(before.preferred)
+        self.highest_id = max([before.highest_id, *before.members()])
 
     def apply(self, changes: Iterable[MembershipChange]) -> None:
         for change in changes:
             node = change.node
             if node == NO_NODE:
                 continue
+            for group in (self.voters, self.learners, self.learners_next):
+                group.discard(node)
             if change.kind is ChangeKind.REMOVE:
-                self._remove(node)
                 self.preferred = [other for other in self.preferred if other != node]
                 continue
             self._note_kind(node, witness=change.kind is ChangeKind.ADD_WITNESS)
-            self._remove(node)
             if change.kind is not ChangeKind.ADD_LEARNER:
                 self.voters.add(node)
             elif node in self.outgoing:
@@ -181,24 +158,22 @@ class _Draft:
 
     def _note_kind(self, node: NodeId, *, witness: bool) -> None:
         if node in (self.with_data if witness else self.witnesses):
-            _refuse(
+            raise ChangeRefused(
                 f"node {node} is {'not a witness' if witness else 'a witness'}, and that cannot change: "
                 f"remove it and add a node with a new id"
             )
         (self.witnesses if witness else self.with_data).add(node)
         self.highest_id = max(self.highest_id, node)
 
-    def _remove(self, node: NodeId) -> None:
-        for group in (self.voters, self.learners, self.learners_next):
-            group.discard(node)
-
     def finish(self) -> Configuration:
         if not self.voters:
-            _refuse("no voter would be left: add another voter first")
+            raise ChangeRefused("no voter would be left: add another voter first")
         if self.voters <= self.witnesses:
-            _refuse("only witnesses would vote, and a witness never leads: keep or add a voter that stores data")
+            raise ChangeRefused(
+                "only witnesses would vote, and a witness never leads: keep or add a voter that stores data"
+            )
         if witnesses_decide(self.voters, self.witnesses):
-            _refuse(
+            raise ChangeRefused(
                 "witnesses alone would be a majority, and could commit what no disk holds: add a voter with data first"
             )
         return Configuration(
@@ -217,16 +192,12 @@ def _require_settled(configuration: Configuration) -> None:
     if configuration.is_joint and configuration.auto_leave:
         raise ChangePending("a joint configuration is in force, and ends by itself: ask again shortly")
     if configuration.is_joint:
-        _refuse("a joint configuration is in force: leave it first")
+        raise ChangeRefused("a joint configuration is in force: leave it first")
 
 
 def witnesses_decide(voters: Set[NodeId], witnesses: Set[NodeId]) -> bool:
     """Return whether the witnesses among ``voters`` are a majority of them."""
     return 2 * len(voters & witnesses) > len(voters)
-
-
-def _refuse(message: str) -> NoReturn:
-    raise ChangeRefused(message)
 
 
 # --- the data of a CONFIGURATION entry --------------------------------------------------------------------------------

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import enum
 from collections import deque
+from dataclasses import dataclass
 
+from rayraft.raft.lease import NEVER
 from rayraft.raft.types import NodeId
 
 
@@ -60,6 +62,7 @@ class Inflights:
         assert len(self._open) <= self._max_messages, "1: bounded in messages"
 
 
+@dataclass(slots=True, eq=False)
 class FollowerProgress:
     """The leader's view of one follower.
 
@@ -69,45 +72,23 @@ class FollowerProgress:
     4. SNAPSHOT sends no entries; it ends when the follower acknowledges the snapshot, or when sending it failed.
     """
 
-    __slots__ = (
-        "acked_read",
-        "commit_sent",
-        "confirmed_at",
-        "inflights",
-        "last_response",
-        "match",
-        "next",
-        "node",
-        "probe_sent",
-        "quiesced_since",
-        "snapshot_index",
-        "stalled_at",
-        "stalled_since",
-        "stamp",
-        "state",
-        "witness",
-    )
-
-    def __init__(
-        self, node: NodeId, next_index: int, inflights: Inflights, now: float, *, witness: bool = False
-    ) -> None:
-        self.node = node
-        self.witness = witness  # it stays one, also after its removal
-        self.match = 0
-        self.next = next_index
-        self.state = PROBE
-        self.probe_sent = False
-        self.inflights = inflights
-        self.snapshot_index = 0
-        self.commit_sent = 0
-        self.acked_read = 0  # the newest read round this follower has confirmed
-        self.confirmed_at = float("-inf")  # when the newest heartbeat it has answered was sent (leader's clock)
-        self.stamp = 0.0  # the follower's clock in its newest answer
-        self.last_response = now  # in the future while it may be silent, because there is nothing to do
-        self.quiesced_since = 0.0  # stamp of the newest heartbeat after which it has agreed to a longer silence
-        # `match` when a heartbeat answer first found sent entries that are not confirmed; -1: there were none
-        self.stalled_at = -1
-        self.stalled_since = now
+    node: NodeId
+    next: int  # the first entry that was not sent yet
+    inflights: Inflights
+    last_response: float  # in the future while it may be silent, because there is nothing to do
+    witness: bool = False  # it stays one, also after its removal
+    match: int = 0  # up to here its log is known to be the leader's, and durable
+    state: ProgressState = PROBE
+    probe_sent: bool = False
+    snapshot_index: int = 0  # of the snapshot that is under way
+    commit_sent: int = 0  # the highest commit index that it was told
+    acked_read: int = 0  # the newest read round this follower has confirmed
+    confirmed_at: float = NEVER  # when the newest heartbeat it has answered was sent (leader's clock)
+    stamp: float = 0.0  # the follower's clock in its newest answer
+    quiesced_since: float = 0.0  # stamp of the newest heartbeat after which it has agreed to a longer silence
+    # `match` when a heartbeat answer first found sent entries that are not confirmed (-1: there were none), and when
+    stalled_at: int = -1
+    stalled_since: float = 0.0
 
     @property
     def paused(self) -> bool:

@@ -138,7 +138,8 @@ class Raft:
     @property
     def answering(self) -> tuple[NodeId, ...]:
         """Return the others that the leader has heard from within an election timeout; empty on every other node."""
-        return self.leading.answering if self.leading else ()
+        active = self.leading.active() if self.leading else {}
+        return tuple(node for node in sorted(active) if active[node] and node != self.id)
 
     @property
     def fresh_as_of(self) -> float:
@@ -525,24 +526,16 @@ class Raft:
     # --- a follower's log (§5.3) --------------------------------------------------------------------------------------
 
     def _on_append(self, message: AppendEntries) -> None:
-        if message.prev_index < self.log.commit:
-            # The message is late, or from before a snapshot. Everything committed matches (§5.4.3), so that is the
-            # answer.
-            skipped = self.log.commit - message.prev_index
-            entries = message.entries[skipped:]
-            matched = (
-                self.log.accept(self.log.commit, self.log.term(self.log.commit) or 0, entries) if entries else None
-            )
-            self._acknowledge(message.src, self.log.commit if matched is None else matched)
-            self._learn_commit(message.commit, matched or 0)
-            return
-        matched = self.log.accept(message.prev_index, message.prev_term, message.entries)
+        log, prev_index, prev_term, entries = self.log, message.prev_index, message.prev_term, message.entries
+        if prev_index < log.commit:
+            # The message is late, or from before a snapshot. What is committed matches (§5.4.3): only the rest counts.
+            prev_index, prev_term, entries = log.commit, log.term(log.commit) or 0, entries[log.commit - prev_index :]
+        matched = log.accept(prev_index, prev_term, entries)
         if matched is None:
-            term, first = self.log.conflict(message.prev_index)
-            self.admit(AppendResponse(self.term, self.id, message.src, False, message.prev_index, term, first))
-            return
-        self._acknowledge(message.src, matched)
-        self._learn_commit(message.commit, matched)
+            self.admit(AppendResponse(self.term, self.id, message.src, False, prev_index, *log.conflict(prev_index)))
+        else:
+            self._acknowledge(message.src, matched)
+            self._learn_commit(message.commit, matched)
 
     def _acknowledge(self, leader: NodeId, index: int) -> None:
         self._messages_after.append(AppendResponse(self.term, self.id, leader, True, index))

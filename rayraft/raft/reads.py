@@ -31,17 +31,11 @@ class RemoteRead(msgspec.Struct, frozen=True):
     id: int
 
 
-class ReadRound(msgspec.Struct):
-    id: int
-    index: int
-    tokens: list[Any]
-
-
 class ReadRounds:
     """A leader's reads that wait for confirmation.
 
     1. A read joins the next round, never one whose heartbeats were already sent.
-    2. Round ids ascend; confirming a round confirms every earlier one.
+    2. Round ids ascend by one; confirming a round confirms every earlier one.
     3. At most ``max_open`` rounds are under way, so that under load many reads share each of them.
     """
 
@@ -50,7 +44,7 @@ class ReadRounds:
     def __init__(self, max_open: int = 2) -> None:
         self._max_open = max_open
         self.waiting: list[Any] = []  # they have joined no round yet
-        self._open: deque[ReadRound] = deque()
+        self._open: deque[ReadState] = deque()  # the last one has the id ``_last_id``
         self._last_id = 0
 
     def add(self, token: Any) -> None:
@@ -61,21 +55,20 @@ class ReadRounds:
         if not self.waiting or len(self._open) >= self._max_open:
             return None
         self._last_id += 1
-        self._open.append(ReadRound(self._last_id, commit, self.waiting))
+        self._open.append(ReadState(commit, self.waiting))
         self.waiting = []
         return self._last_id
 
     @property
     def pending_id(self) -> int:
         """Return the newest round that is not confirmed, or 0. Heartbeats repeat it: a lost one only delays reads."""
-        return self._open[-1].id if self._open else 0
+        return self._last_id if self._open else 0
 
     def confirm(self, upto: int) -> list[ReadState]:
         """Return the reads of every round up to ``upto``, because a quorum has confirmed them."""
         confirmed = []
-        while self._open and self._open[0].id <= upto:
-            round_ = self._open.popleft()
-            confirmed.append(ReadState(round_.index, round_.tokens))
+        while self._open and self._last_id - len(self._open) < upto:
+            confirmed.append(self._open.popleft())
         return confirmed
 
     def drop_all(self) -> list[Any]:
@@ -86,9 +79,7 @@ class ReadRounds:
         return tokens
 
     def check(self) -> None:
-        ids = [round_.id for round_ in self._open]
-        assert ids == sorted(ids), "2: ids ascend"
-        assert len(ids) <= self._max_open, "3: bounded"
+        assert len(self._open) <= self._max_open, "3: bounded"
 
 
 class ForwardedReads:

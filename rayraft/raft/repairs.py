@@ -11,7 +11,6 @@ it is committed, and followers learn that the entry is committed only together w
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
 
 import msgspec
 
@@ -43,48 +42,38 @@ def decode_repair(data: bytes) -> Repair:
     return _decoder.decode(data)
 
 
-class RepairIndexes(NamedTuple):
-    """The indexes of a repair (``at``) and of the entry that it is about."""
-
-    at: int
-    entry: int
-
-
 class Repairs:
     """The repairs in one log, in the order of the log.
 
     1. ``first`` is the lowest index that any of them is about; `UNBOUNDED` if there is none.
     """
 
-    __slots__ = ("_places", "first")
-
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
-        self._places: list[RepairIndexes] = []
+        self._about: dict[int, int] = {}  # the index of each repair -> that of the entry which it is about
         self.first = UNBOUNDED
-        self.append(entries)
-
-    def append(self, entries: Iterable[Entry]) -> None:
         for entry in entries:
-            if entry.kind is EntryKind.REPAIR and entry.data:  # witnesses get it without data
-                self._places.append(RepairIndexes(entry.index, decode_repair(entry.data).index))
-                self.first = min(self.first, self._places[-1].entry)
+            self.append(entry)
+
+    def append(self, entry: Entry) -> None:
+        if entry.kind is EntryKind.REPAIR and entry.data:  # witnesses get it without data
+            self._about[entry.index] = decode_repair(entry.data).index
+            self.first = min(self._about.values())
 
     def truncate(self, first: int) -> None:
         """Forget the repairs from index ``first`` on, because their entries are gone."""
-        if self._places and self._places[-1].at >= first:
-            self._places = [place for place in self._places if place.at < first]
-            self.first = min((place.entry for place in self._places), default=UNBOUNDED)
+        self._about = {at: entry for at, entry in self._about.items() if at < first}
+        self.first = min(self._about.values(), default=UNBOUNDED)
 
     def of(self, index: int, commit: int) -> list[int]:
         """Return the indexes of the committed repairs of the entry at ``index``."""
-        return [place.at for place in self._places if place.entry == index and place.at <= commit]
+        return [at for at, entry in self._about.items() if entry == index and at <= commit]
 
     def last_of(self, index: int) -> int:
         """Return the index of the last repair of any entry up to ``index``; 0 if there is none."""
-        return max((place.at for place in self._places if place.entry <= index), default=0)
+        return max((at for at, entry in self._about.items() if entry <= index), default=0)
 
     def commit_for(self, commit: int, last: int) -> int:
         """Return how much of ``commit`` a node with the log up to ``last`` may apply: no entry without its repairs."""
         if commit < self.first:
             return commit
-        return min([commit, *(place.entry - 1 for place in self._places if place.at > last)])
+        return min([commit, *(entry - 1 for at, entry in self._about.items() if at > last)])

@@ -14,65 +14,27 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import BinaryIO, Protocol
 
+from rayraft.raft.log import LogReader
 from rayraft.raft.types import Entry, HardState, SnapshotMeta
 
 
-class LogStore(Protocol):
-    """The durable log and hard state of one node. Reads see every write at once, synced or not."""
-
-    def hard_state(self) -> HardState:
-        """Return the last hard state written; ``HardState()`` on a new disk."""
-        ...
-
-    def snapshot(self) -> SnapshotMeta:
-        """Return the newest snapshot recorded; on a new disk index 0 with the initial configuration."""
-        ...
-
-    def first_index(self) -> int:
-        """Return the first index held (``last_index() + 1`` when the log is empty)."""
-        ...
-
-    def last_index(self) -> int:
-        """Return the last index held, or the snapshot's index when the log is empty."""
-        ...
-
-    def term(self, index: int) -> int:
-        """Return the term of the entry at ``index``, or at ``first_index() - 1``. Raises KeyError for all others."""
-        ...
-
-    def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Return the entries of ``[low, high)``, cut after ``max_bytes`` (sum of `Entry.size`), but at least one.
-
-        Raises KeyError when ``low`` or ``high - 1`` is outside the log. An empty range gives no entries.
-        """
-        ...
-
-    def configuration_indexes(self) -> list[int]:
-        """Return the indexes, ascending, of the entries of kind CONFIGURATION above the snapshot."""
-        ...
-
-    def repair_indexes(self) -> list[int]:
-        """Return the indexes, ascending, of the entries of kind REPAIR above the snapshot."""
-        ...
+class LogStore(LogReader, Protocol):
+    """The durable log and hard state of one node."""
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Append contiguous ``entries`` and set the hard state. Entries from ``entries[0].index`` on are replaced."""
-        ...
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
         """Make everything written durable, and call ``then`` as soon as it is. Raises DiskFailed: do not retry it."""
-        ...
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
         """Record ``snapshot``, whose bytes are saved already, and drop the entries below ``first_index``, durably.
 
         Raises ValueError when the snapshot is older than the one recorded or past the log, or a gap would follow it.
         """
-        ...
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState) -> None:
         """Replace the whole log by ``snapshot``, which is saved already, durably. Raises ValueError if it is older."""
-        ...
 
     def close(self) -> None: ...
 
@@ -82,19 +44,15 @@ class SnapshotStore(Protocol):
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
         """Let ``write`` fill a new snapshot, make it durable under its name, and return its size in bytes."""
-        ...
 
     def size(self, meta: SnapshotMeta) -> int:
         """Return the size of a saved snapshot in bytes. Raises KeyError when there is none."""
-        ...
 
     def read(self, meta: SnapshotMeta, offset: int, length: int) -> bytes:
         """Return a part of the saved bytes. Raises KeyError when there is none."""
-        ...
 
     def load(self, meta: SnapshotMeta) -> BinaryIO:
         """Return the whole verified content as a stream. Raises KeyError, or DamagedSnapshot if the checksum fails."""
-        ...
 
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
         """Store a chunk that came from the leader, exactly the bytes that `read` returned there.
@@ -105,15 +63,12 @@ class SnapshotStore(Protocol):
         If the whole, of ``total`` bytes, does not fit beside what the log may need, this and `finish` raise DiskFull
         and drop what was received. The store can still be used.
         """
-        ...
 
     def finish(self, meta: SnapshotMeta) -> None:
         """Verify a received snapshot and make it durable under its name. Do nothing if that was done already.
 
         Raises DamagedSnapshot, and drops what was received; KeyError when nothing was received.
         """
-        ...
 
     def discard_except(self, keep: SnapshotMeta) -> None:
         """Delete every other snapshot, and one that is half received unless it is newer."""
-        ...

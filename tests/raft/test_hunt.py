@@ -10,18 +10,25 @@ from rayraft.raft.types import NO_NODE, AppendResponse, InstallSnapshot, Request
 from tests.harness import Group
 
 
+def hunt_after_a_crash() -> Hunt:
+    group = led_by_1(3)
+    group[2].report_down(1, group[2].now)
+    return group[2].elections._hunt
+
+
 def test_each_pre_vote_that_led_nowhere_doubles_the_wait() -> None:
-    hunt = Hunt(gone=1, term=1, until=1.0)
+    hunt = hunt_after_a_crash()
     waits = []
     for _ in range(MOST_DOUBLINGS + 3):
         hunt.asked += 1
-        waits.append(hunt.patience(term=1))
+        waits.append(hunt.patience())
     assert waits == [1, 2, 4, 8, 16, 32, 32, 32]
 
 
 def test_an_election_of_a_newer_term_is_given_time() -> None:
-    hunt = Hunt(gone=1, term=1, until=1.0, asked=1)
-    assert hunt.patience(term=2) == ELECTION_PATIENCE
+    hunt = hunt_after_a_crash()
+    hunt.asked, hunt._raft.term = 1, hunt.term + 1
+    assert hunt.patience() == ELECTION_PATIENCE
 
 
 def led_by_1(size: int, **config: Any) -> Group:

@@ -210,7 +210,12 @@ MUTATIONS: dict[str, tuple[Any, str, Callable[..., Any], str]] = {
     "tells nobody of a commit": (LeaderRole, "_notify_commit", lambda _: None, "campaign"),
     "probes one entry at a time": (RaftLog, "conflict", lambda _, index: (0, index), "probe_and_replicate"),
     "never ends a snapshot": (FollowerProgress, "become_replicate", lambda _: None, "snapshot_succeed_via_app_resp"),
-    "never leaves the joint phase": (LeaderRole, "_append_leave", lambda *_: None, "confchange_v2_add_double_auto"),
+    "never leaves the joint phase": (
+        LeaderRole,
+        "_on_configuration_committed",
+        lambda _: None,
+        "confchange_v2_add_double_auto",
+    ),
     "leads on when removed": (LeaderRole, "_resign", lambda _: None, "confchange_v1_remove_leader"),
 }
 

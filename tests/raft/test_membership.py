@@ -330,7 +330,7 @@ def test_a_joint_configuration_without_the_old_voters_is_caught(monkeypatch: pyt
     def forgetful(
         configuration: Configuration, changes: Sequence[MembershipChange], *, auto_leave: bool
     ) -> Configuration:
-        draft = membership._Draft.of(configuration)
+        draft = membership._Draft(configuration)
         draft.apply(changes)
         draft.outgoing = set(draft.voters)
         return draft.finish()

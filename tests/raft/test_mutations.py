@@ -16,7 +16,7 @@ import pytest
 from rayraft.raft import raft as raft_module
 from rayraft.raft.configurations import Configurations
 from rayraft.raft.elections import Elections
-from rayraft.raft.hunt import Hunt, Shortcuts
+from rayraft.raft.hunt import Hunt
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.lease import NEVER
 from rayraft.raft.log import RaftLog
@@ -229,9 +229,9 @@ def take_offers_of_any_term(self: Elections, offer: VoteResponse) -> bool:
 
 
 def remember_offers(self: Elections) -> None:
-    offers = self._shortcuts.offered
+    offers = self._hunt.offered
     on_leader_heard(self)
-    self._shortcuts.offered = offers
+    self._hunt.offered = offers
 
 
 def count_no_offer_that_comes_late(self: Elections, message: VoteResponse) -> None:
@@ -239,24 +239,24 @@ def count_no_offer_that_comes_late(self: Elections, message: VoteResponse) -> No
         on_vote_response(self, message)
 
 
-def know_no_tails(self: Shortcuts, message: RequestVote | VoteResponse) -> None:
+def know_no_tails(self: Hunt, message: RequestVote | VoteResponse) -> None:
     pass
 
 
-def never_lose_patience(self: Hunt, term: int) -> int:
+def never_lose_patience(self: Hunt) -> int:
     return 1
 
 
-def count_only_pre_votes(self: Hunt, term: int) -> int:
+def count_only_pre_votes(self: Hunt) -> int:
     return 1 << (self.asked - 1) if self.asked else 1
 
 
 def start_where_the_log_ends(self: LeaderRole, raft: Raft, tails: Mapping[NodeId, tuple[int, int]]) -> None:
-    start_leader(self, raft)
+    start_leader(self, raft, {})
 
 
 def believe_every_tail(self: LeaderRole, raft: Raft, tails: Mapping[NodeId, tuple[int, int]]) -> None:
-    start_leader(self, raft)
+    start_leader(self, raft, {})
     for node, (index, _) in tails.items():
         self.progress[node].next = index + 1
 
@@ -745,7 +745,7 @@ BUGS = [
     Bug(
         "the dead are asked for their vote",
         "A candidate also asks the crashed leader for its vote.",
-        Shortcuts,
+        Hunt,
         "gone",
         property(lambda self: NO_NODE),
         test_hunt.test_nobody_asks_the_one_that_is_gone,
@@ -753,15 +753,15 @@ BUGS = [
     Bug(
         "the dead are never asked again",
         "A candidate does not ask a node that has crashed for its vote, even after that node has come back.",
-        Shortcuts,
+        Hunt,
         "gone",
-        property(lambda self: self.hunt.gone if self.hunt is not None else NO_NODE),
+        property(lambda self: self.crashed if self.until != NEVER else NO_NODE),
         test_hunt.test_a_node_that_came_back_is_asked_when_the_hunt_is_over,
     ),
     Bug(
         "what voters say of their logs is not listened to",
         "A new leader does not use what the voters have told it about the ends of their logs.",
-        Shortcuts,
+        Hunt,
         "note_tail",
         know_no_tails,
         test_hunt.test_the_new_leader_goes_on_where_the_voters_logs_end,

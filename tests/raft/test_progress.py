@@ -18,7 +18,7 @@ from tests.harness import Group
 
 def progress(state: ProgressState = ProgressState.REPLICATE, match: int = 5, window: int = 3) -> FollowerProgress:
     """Return a follower known to have ``match`` entries of a log that had 10 when its leader was elected."""
-    made = FollowerProgress(2, 11, Inflights(window, 1 << 20), now=0.0)
+    made = FollowerProgress(2, 11, Inflights(window, 1 << 20), 0.0)
     made.acknowledge(match)
     if state is ProgressState.REPLICATE:
         made.become_replicate()

@@ -60,7 +60,7 @@ def many_members_in_one_step(patch: Patch) -> None:
     """
 
     def all_at_once(configuration: Configuration, changes: Any) -> Configuration:
-        draft = _Draft.of(configuration)
+        draft = _Draft(configuration)
         draft.apply(changes)
         return draft.finish()
 
