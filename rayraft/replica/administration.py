@@ -13,7 +13,7 @@ import msgspec
 from rayraft.machine.requests import Status, not_leader, reply
 from rayraft.raft.membership import ChangePending, MembershipChange
 from rayraft.raft.raft import Raft
-from rayraft.raft.ready import Joint, NotLeader, ProposalRefused, TransferInProgress
+from rayraft.raft.ready import NotLeader, ProposalRefused, TransferInProgress
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
 from rayraft.replica.admission import Answer
@@ -58,7 +58,7 @@ def encode_order(order: Order) -> bytes:
 
 
 @dataclass(slots=True)
-class Open:
+class OpenOrder:
     order: Order
     index: int  # of the entry that the order made; 0 if it made none
     answer: Answer
@@ -74,7 +74,7 @@ class Administration:
     def __init__(self, raft: Raft, applying: Applying) -> None:
         self._raft = raft
         self._applying = applying
-        self.orders: list[Open] = []  # that are not done yet
+        self.orders: list[OpenOrder] = []  # that are not done yet
 
     def submit(self, data: bytes, answer: Answer) -> None:
         raft = self._raft
@@ -88,7 +88,7 @@ class Administration:
         except (ProposalRefused, msgspec.DecodeError) as error:
             answer(reply(Status.REFUSED, str(error).encode()))
         else:
-            self.orders.append(Open(order, index, answer))
+            self.orders.append(OpenOrder(order, index, answer))
 
     def _begin(self, order: Order) -> int:
         if isinstance(order, ChangeMembers):
@@ -96,7 +96,7 @@ class Administration:
                 raise ProposalRefused(
                     f"nodes {sorted(gone)} are not members: somebody else has changed the group. Check who is in it"
                 )
-            return self._raft.propose_changes(order.changes, joint=Joint.AUTO)
+            return self._raft.propose_changes(order.changes)
         if isinstance(order, PreferLeaders):
             return self._raft.propose_preferred(order.nodes)
         if isinstance(order, RepairEntry):
@@ -130,7 +130,7 @@ class Administration:
                 item.answer(data)
         self.orders = still_open
 
-    def _outcome(self, item: Open) -> bytes | None:
+    def _outcome(self, item: OpenOrder) -> bytes | None:
         raft = self._raft
         if isinstance(item.order, TryAgain):
             return reply(Status.OK)

@@ -119,6 +119,7 @@ def fork(work: Callable[[], bytes]) -> Copy:
     The copy has the state of this moment, however late it begins (`LONGEST_WAIT`), but none of the open files. It exits
     without any clean-up, and ends when the calling thread does. Raise OSError.
     """
+    global _made
     node = os.getpid()
     pipe, pipe_end = os.pipe()
     try:
@@ -131,7 +132,8 @@ def fork(work: Callable[[], bytes]) -> Copy:
         try:
             _end_with(node)
             _close_all_but(pipe_end)
-            _be_quiet()
+            gc.disable()  # a collection writes to every object that it visits, and so copies shared pages
+            os.nice(NICENESS)
             _wait_for_other_copies(node)
             os.write(pipe_end, _DONE + work())
         except BaseException as error:
@@ -141,15 +143,10 @@ def fork(work: Callable[[], bytes]) -> Copy:
     os.close(pipe_end)
     os.set_blocking(pipe, False)
     copy = Copy(pid, pipe)
-    _remember(copy)
-    return copy
-
-
-def _remember(copy: Copy) -> None:
-    global _made
     _made += 1
     _copies.add(copy)
     any_copy()  # forgets those that have ended
+    return copy
 
 
 def copies_made() -> int:
@@ -177,11 +174,6 @@ def _close_all_but(kept: int) -> None:
     highest = max(map(int, os.listdir("/dev/fd")))
     os.closerange(3, kept)
     os.closerange(kept + 1, highest + 1)
-
-
-def _be_quiet() -> None:
-    gc.disable()  # a collection writes to every object that it visits, and so copies shared pages
-    os.nice(NICENESS)
 
 
 def _wait_for_other_copies(node: int) -> None:

@@ -16,7 +16,6 @@ import struct
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from types import TracebackType
 from typing import BinaryIO
 
 import msgspec
@@ -25,9 +24,10 @@ from rayraft.errors import DamagedBackup, DamagedSnapshot
 from rayraft.raft.types import SnapshotMeta
 from rayraft.storage.files import private, sync_directory
 from rayraft.storage.snapshot_format import verify_snapshot
-from rayraft.storage.space import disk_failed
+from rayraft.storage.space import disk_errors
 
 _MAGIC = b"rayraft backup\x01\n"  # the byte before the last is the version of this format
+_WRITING = "writing the backup"
 _PREFIX = struct.Struct(f">{len(_MAGIC)}sII")  # magic, bytes of the header, crc32 of the header
 _MAX_HEADER = 256 << 20  # a longer one is damaged; the header has the class and the arguments of its constructor
 
@@ -58,13 +58,13 @@ class BackupWriter:
         self._path = path
         # A random name: in a container the process id may be that of an earlier backup, which was killed.
         self._temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
-        with _disk(path):
+        with disk_errors(path, _WRITING):
             self._file = open(self._temporary, "xb", opener=private)  # noqa: SIM115
 
     def __enter__(self) -> BackupWriter:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         self._file.close()
         self._temporary.unlink(missing_ok=True)
 
@@ -74,12 +74,12 @@ class BackupWriter:
 
     def write(self, data: bytes) -> None:
         """Write the next part of the snapshot."""
-        with _disk(self._path):
+        with disk_errors(self._path, _WRITING):
             self._file.write(data)
 
     def commit(self) -> BackupHeader:
         """Verify what was written, and give the file its name, durably. Raises DamagedBackup."""
-        with _disk(self._path):
+        with disk_errors(self._path, _WRITING):
             self._file.flush()
             os.fsync(self._file.fileno())
             header = verify_backup(self._temporary)
@@ -132,11 +132,3 @@ def _read_header(file: BinaryIO, path: Path) -> BackupHeader:
         return msgspec.msgpack.decode(data, type=BackupHeader)
     except msgspec.DecodeError as error:
         raise DamagedBackup(f"{path} has a header that this version of rayraft cannot read: {error}") from error
-
-
-@contextlib.contextmanager
-def _disk(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise disk_failed(path, error, "writing the backup") from error

@@ -12,7 +12,7 @@ import mmap
 from pathlib import Path
 
 from rayraft.storage.files import write_file
-from rayraft.storage.space import disk_failed, is_there
+from rayraft.storage.space import disk_errors, is_there
 
 _PAGE = 4096  # the file has the whole page: writing to a part that a full disk has no room for would end the process
 
@@ -56,15 +56,13 @@ class Deaths:
     @classmethod
     def on_disk(cls, path: Path) -> Deaths:
         """Use the file at ``path``, and create it if it is missing. Raises DiskFailed."""
-        try:
+        with disk_errors(path):
             if not is_there(path) or path.stat().st_size < _PAGE:
                 write_file(path, bytes(_PAGE))
             with open(path, "r+b") as file:
                 page = mmap.mmap(file.fileno(), _PAGE)
             if hasattr(mmap, "MADV_DONTFORK"):  # a forked child would keep the disk in use after the node's end
                 page.madvise(mmap.MADV_DONTFORK)
-        except OSError as error:
-            raise disk_failed(path, error) from error
         return cls(DeathNotes.from_buffer(page))
 
     def _count(self, index: int) -> None:

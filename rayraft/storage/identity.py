@@ -12,13 +12,14 @@ import secrets
 import time
 import zlib
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from rayraft.errors import DamagedLog, StorageError, WrongDirectory
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.storage.files import TEMPORARY, make_directory, write_file
-from rayraft.storage.space import disk_failed
+from rayraft.storage.space import disk_errors, disk_failed
 
 FORMAT = 1
 IDENTITY_FILE = "identity"
@@ -127,7 +128,7 @@ def create_identity(
         witnesses=tuple(witnesses),
         awaiting=awaiting,
     )
-    _write(Path(directory), identity)
+    rewrite_identity(directory, identity)
     return identity
 
 
@@ -139,54 +140,50 @@ def seal(directory: str | Path, founding: FoundingClass | None = None) -> Identi
     Raises WrongDirectory when there is no identity, DamagedLog when it is damaged, DiskFailed when it cannot be
     written.
     """
-    identity = read_identity(directory)
-    if identity is None:
-        raise WrongDirectory(f"{directory} is not the data directory of a node: it has no identity to seal")
+    identity = _existing(directory)
     if identity.awaiting:
         raise WrongDirectory(
             f"restoring a backup to {directory} was interrupted: empty the data directories of the group, and restore "
             "the backup again"
         )
-    if not identity.sealed:
-        identity = msgspec.structs.replace(identity, sealed=True, founding=founding)
-        _write(Path(directory), identity)
-    return identity
+    return identity if identity.sealed else _update(directory, sealed=True, founding=founding)
 
 
 def note_founding(directory: str | Path, founding: FoundingClass) -> Identity:
     """Note which class the log of ``directory`` begins with, when that is found out later. Raises DiskFailed."""
-    identity = read_identity(directory)
-    if identity is None:
-        raise WrongDirectory(f"{directory} has no identity")
-    identity = msgspec.structs.replace(identity, founding=founding)
-    _write(Path(directory), identity)
-    return identity
+    return _update(directory, founding=founding)
 
 
-def settle(directory: str | Path) -> Identity:
+def note_planted(directory: str | Path) -> Identity:
     """Note that the state of a backup was put into ``directory``, durably, so that it may be sealed."""
-    identity = read_identity(directory)
-    if identity is None:
-        raise WrongDirectory(f"{directory} has no identity")
-    identity = msgspec.structs.replace(identity, awaiting=False)
-    _write(Path(directory), identity)
-    return identity
+    return _update(directory, awaiting=False)
 
 
 def retire(directory: str | Path) -> Identity:
     """Mark the node of ``directory`` as removed from its group, durably, so that it does not start again."""
+    identity = _existing(directory)
+    return identity if identity.removed else _update(directory, removed=True)
+
+
+def _existing(directory: str | Path) -> Identity:
     identity = read_identity(directory)
     if identity is None:
         raise WrongDirectory(f"{directory} is not the data directory of a node: it has no identity")
-    if not identity.removed:
-        identity = msgspec.structs.replace(identity, removed=True)
-        _write(Path(directory), identity)
+    return identity
+
+
+def _update(directory: str | Path, **changes: Any) -> Identity:
+    identity = msgspec.structs.replace(_existing(directory), **changes)
+    rewrite_identity(directory, identity)
     return identity
 
 
 def rewrite_identity(directory: str | Path, identity: Identity) -> None:
-    """Give the directory to another cluster, for the recovery of a lost majority. Raises DiskFailed."""
-    _write(Path(directory), identity)
+    """Store ``identity`` durably, whatever the directory had before. Raises DiskFailed."""
+    path, line = Path(directory, IDENTITY_FILE), msgspec.json.encode(identity)
+    with disk_errors(path, "writing it"):
+        make_directory(path.parent)
+        write_file(path, b"%s\n%08x\n" % (line, zlib.crc32(line)))
 
 
 def check_identity(
@@ -206,15 +203,6 @@ def check_identity(
         raise WrongDirectory(
             f"{directory} belongs to another node: {'; '.join(wrong)}. Give each node its own directory"
         )
-
-
-def _write(directory: Path, identity: Identity) -> None:
-    line = msgspec.json.encode(identity)
-    try:
-        make_directory(directory)
-        write_file(directory / IDENTITY_FILE, b"%s\n%08x\n" % (line, zlib.crc32(line)))
-    except OSError as error:
-        raise disk_failed(directory / IDENTITY_FILE, error, "writing it") from error
 
 
 def _decode(content: bytes, path: Path) -> Identity:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import BinaryIO
 
 from rayraft.errors import WrongDirectory
 from rayraft.raft.types import NO_NODE, HardState, SnapshotMeta
-from rayraft.storage.identity import Identity, settle
+from rayraft.storage.identity import Identity, note_planted
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.snapshots import FileSnapshotStore
 
@@ -35,9 +36,6 @@ def finish_planting(
         snapshots.save(meta, bare)
     else:
         snapshots.finish(meta)
-    log = RocksLogStore(directory / "log", meta.configuration, owner=identity.disk_id)
-    try:
+    with closing(RocksLogStore(directory / "log", meta.configuration, owner=identity.disk_id)) as log:
         log.install(meta, HardState(meta.term, NO_NODE, meta.index))
-    finally:
-        log.close()
-    return settle(directory)
+    return note_planted(directory)

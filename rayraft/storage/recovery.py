@@ -8,14 +8,14 @@ becomes the truth, with the survivors as the only voters. What was acknowledged 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
 from rayraft.errors import BadConfiguration, DirectoryInUse, StorageError
-from rayraft.raft.configurations import Configurations
+from rayraft.raft.log import RaftLog
 from rayraft.raft.membership import encode_configuration
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, NodeId
@@ -115,9 +115,11 @@ def _read_all(directories: Iterable[Path]) -> tuple[list[Survivor], dict[Path, s
     unreadable: dict[Path, str] = {}
     for directory in dict.fromkeys(path.resolve() for path in directories):  # named twice, it is still one vote
         try:
-            survivors.append(_read(directory))
-        except DirectoryInUse as error:
-            raise _running(directory) from error
+            with ExitStack() as held:
+                survivor, _ = _open(directory, held)
+            survivors.append(survivor)
+        except DirectoryInUse:
+            raise
         except StorageError as error:
             unreadable[directory] = str(error)
     return survivors, unreadable
@@ -148,7 +150,8 @@ def recover(plan: RecoveryPlan) -> None:
         left_out = plan.left_out
         # First, because a repeated recovery knows the others by their new identities, which do not name these.
         for directory in [*plan.unreadable, *(survivor.directory for survivor in left_out)]:
-            _retire_if_possible(directory)
+            with suppress(StorageError):  # then there is no node that could start again
+                retire(directory)
         for survivor in plan.survivors:
             if survivor in left_out:
                 continue
@@ -211,68 +214,34 @@ def _hold(plan: RecoveryPlan, held: ExitStack) -> dict[NodeId, RocksLogStore]:
     """Lock every disk, so that no node can start on it, and check that it is as it was when the plan was made."""
     stores: dict[NodeId, RocksLogStore] = {}
     for survivor in plan.survivors:
-        try:
-            identity, store = _open(survivor.directory)
-        except DirectoryInUse as error:
-            raise _running(survivor.directory) from error
-        held.enter_context(closing(store))
-        if _survivor(survivor.directory, identity, store) != survivor:
+        found, stores[survivor.node] = _open(survivor.directory, held)
+        if found != survivor:
             raise _changed(survivor.directory)
-        stores[survivor.node] = store
-    for directory in plan.unreadable:
-        try:
-            _open(directory)[1].close()
-        except DirectoryInUse as error:
-            raise _running(directory) from error
-        except StorageError:
-            continue  # as before
-        raise _changed(directory)
+    readable, _ = _read_all(plan.unreadable)
+    if readable:
+        raise _changed(readable[0].directory)
     return stores
 
 
-def _read(directory: Path) -> Survivor:
-    identity, store = _open(directory)
-    with closing(store):
-        return _survivor(directory, identity, store)
-
-
-def _open(directory: Path) -> tuple[Identity, RocksLogStore]:
-    """Open the log of a node that took part, and lock it. Raises StorageError."""
+def _open(directory: Path, held: ExitStack) -> tuple[Survivor, RocksLogStore]:
+    """Open the log of a node that took part, and lock it until ``held`` ends. Raises StorageError."""
     identity = read_identity(directory)
     if identity is None or not identity.sealed:
         raise StorageError(f"{directory} is empty, or its node never took part in a group")
     if identity.removed:
         raise StorageError(f"node {identity.node_id} was removed from its group")
-    return identity, RocksLogStore(directory / "log", Configuration(), owner=identity.disk_id, create=False)
-
-
-def _survivor(directory: Path, identity: Identity, store: RocksLogStore) -> Survivor:
-    last = store.last_index()
-    entries = [store.entries(index, index + 1, 0)[0] for index in store.configuration_indexes()]
-    configurations = Configurations(store.snapshot().index, store.snapshot().configuration, entries)
-    return Survivor(
-        node=identity.node_id,
-        directory=directory,
-        identity=identity,
-        hard_state=store.hard_state(),
-        last_index=last,
-        last_term=store.term(last),
-        configuration=configurations.newest,
-    )
-
-
-def _running(directory: Path) -> DirectoryInUse:
-    return DirectoryInUse(
-        f"{directory} is in use: the group, or a part of it, is running. If it still answers, it needs no recovery: "
-        "replace its lost nodes with replace_node. Otherwise end it with `rayraft shutdown`, on every Ray cluster "
-        "where it runs, and try again"
-    )
+    try:
+        store = RocksLogStore(directory / "log", Configuration(), owner=identity.disk_id, create=False)
+    except DirectoryInUse as error:
+        raise DirectoryInUse(
+            f"{directory} is in use: the group, or a part of it, is running. If it still answers, it needs no "
+            "recovery: replace its lost nodes with replace_node. Otherwise end it with `rayraft shutdown`, on every "
+            "Ray cluster where it runs, and try again"
+        ) from error
+    held.callback(store.close)
+    last, members = store.last_index(), RaftLog(store).configurations.newest
+    return Survivor(identity.node_id, directory, identity, store.hard_state(), last, store.term(last), members), store
 
 
 def _changed(directory: Path) -> BadConfiguration:
     return BadConfiguration(f"{directory} has changed since the plan was made, so nothing was done. Try again")
-
-
-def _retire_if_possible(directory: Path) -> None:
-    with suppress(StorageError):  # then there is no node that could start again
-        retire(directory)

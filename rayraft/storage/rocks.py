@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
+from msgspec.structs import replace
 from rocksdict import Rdict, WriteBatch
 
 from rayraft.errors import DamagedLog, DiskFailed, LostDisk, StorageError, WrongDirectory
@@ -25,7 +26,7 @@ from rayraft.storage.rocks_open import (
     scan,
 )
 from rayraft.storage.rules import check_bounds, check_compact, check_install
-from rayraft.storage.space import disk_failed, is_there
+from rayraft.storage.space import disk_errors, disk_failed, is_there
 
 T = TypeVar("T")
 _CLOSED = "the store is closed"
@@ -81,19 +82,15 @@ class RocksLogStore:
         self._sequence = 0  # RocksDB's number of the last operation; after a loss of power it may be above the mark's
         self._writes = 0
         guard_path, database = self._path / "acknowledged", self._path / "rocksdb"
-        try:
+        with disk_errors(guard_path):
             self._guard = self._open_guard(guard_path, database, create)
-        except OSError as error:
-            raise disk_failed(guard_path, error) from error
         try:
-            promised = self._guard.read()
-            fresh = create and promised is not None and promised.number == 0
-            if fresh:
-                make_directory(database)
-            self._db: Rdict = open_database(database, owner, promised, create=fresh)
-        except OSError as error:
-            self._guard.close()
-            raise disk_failed(self._path, error) from error
+            with disk_errors(self._path):
+                promised = self._guard.read()
+                fresh = create and promised is not None and promised.number == 0
+                if fresh:
+                    make_directory(database)
+                self._db: Rdict = open_database(database, owner, promised, create=fresh)
         except BaseException:
             self._guard.close()
             raise
@@ -219,30 +216,25 @@ class RocksLogStore:
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
         """See `LogStore`. Raises DiskFailed; or ValueError when that would leave a gap or step back."""
         check_compact(self, snapshot, first_index)
-        old = self._anchor
-        first = max(first_index, old.first)
-        anchor = Anchor(old.format, old.owner, snapshot, first, self.term(first - 1))
-        batch = WriteBatch(raw_mode=True)
-        if first > old.first:
-            batch.delete_range(entry_key(old.first), entry_key(first))
-        batch.put(ANCHOR, pack(ANCHOR, anchor))
-        self._put(batch, self._hard_state, self._last + 1, self._last)
-        self._anchor = anchor
-        self._looked_up = self._above_snapshot(self._looked_up)
-        self.sync()
+        first = max(first_index, self._anchor.first)
+        anchor = replace(self._anchor, snapshot=snapshot, first=first, base_term=self.term(first - 1))
+        self._put_anchor(anchor, self._hard_state, drop_below=first, last=self._last)
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState) -> None:
         """See `LogStore`. Raises DiskFailed; or ValueError for a snapshot older than the one recorded."""
         check_install(self, snapshot)
-        old = self._anchor
-        anchor = Anchor(old.format, old.owner, snapshot, snapshot.index + 1, snapshot.term)
+        anchor = replace(self._anchor, snapshot=snapshot, first=snapshot.index + 1, base_term=snapshot.term)
+        self._put_anchor(anchor, hard_state, drop_below=self._last + 1, last=snapshot.index)
+
+    def _put_anchor(self, anchor: Anchor, state: HardState, *, drop_below: int, last: int) -> None:
+        """Let the log begin at ``anchor`` and end at ``last``, durably, without the entries below ``drop_below``."""
         batch = WriteBatch(raw_mode=True)
-        if self._last >= old.first:
-            batch.delete_range(entry_key(old.first), entry_key(self._last + 1))
+        if drop_below > self._anchor.first:
+            batch.delete_range(entry_key(self._anchor.first), entry_key(drop_below))
         batch.put(ANCHOR, pack(ANCHOR, anchor))
-        self._put(batch, hard_state, min(snapshot.index + 1, self._last + 1), snapshot.index)
-        self._anchor, self._last = anchor, snapshot.index
-        self._looked_up = []
+        self._put(batch, state, min(last, self._last) + 1, last)
+        self._anchor, self._last = anchor, last
+        self._looked_up = [item for item in self._above_snapshot(self._looked_up) if item[0] <= last]
         self.sync()
 
     def close(self) -> None:
@@ -281,10 +273,8 @@ class RocksLogStore:
         state = self._get(HARD_STATE, records.decode_stored_state, self._last + 1)
         if state is None or state.hard_state != self._hard_state:
             raise self._damaged(self._last + 1, f"term and vote are {state} instead of {self._hard_state}")
-        try:
+        with disk_errors(self._path, "reading the guard file"):
             promised = self._guard.read()
-        except OSError as error:
-            raise disk_failed(self._path, error, "reading the guard file") from error
         if promised is None:
             raise self._damaged(self._last + 1, "the guard file fails its checksum")
 
@@ -310,7 +300,7 @@ class RocksLogStore:
         if anchor is None:
             if not fresh:
                 raise self._damaged(1, "the record of where the log begins is missing")
-            self._found()
+            self._put_anchor(self._anchor, self._hard_state, drop_below=1, last=0)
             return
         if anchor.format != records.FORMAT:
             raise StorageError(
@@ -339,12 +329,6 @@ class RocksLogStore:
         self._mark = SyncPoint(held, self._last + 1, self._last)
         self.sync()
 
-    def _found(self) -> None:
-        batch = WriteBatch(raw_mode=True)
-        batch.put(ANCHOR, pack(ANCHOR, self._anchor))
-        self._put(batch, self._hard_state, 1, 0)
-        self.sync()
-
     def _check_promise(self, promised: SyncPoint | None, held: int) -> None:
         """Raise DamagedLog when something that was synced is gone."""
         if promised is None:
@@ -360,7 +344,7 @@ class RocksLogStore:
         try:
             return scan(self._db, self._anchor)
         except Untrusted as bad:
-            raise self._damaged(bad.index, bad.reason) from bad
+            raise self._damaged(bad.index, str(bad)) from bad
         except Exception as error:
             raise disk_failed(self._path, error, "reading") from error
 

@@ -52,7 +52,6 @@ class Untrusted(Exception):
     def __init__(self, index: int, reason: str) -> None:
         super().__init__(reason)
         self.index = index
-        self.reason = reason
 
 
 def options(*, create: bool = False) -> Options:

@@ -15,7 +15,7 @@ from rayraft.errors import DamagedSnapshot, DiskFull
 from rayraft.raft.types import SnapshotMeta
 from rayraft.storage.files import make_directory, private, sync_directory
 from rayraft.storage.snapshot_format import HEADER_BYTES, verify_snapshot, write_snapshot
-from rayraft.storage.space import check_room, disk_failed
+from rayraft.storage.space import check_room, disk_errors
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -70,7 +70,7 @@ class FileSnapshotStore:
     def __init__(self, directory: str | Path) -> None:
         """Open or create the directory, and remove what an earlier owner left half saved. Raises DiskFailed."""
         self._directory = Path(directory)
-        with _disk(self._directory):
+        with disk_errors(self._directory):
             make_directory(self._directory)
             for path in self._directory.iterdir():
                 if path.suffix == _TEMPORARY:
@@ -83,7 +83,7 @@ class FileSnapshotStore:
         """
         final = self._path(meta)
         temporary = self._temporary(meta, os.getpid())
-        with _disk(final):
+        with disk_errors(final):
             try:
                 with _GivingWay(temporary) as file:
                     size = write_snapshot(file, meta, write)
@@ -97,7 +97,7 @@ class FileSnapshotStore:
 
     def half_saved(self, meta: SnapshotMeta, process: int) -> int | None:
         """Return how many bytes a child has saved by now; None before it begins and after it is done."""
-        with _disk(self._directory):
+        with disk_errors(self._directory):
             return _size(self._temporary(meta, process))
 
     def abandon(self, meta: SnapshotMeta, process: int) -> None:
@@ -112,14 +112,14 @@ class FileSnapshotStore:
         return size
 
     def read(self, meta: SnapshotMeta, offset: int, length: int) -> bytes:
-        with _disk(self._path(meta)), self._open(meta) as file:
+        with disk_errors(self._path(meta)), self._open(meta) as file:
             return os.pread(file.fileno(), length, offset)
 
     def load(self, meta: SnapshotMeta) -> BinaryIO:
         """See `SnapshotStore`. The file is read twice, so that nothing unverified is ever returned."""
         file = self._open(meta)
         try:
-            with _disk(self._path(meta)):
+            with disk_errors(self._path(meta)):
                 verify_snapshot(file, meta, str(self._path(meta)))
                 file.seek(HEADER_BYTES)
         except BaseException:
@@ -132,7 +132,7 @@ class FileSnapshotStore:
 
         Raises DamagedSnapshot, or NoSnapshot when there is none.
         """
-        with self._open(meta) as file, _disk(self._path(meta)):
+        with self._open(meta) as file, disk_errors(self._path(meta)):
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             verify_snapshot(file, meta, str(self._path(meta)))
 
@@ -142,7 +142,7 @@ class FileSnapshotStore:
         if whole is not None:
             return whole
         part = self._part(meta)
-        with self._or_forget(part):
+        with self._receiving(part):
             held = _size(part) or 0
             if offset != held:
                 return held
@@ -160,7 +160,7 @@ class FileSnapshotStore:
             return
         if _size(part) is None:
             raise KeyError(f"nothing received for {self._path(meta)}")
-        with self._or_forget(part):
+        with self._receiving(part):
             try:
                 with open(part, "r+b") as file:
                     verify_snapshot(file, meta, str(part))
@@ -173,7 +173,7 @@ class FileSnapshotStore:
 
     def discard_except(self, keep: SnapshotMeta) -> None:
         """See `SnapshotStore`. What a child is saving at the moment stays. Raises DiskFailed."""
-        with _disk(self._directory):
+        with disk_errors(self._directory):
             kept, old = self._path(keep), []
             for path in self._directory.iterdir():
                 newer = path.suffix == _PART and path.stem > kept.stem
@@ -184,15 +184,15 @@ class FileSnapshotStore:
 
     def forget_received(self) -> None:
         """Remove what is half received, to make room. Raises DiskFailed."""
-        with _disk(self._directory):
+        with disk_errors(self._directory):
             for path in self._directory.iterdir():
                 if path.suffix == _PART:
                     path.unlink(missing_ok=True)
 
     @contextlib.contextmanager
-    def _or_forget(self, part: Path) -> Iterator[None]:
+    def _receiving(self, part: Path) -> Iterator[None]:
         try:
-            with _disk(part):
+            with disk_errors(part):
                 yield
         except DiskFull:
             self.forget_received()
@@ -242,11 +242,3 @@ def _size(path: Path) -> int | None:
 def _sync(file: BinaryIO) -> None:
     file.flush()
     os.fsync(file.fileno())
-
-
-@contextlib.contextmanager
-def _disk(path: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise disk_failed(path, error) from error

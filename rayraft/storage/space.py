@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from rayraft.errors import DiskFailed, DiskFull
@@ -41,6 +43,15 @@ def disk_failed(path: str | Path, error: object, what: str = "") -> DiskFailed:
     if number in _FULL or any(words in str(error) for words in _FULL_WORDS):
         return disk_full(path, reason)
     return DiskFailed(f"{path} cannot be used: {reason}. Check the disk, its mount and the permissions")
+
+
+@contextmanager
+def disk_errors(path: str | Path, what: str = "") -> Iterator[None]:
+    """Raise `disk_failed` instead of an OSError."""
+    try:
+        yield
+    except OSError as error:
+        raise disk_failed(path, error, what) from error
 
 
 def is_there(path: Path) -> bool:
