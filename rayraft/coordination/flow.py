@@ -38,8 +38,8 @@ from rayraft.errors import BadCall, FlowStopped, LockLost
 from rayraft.machine.arguments import pickled
 from rayraft.machine.code.modules import MAIN, is_own
 from rayraft.machine.code.travelling import by_value
-from rayraft.machine.coordination.flows import CANCELLED, DEATHS, DONE
-from rayraft.machine.coordination.runs import RUNS
+from rayraft.machine.coordination.flows import DEATHS
+from rayraft.machine.coordination.runs import CANCELLED, DONE, RUNS
 
 CODELESS: Final = b"-"  # stands for a function that only its own process can run
 _AGAIN: Final = object()  # the run is not over, and this process has it no longer

@@ -18,7 +18,7 @@ from rayraft.coordination.held import NEVER, Holding, now
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import files_of, pack_error, unpack
 from rayraft.errors import ClientClosed, CommandTimeout, FlowStopped, Overloaded, SessionExpired, Unreadable
-from rayraft.machine.coordination.flows import Step
+from rayraft.machine.coordination.runs import Step
 from rayraft.machine.digest import digest_of
 
 _words = Repr()

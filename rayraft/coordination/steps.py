@@ -29,7 +29,7 @@ from rayraft.coordination.journal import (
 )
 from rayraft.coordination.outcomes import fitting, pack, pack_error, unpack
 from rayraft.errors import BadCall, FlowStopped
-from rayraft.machine.coordination.setbacks import AT_ONCE, FIRST_REST, LONGEST_REST
+from rayraft.machine.coordination.retries import AT_ONCE, FIRST_REST, LONGEST_REST
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")

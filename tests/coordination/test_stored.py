@@ -13,6 +13,8 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.code.modules import use_files
+from rayraft.machine.coordination.registry import KINDS
+from rayraft.machine.coordination.runs import Run
 from rayraft.machine.objects import LATER, UPGRADE, ObjectMachine
 from rayraft.machine.requests import pack
 from tests.machine.support import ask, run
@@ -55,3 +57,20 @@ def test_it_goes_on_after_an_upgrade(machine: ObjectMachine) -> None:
     for number in machine.services.timers.due_at_end(["m/1/a", "m/2/b"]):
         machine.apply(pack([encode_call(LATER, (number,), {})]))
     coordinator.check()
+
+
+RETRYING = "aside deadlines failures limits resting rests"
+STORED_ORDER = {
+    KINDS["queue"]: f"jobs last maxsize order putters taken takers ids names past past_before wanted {RETRYING}",
+    KINDS["progress"]: f"doing done todo workers away replaced sizes {RETRYING}",
+    KINDS["flow"]: f"ahead asking line listeners runs taken workers {RETRYING}",
+    KINDS["barrier"]: "parties waiting",
+    KINDS["latch"]: "left waiting",
+    Run: "again begun code doing former kept listens mail outcome since steps ticket token until",
+}
+
+
+@pytest.mark.parametrize("kind", STORED_ORDER)
+def test_fields_keep_the_order_in_which_they_are_stored(kind: Any) -> None:
+    stored = tuple(STORED_ORDER[kind].split())
+    assert kind.__struct_fields__[: len(stored)] == stored, "a new field comes behind all of these"

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from rayraft.machine.calls import encode_call
-from rayraft.machine.coordination import ledgers, setbacks
+from rayraft.machine.coordination import ledgers, retries
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.jobs import Jobs
 from rayraft.machine.coordination.ledgers import Ledger
-from rayraft.machine.coordination.setbacks import Setbacks
+from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import MOMENT
 from rayraft.machine.objects import LATER, ObjectMachine
@@ -32,7 +32,7 @@ WAITS, RESTING, ASIDE, TAKEN = "waits", "resting", "aside", "taken"
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let one failure be several, and two be many."""
-    monkeypatch.setattr(setbacks, "AT_ONCE", 0)
+    monkeypatch.setattr(retries, "AT_ONCE", 0)
     monkeypatch.setattr(ledgers, "PATIENCE", PATIENCE)
 
 
@@ -47,6 +47,7 @@ class Item:
     begun: int = 0
     failures: int = 0
     until: float = 0.0
+    turn: int = 0  # of rests that end at the same time, the one that began first ends first
 
 
 @dataclass
@@ -127,7 +128,7 @@ class Model(RuleBasedStateMachine):
         if limit and item.failures >= limit:
             item.state = ASIDE
         elif rest := RESTS[item.failures - 1]:
-            item.state, item.until = RESTING, self.now + rest
+            item.state, item.until, item.turn = RESTING, self.now + rest, self.new_place()
         else:
             self.come_back(item)
 
@@ -138,7 +139,8 @@ class Model(RuleBasedStateMachine):
         """Do nothing: a job has kept its place."""
 
     def rested(self) -> None:
-        for item in sorted((item for item in self.there if item.state == RESTING), key=lambda each: each.until):
+        resting = [item for item in self.there if item.state == RESTING]
+        for item in sorted(resting, key=lambda each: (each.until, each.turn)):
             if item.until <= self.now:
                 item.state = WAITS
                 if item.failures:
@@ -360,11 +362,11 @@ def test_they_do_what_the_model_says(model: type[Model]) -> None:
 
 
 def a_rest_never_ends(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Setbacks, "_rested", lambda self: iter(()))
+    patch.setattr(Retrying, "_rested", lambda self: iter(()))
 
 
 def a_failure_is_not_counted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Setbacks, "_set_back", lambda self, item, ticket, error: True)
+    patch.setattr(Retrying, "_set_back", lambda self, item, ticket, error: True)
 
 
 def an_id_is_forgotten_when_it_is_done(patch: pytest.MonkeyPatch) -> None:
@@ -373,7 +375,7 @@ def an_id_is_forgotten_when_it_is_done(patch: pytest.MonkeyPatch) -> None:
 
 
 def parts_of_other_lists_are_handed_out(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Ledger, "_lists", lambda self, name: iter([*self.sizes]))
+    patch.setattr(Ledger, "_lists", lambda self, name: [*self.sizes])
 
 
 @pytest.mark.parametrize(

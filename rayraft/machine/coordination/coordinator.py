@@ -1,19 +1,28 @@
-"""`rayraft.Coordinator`: one object with locks, queues and the like, by name."""
+"""`rayraft.Coordinator`: the commands and queries of locks, queues and the like, and the tickets of who uses them."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Hashable, Iterable, Sequence
+from typing import Any, TypeVar
 
+from rayraft.machine.coordination.barriers import Countdown, Meeting
+from rayraft.machine.coordination.flows import Flows
+from rayraft.machine.coordination.jobs import Jobs
+from rayraft.machine.coordination.ledgers import SHARED, Ledger
 from rayraft.machine.coordination.lines import Line, Wish
-from rayraft.machine.coordination.meetings import Countdown, Meeting
-from rayraft.machine.coordination.runs import Runs
+from rayraft.machine.coordination.places import NamedPlace, process_of
+from rayraft.machine.coordination.registry import KINDS, Places
+from rayraft.machine.coordination.retries import Retrying
+from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.marks import command, query
-from rayraft.machine.moment import emit
+from rayraft.machine.moment import after, after_end, cancel, emit, now
 
+Kind = TypeVar("Kind", bound=NamedPlace)
+Answer = TypeVar("Answer")
 ELECTION = "election/"  # the names of lines whose holder is announced begin with this
 
 
-class Coordinator(Runs):
+class Coordinator:
     """Locks, semaphores, elections, queues, ledgers, barriers and latches: thousands of them, by name, in one group.
 
     ``rayraft.start(rayraft.Coordinator, name="coord", ...)`` starts it. Programs do not call its methods. They use
@@ -25,8 +34,97 @@ class Coordinator(Runs):
     # 2. Each ticket that waits or has something is noted with its process, and each such process has one call ordered
     #    for its end.
     # 3. Who waits gets exactly one answer, or gives up; nobody is told anything after that, except of a loss.
+    # 4. Where work rests, one call is ordered for the end of the next rest.
+    # 5. Stored data names the four attributes, `_wake`, `_time_over` and `_process_ended`: these keep their names.
+
+    def __init__(self) -> None:
+        self._places = Places()
+        self._tickets: dict[str, dict[str, tuple[str, int]]] = {}  # process -> ticket -> its place, its timer
+        self._ends: dict[str, int] = {}  # process -> the call that is ordered for its end
+        self._alarms: dict[str, tuple[float, int]] = {}  # place -> when work has rested there, and the call for that
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_places": self._places.dump()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _places=Places(state["_places"]))
+        vars(self).setdefault("_alarms", {})  # the last one, as in __init__: the order counts when states are compared
+
+    # --- places -------------------------------------------------------------------------------------------------------
+
+    def _place(self, name: str, kind: type[Kind], *fields: int) -> Kind:
+        """Return a place. If it is not there, it is made with these first fields."""
+        place = self._places.get(name)
+        if place is None and KINDS.get(name.partition("/")[0]) is kind:
+            place = self._places[name] = kind(*fields)
+        if not isinstance(place, kind):
+            kinds = [f"{word}/" for word, known in KINDS.items() if known is kind]
+            raise ValueError(
+                f"{name!r} must begin with {' or '.join(kinds)}: use rayraft.Lock, rayraft.Queue and the like"
+            )
+        return place
+
+    def _matching(self, prefix: str) -> list[tuple[str, NamedPlace]]:
+        return [(name, self._places[name]) for name in sorted(self._places) if name.startswith(prefix)]
+
+    def _settle(self, name: str) -> None:
+        """Forget a place that has nothing to remember, and order the call for its next end of a rest."""
+        place = self._places.get(name)
+        if isinstance(place, Retrying) and not place.deadlines and not self._alarms and not place.is_idle:
+            return  # nearly always
+        self._places.tidy(name)
+        place = self._places.get(name)
+        due = place.next_deadline if isinstance(place, Retrying) else None
+        ordered_for, call = self._alarms.get(name, (None, 0))
+        if due != ordered_for:
+            cancel(call)
+            self._alarms.pop(name, None)
+            if due is not None:  # a moment later, because only whole milliseconds count
+                self._alarms[name] = due, after(max(0.0, due - now()) + 0.001, self._wake, name)
+
+    def _wake(self, name: str) -> None:
+        self._alarms.pop(name, None)
+        place = self._places.get(name)
+        if isinstance(place, Retrying):
+            place.wake(self)
+        self._settle(name)
 
     # --- tickets ------------------------------------------------------------------------------------------------------
+
+    def _register(self, ticket: str, name: str) -> None:
+        process = process_of(ticket)
+        tickets = self._tickets.get(process)
+        if tickets is None:
+            tickets = self._tickets[process] = {}
+            self._ends[process] = after_end(process, self._process_ended, process)
+        tickets[ticket] = name, 0
+
+    def begin(self, ticket: str, ttl: float | None) -> None:
+        """Note that a ticket has got what it wanted: its time to live begins."""
+        if ttl is not None:
+            tickets = self._tickets[process_of(ticket)]
+            name, timer = tickets[ticket]
+            cancel(timer)
+            tickets[ticket] = name, after(ttl, self._time_over, ticket)
+
+    def end(self, ticket: str) -> None:
+        """Forget a ticket that waits for nothing and has nothing."""
+        process = process_of(ticket)
+        tickets = self._tickets.get(process, {})
+        _, timer = tickets.pop(ticket, ("", 0))
+        if timer:
+            cancel(timer)
+        if not tickets and process in self._ends:
+            del self._tickets[process]
+            cancel(self._ends.pop(process))
+
+    def tell(self, ticket: str, answer: Any) -> None:
+        """Send the process of a ticket what it has waited for; None if it has lost what it had."""
+        emit(f"@{process_of(ticket)}", [ticket, answer])
+
+    def _where(self, ticket: str) -> str:
+        """Return the name of the place where the ticket is known; empty if it is not."""
+        return self._tickets.get(process_of(ticket), {}).get(ticket, ("", 0))[0]
 
     @command
     def leave(self, ticket: str) -> bool:
@@ -98,13 +196,13 @@ class Coordinator(Runs):
         value: Any = None,
     ) -> int | None:
         """Return a token, None if the ticket waits in line, or 0 if it cannot have a turn and does not wait."""
-        line = self._place(name, Line, lambda: Line(size))
+        line = self._place(name, Line, size, size)
         if line.size != size and not line.is_resized:
             raise ValueError(f"{name!r} has {line.size} places, not {size}, and is in use: its users must agree")
         if amount > line.size:
             self._places.tidy(name)
             raise ValueError(f"{name!r} has {line.size} places, so nobody can have {amount}: it can be resized")
-        self._note(ticket, name)
+        self._register(ticket, name)
         token = line.enter(ticket, Wish(amount, ttl, value), wait, self)
         if token == 0:
             self.end(ticket)
@@ -115,7 +213,7 @@ class Coordinator(Runs):
     @command
     def resize(self, name: str, size: int) -> None:
         """Give a semaphore another size, which counts from now on, whatever size its users name."""
-        self._place(name, Line, lambda: Line(size)).resize(size, self)
+        self._place(name, Line, size, size).resize(size, self)
 
     def _leader(self, name: str) -> tuple[Any, int] | None:
         """Return the value and the token of who leads in an election."""
@@ -146,17 +244,17 @@ class Coordinator(Runs):
         """Forget a ledger or a latch, unless somebody is at it. Return whether it is gone."""
         if any(place == name for tickets in self._tickets.values() for place, _ in tickets.values()):
             return False
-        self._places.forget(name)
+        self._places.pop(name, None)
         self._settle(name)
         return True
 
     @command
     def meet(self, name: str, ticket: str, parties: int) -> int | None:
         """Return the rank of the last one who comes to a barrier, or None if the ticket waits for others."""
-        meeting = self._place(name, Meeting, lambda: Meeting(parties))
+        meeting = self._place(name, Meeting, parties)
         if meeting.parties != parties:
             raise ValueError(f"{name!r} waits for {meeting.parties} parties, not {parties}: its users must agree")
-        self._note(ticket, name)
+        self._register(ticket, name)
         rank = meeting.meet(ticket, self)
         self._places.tidy(name)
         return rank
@@ -164,15 +262,273 @@ class Coordinator(Runs):
     @command
     def count_down(self, name: str, count: int, by: int = 1) -> int:
         """Return what is left of the count."""
-        return self._place(name, Countdown, lambda: Countdown(count)).count_down(by, self)
+        return self._place(name, Countdown, count).count_down(by, self)
 
     @command
     def pass_by(self, name: str, ticket: str, count: int) -> bool | None:
         """Return True if the count of a latch is 0, or None if the ticket waits for that."""
-        open_now = self._place(name, Countdown, lambda: Countdown(count)).pass_by(ticket)
+        open_now = self._place(name, Countdown, count).pass_by(ticket)
         if open_now is None:
-            self._note(ticket, name)
+            self._register(ticket, name)
         return open_now
+
+    # --- queues -------------------------------------------------------------------------------------------------------
+
+    @command
+    def put(
+        self,
+        name: str,
+        ticket: str,
+        values: list[Any],
+        wait: bool = True,
+        maxsize: int = 0,
+        ids: Sequence[str] = (),
+        delay: float = 0.0,
+    ) -> bool | list[int] | None:
+        """Return True if the jobs are in, None if the ticket waits for room, or False if it does not wait.
+
+        With ``ids``, jobs that are known already are left out, and a list with the number of the others is returned.
+        """
+        jobs = self._place(name, Jobs)
+        jobs.maxsize = maxsize
+        done = jobs.put(ticket, values, wait, self, ids, delay)
+        if done is None:
+            self._register(ticket, name)
+        self._settle(name)
+        return done
+
+    @command
+    def take(
+        self,
+        name: str,
+        ticket: str,
+        wait: bool = True,
+        keep: bool = True,
+        ttl: float | None = None,
+        finished: Iterable[str] = (),
+        attempts: int | None = None,
+    ) -> list[Any] | bool | None:
+        """Return a job and how often it was taken, None if the ticket waits for one, or False if it does not wait.
+
+        ``finished`` are the tickets of jobs that are done. With ``attempts``, after how many failures the job is set
+        aside (0: never), its id is returned, too.
+        """
+        for each in finished:
+            self.finish(each)
+        jobs = self._place(name, Jobs)
+        self._register(ticket, name)
+        taker = (keep, ttl) if attempts is None else (keep, ttl, attempts)
+        job = jobs.take(ticket, taker, wait, self)
+        if job is False:
+            self.end(ticket)
+        self._settle(name)
+        return job
+
+    # --- ledgers ------------------------------------------------------------------------------------------------------
+
+    @command
+    def plan(self, name: str, keys: list[Hashable], items: str = SHARED, size: int | None = None) -> None:
+        """Add the parts of a batch job that are not known yet. ``items`` names a list of them that has this size."""
+        self._place(name, Ledger).plan(keys, items, size, self)
+
+    @command
+    def work(
+        self,
+        name: str,
+        ticket: str,
+        ttl: float | None = None,
+        finished: Iterable[str] = (),
+        wait: bool = True,
+        attempts: int | None = None,
+        items: str | None = None,
+    ) -> list[Any] | bool | None:
+        """Return a part and how often it was begun, None if the ticket waits for one, or False.
+
+        That means that none is left, or that there is none now and the ticket does not ``wait``. ``items`` names the
+        list that the part must be on.
+
+        ``finished`` are the tickets of parts that are done.
+        """
+        for each in finished:
+            self.finish(each)
+        self._register(ticket, name)
+        part = self._place(name, Ledger).take(ticket, ttl, wait, self, attempts, items)
+        if part is False:
+            self.end(ticket)
+        return part
+
+    @query
+    def counts(self, name: str, items: str | None = None) -> dict[str, int]:
+        """Return how many parts there are in each state, on one list or for those who have none."""
+        ledger = self._places.get(name)
+        return ledger.counts(items) if isinstance(ledger, Ledger) else {}
+
+    # --- work that ends or fails --------------------------------------------------------------------------------------
+
+    @command
+    def finish(self, ticket: str) -> bool:
+        """Note that a job or a part is done. Return False if somebody else has it by now."""
+        name = self._where(ticket)
+        place = self._places.get(name)
+        if not isinstance(place, (Jobs, Ledger)):
+            return False
+        done = place.finish(ticket, self)
+        self._settle(name)
+        return done
+
+    @command
+    def fail(self, ticket: str, error: str) -> bool:
+        """Give back a job or a part that has failed. Return whether the ticket was known."""
+        return self._give_back(ticket, error)
+
+    @command
+    def put_back(self, ticket: str) -> bool:
+        """Leave. A job or a part that the ticket has goes back as if it had not been taken."""
+        return self._give_back(ticket, None, begun=False) or self.leave(ticket)
+
+    def _give_back(self, ticket: str, error: str | None, *, begun: bool = True) -> bool:
+        """Return whether the ticket is that of a job, a part or a run."""
+        name = self._where(ticket)
+        place = self._places.get(name)
+        if not isinstance(place, Retrying):
+            return False
+        place.leave(ticket, self, error, begun=begun)
+        self._settle(name)
+        return True
+
+    @query
+    def failed(self, prefix: str = "", limit: int = 1000) -> dict[str, list[list[Any]]]:
+        """Return what has failed, rests or was set aside, by place: of each at most so many.
+
+        Each has its id, its value, how often it has failed, the last error, its process and its time, and in how many
+        seconds it is tried again.
+        """
+        found = {name: place.failed()[:limit] for name, place in self._matching(prefix) if isinstance(place, Retrying)}
+        return {name: failed for name, failed in found.items() if failed}
+
+    @command
+    def retry(self, name: str, ids: Sequence[Hashable] = (), items: str | None = None) -> int:
+        """Have jobs or parts tried again now: those with these ids, or all that have failed. Return how many."""
+        place = self._places.get(name)
+        found = place.retry(ids, items, self) if isinstance(place, Retrying) else 0
+        self._settle(name)
+        return found
+
+    @command
+    def drop(self, name: str, ids: Sequence[Hashable]) -> int:
+        """Have nobody do these jobs or parts any more. Return how many there were."""
+        place = self._places.get(name)
+        found = sum([place.drop(each, self) for each in ids]) if isinstance(place, Retrying) else 0
+        self._settle(name)
+        return found
+
+    # --- runs; ``clock`` is the time of day of who calls --------------------------------------------------------------
+
+    def _flows(self, clock: float | None = None) -> Flows:
+        flows = self._place(RUNS, Flows)
+        if clock is not None:
+            flows.set_clock(clock)
+        return flows
+
+    def _settled(self, answer: Answer) -> Answer:
+        self._settle(RUNS)
+        return answer
+
+    @command
+    def begin_run(self, run: str, code: bytes, clock: float, delay: float = 0.0) -> bool | None:
+        """Have workers that Ray keeps do a run. Return whether there are any; None if it is not known what to do."""
+        flows = self._flows(clock)
+        known = flows.plan(run, code, True, delay, self)
+        return self._settled(bool(flows.workers or flows.taken) if known else None)
+
+    @command
+    def join_run(
+        self, name: str, ticket: str, run: str, clock: float, code: bytes = b"", works: bool = True, again: bool = False
+    ) -> list[Any] | bool | None:
+        """Work on a run, or wait for its end. See `Flows.ask`."""
+        flows = self._flows(clock)
+        self._register(ticket, name)
+        if run:
+            flows.plan(run, code, False, 0.0, self)
+        answer = flows.ask(ticket, run, works, again, self)
+        if answer is False:
+            self.end(ticket)
+        return self._settled(answer)
+
+    @command
+    def adopt_run(self, name: str, ticket: str, former: str, clock: float) -> list[Any] | bool:
+        """Take over the run of another ticket. Return False if that has none."""
+        self._register(ticket, name)
+        answer = self._flows(clock).adopt(ticket, former, self)
+        if answer is False:
+            self.end(ticket)
+        return self._settled(answer)
+
+    @command
+    def record_step(self, ticket: str, key: str, call: str, mark: bytes, well: bool, data: bytes) -> bool:
+        """Note what a step has come to. Return False if the ticket has its run no longer, as below."""
+        return self._settled(self._flows().record(ticket, key, call, mark, well, data))
+
+    @command
+    def read_in_run(self, name: str, ticket: str, own: str, key: str, call: str, mark: bytes) -> Any:
+        """Return the next message in a list, None if the ticket waits for it, or False if ``own`` has no run."""
+        self._register(ticket, name)
+        message = self._flows().read(ticket, own, key, call, mark)
+        if message is not None:
+            self.end(ticket)
+        return self._settled(message)
+
+    @command
+    def note_steps(self, ticket: str, doing: list[str]) -> None:
+        """Note which steps take long."""
+        flows = self._flows()
+        if ticket in flows.taken:
+            flows.runs[flows.taken[ticket]].doing = doing
+        self._settle(RUNS)
+
+    @command
+    def pause_run(self, ticket: str, until: float | None, listens: bool, clock: float) -> bool:
+        """Put a run down until a time of day, or until a message comes."""
+        return self._settled(self._flows(clock).pause(ticket, until, listens, self))
+
+    @command
+    def end_run(
+        self, ticket: str, well: bool, data: bytes, error: str = "", again: Sequence[str] = (), always: bool = True
+    ) -> bool:
+        """Note what a run has come to, and which steps to do again if it is tried again."""
+        return self._settled(self._flows().end(ticket, well, data, error, (again, always), self))
+
+    @command
+    def send_to_run(self, run: str, message: bytes) -> bool:
+        """Return whether somebody will read it: the run is there, and not over."""
+        return self._settled(self._flows().send(run, message, self))
+
+    @command
+    def forget_run(self, run: str, steps: int | None = None) -> bool:
+        """Forget a run, or only its steps after the first ones. Return False if somebody works on it."""
+        return self._settled(self._flows().forget(run, steps, self))
+
+    @query
+    def runs(self, prefix: str = "", limit: int = 1000, exact: bool = False) -> dict[str, dict[str, Any]]:
+        """Return what there is to know of the newest runs whose names begin so, or of the one with this name."""
+        flows = self._places.get(RUNS)
+        if not isinstance(flows, Flows):
+            return {}
+        if exact:
+            return {prefix: flows.status(prefix)} if prefix in flows.runs else {}
+        return {run: flows.status(run) for run in [run for run in flows.runs if run.startswith(prefix)][-limit:]}
+
+    @query
+    def run(self, name: str, start: int = 0) -> list[Any] | None:
+        """Return the function of a run, how it has ended, the last error in words, and how many steps it has done.
+
+        The last item has these steps from ``start`` on, but not too many at once.
+        """
+        flows = self._places.get(RUNS)
+        if not isinstance(flows, Flows) or name not in flows.runs:
+            return None
+        run = flows.runs[name]
+        return [run.code, run.outcome, flows.status(name)["error"], len(run.steps), run.page(start)]
 
     # --- to look at ---------------------------------------------------------------------------------------------------
 
@@ -185,14 +541,14 @@ class Coordinator(Runs):
     @query
     def overview(self, prefix: str = "") -> dict[str, dict[str, Any]]:
         """Return the same for all places whose names begin with ``prefix``."""
-        return {name: self._places[name].summary() for name in sorted(self._places) if name.startswith(prefix)}
+        return {name: place.summary() for name, place in self._matching(prefix)}
 
     def check(self) -> None:
         for name in [*self._places]:
             place = self._places[name]
             assert not place.is_idle, f"1: {name} has something to remember"
-            place.check()  # type: ignore[attr-defined]
-        assert self._alarms.keys() <= {*self._places}, "only places have rests that end"
+            place.check()
+        assert self._alarms.keys() <= {*self._places}, "4: only places have rests that end"
         assert self._tickets.keys() == self._ends.keys(), "2: each process has one call ordered"
         assert all(self._tickets.values()), "2: and a ticket"
         for tickets in self._tickets.values():

@@ -1,56 +1,28 @@
-"""Runs of functions that go on after a crash: what each has done, and who works on it."""
+"""Runs of functions that go on after a crash: who works on which, and when it rests or is tried again."""
 
+# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
-from rayraft.machine.coordination.place import Desk, Plain, process_of
-from rayraft.machine.coordination.setbacks import Setbacks
+from msgspec.structs import astuple, replace
+
+from rayraft.machine.coordination.places import process_of
+from rayraft.machine.coordination.retries import Retrying
+from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, WAITING, WORKING, Run
 from rayraft.machine.moment import new_token, now
 
-# The call in words, and a hash of it; whether it has ended well, its result or error, and when that was.
-Step: TypeAlias = tuple[str, bytes, bool, bytes, float]
-WORKING, WAITING, LEFT, RESTING = "working", "waiting", "left", "resting"
-DONE, FAILED, CANCELLED = "done", "failed", "cancelled"
+if TYPE_CHECKING:
+    from rayraft.machine.coordination.coordinator import Coordinator
+
 DEATHS: Final = 10  # of workers at the same step, one after the other; then nobody else is sent there
 FAR: Final = 9e8  # seconds: for ever
 DRIFT: Final = 1.0  # seconds by which the end of a rest may be off before it is set right
 
 
-class Run(Plain):
-    """One run. What callers keep here is pickled, and nodes never open it."""
-
-    __slots__ = (  # later versions add theirs at the end
-        *("again", "begun", "code", "doing", "former", "kept", "listens"),
-        *("mail", "outcome", "since", "steps", "ticket", "token", "until"),
-    )
-
-    def __init__(self, code: bytes, kept: bool) -> None:
-        self.code, self.former = code, b""  # the function with its arguments, and that of before an edit
-        self.kept = kept  # whether Ray keeps workers for it
-        self.steps: dict[str, Step] = {}
-        self.mail: list[bytes] = []
-        self.ticket, self.token = "", 0  # of who works on it
-        self.begun = 0  # how many have worked on it since its last step was done
-        self.doing: list[str] = []  # the steps under way, in words, if they take long
-        self.since = now()  # when that was, or it has changed hands
-        self.until: float | None = None  # the time of day at which it goes on
-        self.listens = False  # whether it goes on when a message comes
-        self.outcome: tuple[str, bytes] | None = None  # how it has ended, and with which result or error
-        self.again: tuple[Sequence[str], bool] = (), True  # steps to do again after a failure; False: only if told to
-
-    @classmethod
-    def load(cls, values: tuple[Any, ...]) -> Run:
-        """Make a run from its plain form, which has fewer values if an earlier version has stored it."""
-        made = cls(b"", False)
-        for name, value in zip(cls.fields(), values, strict=False):
-            setattr(made, name, value)
-        return made
-
-
-class Flows(Setbacks):
+class Flows(Retrying):
     """The runs of a coordinator, by name.
 
     1. A run is worked on under one ticket, waits for a worker that Ray keeps, is left to who asks for it, rests, or is
@@ -59,17 +31,13 @@ class Flows(Setbacks):
     3. Nobody waits for a message that is there.
     """
 
-    __slots__ = ("ahead", "asking", "line", "listeners", "runs", "taken", "workers")
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.runs: dict[str, Run] = {}
-        self.line: dict[str, None] = {}  # those that wait
-        self.taken: dict[str, str] = {}  # by ticket
-        self.workers: dict[str, None] = {}  # tickets of workers that take any run that waits
-        self.asking: dict[str, tuple[str, bool]] = {}  # who wants the end of a run, and whether they work for it
-        self.listeners: dict[str, tuple[str, str, str, bytes]] = {}  # for whose step they wait for a message
-        self.ahead = 0.0  # of the log's time is the time of day, as a caller has last said
+    ahead: float = 0.0  # of the log's time is the time of day, as a caller has last said
+    asking: dict[str, tuple[str, bool]] = {}  # who wants the end of a run, and whether they work for it
+    line: dict[str, None] = {}  # runs that wait
+    listeners: dict[str, tuple[str, str, str, bytes]] = {}  # for whose step they wait for a message
+    runs: dict[str, Run] = {}
+    taken: dict[str, str] = {}  # by ticket
+    workers: dict[str, None] = {}  # tickets of workers that take any run that waits
 
     def state(self, name: str) -> str:
         run = self.runs[name]
@@ -81,7 +49,7 @@ class Flows(Setbacks):
 
     # --- to ask for one -----------------------------------------------------------------------------------------------
 
-    def plan(self, name: str, code: bytes, keep: bool, delay: float, desk: Desk) -> bool:
+    def plan(self, name: str, code: bytes, keep: bool, delay: float, coord: Coordinator) -> bool:
         """Make a run known, or let one that nobody works on go on with other code. Return whether it is known.
 
         Without ``code``, one that was stopped by an edit goes on with what it had before.
@@ -89,25 +57,25 @@ class Flows(Setbacks):
         run = self.runs.get(name)
         if run is None:
             if code:
-                run = self.runs[name] = Run(code, keep)
+                self.runs[name] = Run(code=code, kept=keep, since=now())
                 if delay:
-                    self._put_down(name, self.ahead + now() + delay, False)
+                    self._suspend(name, self.ahead + now() + delay, False)
                 else:
-                    self._offer(name, desk)
+                    self._offer(name, coord)
             return bool(code)
         if code and self.state(name) not in (WORKING, DONE) and code != run.code:
             run.code, run.former = code, (run.former or run.code) if run.steps else b""
         elif not code and self.state(name) == FAILED and run.former and not run.again[1]:
             run.code, run.former = run.former, b""
-            self._try_again(name, desk, told=False)
+            self._try_again(name, coord, told=False)
         run.kept = run.kept or keep
         if keep and self._has_failed(name):
-            self._try_again(name, desk, told=False)
+            self._try_again(name, coord, told=False)
         elif keep and self.state(name) == LEFT:
-            self._offer(name, desk)
+            self._offer(name, coord)
         return True
 
-    def ask(self, ticket: str, name: str, works: bool, again: bool, desk: Desk) -> list[Any] | bool | None:
+    def ask(self, ticket: str, name: str, works: bool, again: bool, coord: Coordinator) -> list[Any] | bool | None:
         """Return the `answer` to a ticket that is to work on a run, None if it waits, or False if the run is over.
 
         What Ray keeps workers for is left to them; these come without a ``name``. ``again`` has one that has failed
@@ -115,27 +83,27 @@ class Flows(Setbacks):
         """
         if not name:
             if self.line:
-                return self._give(ticket, next(iter(self.line)), desk)
+                return self._give(ticket, next(iter(self.line)), coord)
             self.workers[ticket] = None
             return None
         if again and name in self.runs and self._has_failed(name):
-            self._try_again(name, desk, told=False)
+            self._try_again(name, coord, told=False)
         if name not in self.runs or self.runs[name].outcome is not None:
             return False
         if works and self.state(name) == LEFT:
-            return self._give(ticket, name, desk)
+            return self._give(ticket, name, coord)
         self.asking[ticket] = name, works
         return None
 
-    def adopt(self, ticket: str, former: str, desk: Desk) -> list[Any] | bool:
+    def adopt(self, ticket: str, former: str, coord: Coordinator) -> list[Any] | bool:
         """Give a ticket the run that ``former`` has and has not begun with. Return False if that has none."""
         if former not in self.taken:
             return False
-        name = self._take_back(former, desk)
+        name = self._take_back(former, coord)
         self.runs[name].begun -= 1
-        return self._give(ticket, name, desk)
+        return self._give(ticket, name, coord)
 
-    def _offer(self, name: str, desk: Desk) -> None:
+    def _offer(self, name: str, coord: Coordinator) -> None:
         """Have somebody work on a run that nobody works on."""
         run = self.runs[name]
         run.since = now()
@@ -146,17 +114,17 @@ class Flows(Setbacks):
         if ticket is not None:
             self.workers.pop(ticket, None)
             self.asking.pop(ticket, None)
-            desk.tell(ticket, self._give(ticket, name, desk))
+            coord.tell(ticket, self._give(ticket, name, coord))
         elif run.kept:
             self.line[name] = None
 
-    def _give(self, ticket: str, name: str, desk: Desk) -> list[Any]:
+    def _give(self, ticket: str, name: str, coord: Coordinator) -> list[Any]:
         self.line.pop(name, None)
         run = self.runs[name]
         run.ticket, run.token, run.since, run.begun = ticket, new_token(), now(), run.begun + 1
         self.taken[ticket] = name
         self.limits[ticket] = DEATHS
-        desk.begin(ticket, None)
+        coord.begin(ticket, None)
         return self.answer(ticket) or []
 
     # --- to work on one -----------------------------------------------------------------------------------------------
@@ -184,38 +152,38 @@ class Flows(Setbacks):
             self.record(own, key, call, mark, True, run.mail.pop(0))
         return [run.steps[key][3]]
 
-    def pause(self, ticket: str, until: float | None, listens: bool, desk: Desk) -> bool:
+    def pause(self, ticket: str, until: float | None, listens: bool, coord: Coordinator) -> bool:
         """Put a run down until a time of day, or until a message comes. Return False as `record` does."""
         if ticket not in self.taken:
             return False
-        name = self._take_back(ticket, desk)
+        name = self._take_back(ticket, coord)
         self.failures.pop(name, None)
         self.runs[name].begun = 0  # no step is under way
         if listens and self.runs[name].mail:
-            self._offer(name, desk)
+            self._offer(name, coord)
         else:
-            self._put_down(name, until, listens)
+            self._suspend(name, until, listens)
         return True
 
-    def _put_down(self, name: str, until: float | None, listens: bool) -> None:
+    def _suspend(self, name: str, until: float | None, listens: bool) -> None:
         run = self.runs[name]
         run.since, run.until, run.listens = now(), until, listens
         self._rest(name, FAR if until is None else min(FAR, max(0.0, until - self.ahead - now())))
 
-    def _take_back(self, ticket: str, desk: Desk) -> str:
+    def _take_back(self, ticket: str, coord: Coordinator) -> str:
         name = self.taken.pop(ticket)
         self.limits.pop(ticket, None)
         run = self.runs[name]
         run.ticket, run.doing, run.since = "", [], now()
         for listener in [each for each, (own, *_) in self.listeners.items() if own == ticket]:
             del self.listeners[listener]
-            desk.tell(listener, False)
-            desk.end(listener)
-        desk.end(ticket)
+            coord.tell(listener, False)
+            coord.end(listener)
+        coord.end(ticket)
         return name
 
     def end(
-        self, ticket: str, well: bool, data: bytes, error: str, again: tuple[Sequence[str], bool], desk: Desk
+        self, ticket: str, well: bool, data: bytes, error: str, again: tuple[Sequence[str], bool], coord: Coordinator
     ) -> bool:
         """Note the end of a run. ``again`` are the steps to do again when it is tried again after a failure."""
         if ticket not in self.taken:
@@ -223,43 +191,42 @@ class Flows(Setbacks):
         if not well:
             self.limits[ticket] = 1
             self._set_back(self.taken[ticket], ticket, error)
-        name = self._take_back(ticket, desk)
+        name = self._take_back(ticket, coord)
         run = self.runs[name]
         run.again = again
         if well:
             self.failures.pop(name, None)
             run.steps, run.mail, run.code, run.former = {}, [], b"", b""
-        self._is_over(name, DONE if well else FAILED, data, desk)
+        self._conclude(name, DONE if well else FAILED, data, coord)
         return True
 
-    def _is_over(self, name: str, state: str, outcome: bytes, desk: Desk) -> None:
+    def _conclude(self, name: str, state: str, outcome: bytes, coord: Coordinator) -> None:
         self.runs[name].outcome = state, outcome
         for ticket in [ticket for ticket, (asked, _) in self.asking.items() if asked == name]:
             del self.asking[ticket]
-            desk.tell(ticket, False)
-            desk.end(ticket)
+            coord.tell(ticket, False)
+            coord.end(ticket)
 
-    def leave(self, ticket: str, desk: Desk, error: str | None = None, *, begun: bool = True) -> None:
-        """Give up, or give a run back, perhaps because its worker has died, or because nobody has begun with it."""
+    def leave(self, ticket: str, coord: Coordinator, error: str | None = None, *, begun: bool = True) -> None:
         self.workers.pop(ticket, None)
         self.asking.pop(ticket, None)
         self.listeners.pop(ticket, None)
         name = self.taken.get(ticket)
-        at_once = name is None or error is None or self._set_back(name, ticket, error)
         if name is None:
-            desk.end(ticket)
+            coord.end(ticket)
             return
-        self._take_back(ticket, desk)
+        at_once = error is None or self._set_back(name, ticket, error)
+        self._take_back(ticket, coord)
         run = self.runs[name]
         run.begun, run.until, run.listens = run.begun - (not begun), None, False
         if at_once:
-            self._offer(name, desk)
+            self._offer(name, coord)
         elif name in self.aside:
-            self._is_over(name, FAILED, b"", desk)
+            self._conclude(name, FAILED, b"", coord)
 
-    def wake(self, desk: Desk) -> None:
+    def wake(self, coord: Coordinator) -> None:
         for name in self._rested():
-            self._offer(name, desk)
+            self._offer(name, coord)
 
     def set_clock(self, clock: float) -> None:
         """Set right when rests end: the log's time stands still while no node runs."""
@@ -267,12 +234,13 @@ class Flows(Setbacks):
             self.ahead = clock - now()
             for name in [*self.resting]:
                 if self.runs[name].until is not None:
-                    self._put_down(name, self.runs[name].until, self.runs[name].listens)
-            self.dues = sorted({each[2]: each for each in self.dues if self.resting.get(each[2]) == each[0]}.values())
+                    self._suspend(name, self.runs[name].until, self.runs[name].listens)
+            valid = {name: (due, turn, name) for due, turn, name in self.deadlines if self.resting.get(name) == due}
+            self.deadlines = sorted(valid.values())
 
     # --- what people do -----------------------------------------------------------------------------------------------
 
-    def send(self, name: str, message: bytes, desk: Desk) -> bool:
+    def send(self, name: str, message: bytes, coord: Coordinator) -> bool:
         """Return whether somebody will read the message: the run is there, and not over."""
         run = self.runs.get(name)
         if run is None or run.outcome is not None:
@@ -280,17 +248,17 @@ class Flows(Setbacks):
         run.mail.append(message)
         listener = next((each for each, (own, *_) in self.listeners.items() if own == run.ticket), None)
         if listener is not None:
-            desk.tell(listener, self.read(listener, *self.listeners.pop(listener)))
-            desk.end(listener)
+            coord.tell(listener, self.read(listener, *self.listeners.pop(listener)))
+            coord.end(listener)
         elif run.listens and name in self.resting:
-            self._stop_rest(name)
-            self._offer(name, desk)
+            del self.resting[name]
+            self._offer(name, coord)
         return True
 
     def _has_failed(self, name: str) -> bool:
         return name in self.aside or (name in self.resting and name in self.failures)
 
-    def _try_again(self, name: str, desk: Desk, *, told: bool) -> None:
+    def _try_again(self, name: str, coord: Coordinator, *, told: bool) -> None:
         run = self.runs[name]
         again, always = run.again
         if always or told:
@@ -298,33 +266,31 @@ class Flows(Setbacks):
                 run.steps.pop(key, None)
             run.again = (), True
         run.outcome = None
-        self._stop_rest(name)
-        self.failures.pop(name, None)
-        self._offer(name, desk)
+        self._clear(name)
+        self._offer(name, coord)
 
-    def retry(self, names: Sequence[Any], _: str | None, desk: Desk) -> int:
+    def retry(self, names: Sequence[Any], items: str | None, coord: Coordinator) -> int:
         """Have runs tried again that have failed or were cancelled; without ``names`` all that have failed."""
         names = [name for name in names if name in self.runs] if names else self._failed()
         found = [name for name in names if self._has_failed(name) or self.state(name) == CANCELLED]
         for name in found:
-            self._try_again(name, desk, told=True)
+            self._try_again(name, coord, told=True)
         return len(found)
 
-    def drop(self, name: Any, desk: Desk) -> bool:
+    def drop(self, name: Any, coord: Coordinator) -> bool:
         """Cancel a run, also one that has failed. Who works on it is told."""
         run = self.runs.get(name)
         if run is None or self.state(name) in (DONE, CANCELLED):
             return False
         if run.ticket:
-            desk.tell(run.ticket, None)
-            self._take_back(run.ticket, desk)
+            coord.tell(run.ticket, None)
+            self._take_back(run.ticket, coord)
         self.line.pop(name, None)
-        self._stop_rest(name)
-        self.failures.pop(name, None)
-        self._is_over(name, CANCELLED, b"", desk)
+        self._clear(name)
+        self._conclude(name, CANCELLED, b"", coord)
         return True
 
-    def forget(self, name: str, steps: int | None, desk: Desk) -> bool:
+    def forget(self, name: str, steps: int | None, coord: Coordinator) -> bool:
         """Forget a run, or only its steps after the first ones. Return False if it is done, or somebody works on it."""
         run = self.runs.get(name)
         if run is None or run.ticket or (steps is not None and self.state(name) == DONE):
@@ -332,14 +298,11 @@ class Flows(Setbacks):
         if steps is not None:
             run.steps, run.again = dict(islice(run.steps.items(), steps)), ((), True)
             return True
-        self.drop(name, desk)
+        self.drop(name, coord)
         del self.runs[name]
         return True
 
-    def failed(self) -> list[list[Any]]:
-        return [self._told(name, name, name) for name in self._failed()]
-
-    def told(self, name: str) -> dict[str, Any]:
+    def status(self, name: str) -> dict[str, Any]:
         """Return what people want to know of a run."""
         run = self.runs[name]
         times, error, process, _ = self.failures.get(name, (0, "", "", 0.0))
@@ -377,13 +340,12 @@ class Flows(Setbacks):
         return {**{state: states.count(state) for state in dict.fromkeys(states)}, "kept": kept, "workers": workers}
 
     def dump(self) -> tuple[Any, ...]:
-        plain = {name: run.dump() for name, run in self.runs.items()}
-        return tuple([plain if name == "runs" else getattr(self, name) for name in self.fields()])
+        return astuple(replace(self, runs={name: astuple(run) for name, run in self.runs.items()}))
 
     @classmethod
     def load(cls, values: tuple[Any, ...]) -> Flows:
         made: Flows = super().load(values)
-        made.runs = {name: Run.load(run) for name, run in made.runs.items()}  # type: ignore[arg-type]
+        made.runs = {name: Run(*run) for name, run in made.runs.items()}  # type: ignore[misc]
         return made
 
     def check(self) -> None:

@@ -1,13 +1,17 @@
-"""Queues: each job goes to one worker, and comes back if that one does not finish it."""
+"""Queues and their order: each job goes to one worker, and comes back if that one does not finish it."""
 
+# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
 from heapq import heapify, heappop, heappush
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from rayraft.machine.coordination.place import Desk, process_of
-from rayraft.machine.coordination.setbacks import Setbacks
+from rayraft.machine.coordination.places import process_of
+from rayraft.machine.coordination.retries import Retrying
+
+if TYPE_CHECKING:
+    from rayraft.machine.coordination.coordinator import Coordinator
 
 Job: TypeAlias = tuple[Any, int]  # its value, and how often it was taken
 # Whether the job comes back unless it is finished, its time to live, and perhaps the limit of its failures.
@@ -15,7 +19,7 @@ Taker: TypeAlias = tuple[Any, ...]
 REMEMBERED: Final = 100_000  # ids of jobs that are done; those of up to twice as many are known
 
 
-class Jobs(Setbacks):
+class Jobs(Retrying):
     """The jobs of one queue.
 
     1. A job waits, rests, was set aside, is taken under one ticket, or is finished.
@@ -24,25 +28,18 @@ class Jobs(Setbacks):
     4. An id is that of one job at a time, and of no job that was done lately.
     """
 
-    __slots__ = (
-        *("jobs", "last", "maxsize", "order", "putters", "taken", "takers"),  # as the first version has stored them
-        *("ids", "names", "past", "past_before", "wanted"),
-    )
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.maxsize = 0  # 0: no limit
-        self.last = 0
-        self.jobs: dict[int, Job] = {}  # by number, all of them
-        self.order: list[int] = []  # a heap of the numbers that wait
-        self.taken: dict[str, int] = {}  # by ticket
-        self.takers: dict[str, Taker] = {}
-        self.putters: dict[str, list[Any]] = {}  # with what they want to put
-        self.wanted: dict[str, Sequence[str]] = {}  # and the ids for that, if they want any
-        self.names: dict[int, Hashable] = {}  # the ids of jobs for whom it is not their number
-        self.ids: dict[Hashable, int] = {}  # the same the other way round
-        self.past: dict[str, None] = {}  # ids of jobs that are done
-        self.past_before: dict[str, None] = {}  # and of those before
+    jobs: dict[int, Job] = {}  # by number, all of them
+    last: int = 0  # the newest number
+    maxsize: int = 0  # 0: no limit
+    order: list[int] = []  # a heap of the numbers that wait
+    putters: dict[str, list[Any]] = {}  # tickets that wait for room, with what they want to put
+    taken: dict[str, int] = {}  # by ticket
+    takers: dict[str, Taker] = {}  # tickets that wait for a job
+    ids: dict[Hashable, int] = {}  # the numbers of jobs whose id is not their number
+    names: dict[int, Hashable] = {}  # the same the other way round
+    past: dict[str, None] = {}  # ids of jobs that are done
+    past_before: dict[str, None] = {}  # and of those before
+    wanted: dict[str, Sequence[str]] = {}  # the ids for what putters want to put, if they want any
 
     # --- to put -------------------------------------------------------------------------------------------------------
 
@@ -50,7 +47,13 @@ class Jobs(Setbacks):
         return not self.maxsize or len(self.order) + more <= self.maxsize or not self.order
 
     def put(
-        self, ticket: str, values: list[Any], wait: bool, desk: Desk, ids: Sequence[str] = (), delay: float = 0.0
+        self,
+        ticket: str,
+        values: list[Any],
+        wait: bool,
+        coord: Coordinator,
+        ids: Sequence[str] = (),
+        delay: float = 0.0,
     ) -> bool | list[int] | None:
         """Return True if the values are in, None if the ticket waits for room, or False if it does not wait.
 
@@ -66,7 +69,7 @@ class Jobs(Setbacks):
                 if ids:
                     self.wanted[ticket] = ids
             return None if wait else False
-        return self._add(values, ids, delay, desk)
+        return self._add(values, ids, delay, coord)
 
     def _new(self, ids: Iterable[str], values: Iterable[Any]) -> tuple[list[str], list[Any]]:
         found: dict[str, Any] = {}
@@ -75,24 +78,24 @@ class Jobs(Setbacks):
                 found.setdefault(name, value)
         return [*found], [*found.values()]
 
-    def _add(self, values: list[Any], ids: Sequence[str], delay: float, desk: Desk) -> bool | list[int]:
-        for place, value in enumerate(values):
+    def _add(self, values: list[Any], ids: Sequence[str], delay: float, coord: Coordinator) -> bool | list[int]:
+        for index, value in enumerate(values):
             self.last += 1
             self.jobs[self.last] = value, 0
             if ids:
-                self._name(self.last, ids[place])
+                self._name(self.last, ids[index])
             if delay:
                 self._rest(self.last, delay)
             else:
                 heappush(self.order, self.last)
-        self._hand_out(desk)
+        self._hand_out(coord)
         return [len(values)] if ids else True
 
     def _name(self, number: int, name: Hashable) -> None:
         self.names[number] = name
         self.ids[name] = number
 
-    def _let_in(self, desk: Desk) -> None:
+    def _admit(self, coord: Coordinator) -> None:
         while self.putters and self._has_room(len(next(iter(self.putters.values())))):
             ticket = next(iter(self.putters))
             values, ids = self.putters.pop(ticket), self.wanted.pop(ticket, ())
@@ -100,23 +103,23 @@ class Jobs(Setbacks):
             if ids:
                 ids, values = self._new(ids, values)
             if values:
-                answer = self._add(values, ids, 0.0, desk)
-            desk.tell(ticket, answer)
-            desk.end(ticket)
+                answer = self._add(values, ids, 0.0, coord)
+            coord.tell(ticket, answer)
+            coord.end(ticket)
 
     # --- to take ------------------------------------------------------------------------------------------------------
 
-    def take(self, ticket: str, taker: Taker, wait: bool, desk: Desk) -> list[Any] | bool | None:
+    def take(self, ticket: str, taker: Taker, wait: bool, coord: Coordinator) -> list[Any] | bool | None:
         """Return a job and how often it was taken, None if the ticket waits for one, or False if it does not wait."""
         if self.order:
-            job = self._give(ticket, taker, desk)
-            self._let_in(desk)
+            job = self._give(ticket, taker, coord)
+            self._admit(coord)
             return job
         if wait:
             self.takers[ticket] = taker
         return None if wait else False
 
-    def _give(self, ticket: str, taker: Taker, desk: Desk) -> list[Any]:
+    def _give(self, ticket: str, taker: Taker, coord: Coordinator) -> list[Any]:
         number = heappop(self.order)
         value, attempt = self.jobs[number]
         self.jobs[number] = value, attempt + 1
@@ -125,27 +128,27 @@ class Jobs(Setbacks):
             self.taken[ticket] = number
             if limit:
                 self.limits[ticket] = limit[0]
-            desk.begin(ticket, ttl)
+            coord.begin(ticket, ttl)
             return self.answer(ticket) or []
         self._remove(number, done=True)
-        desk.end(ticket)
+        coord.end(ticket)
         return [value, attempt + 1]
 
-    def _hand_out(self, desk: Desk) -> None:
+    def _hand_out(self, coord: Coordinator) -> None:
         while self.takers and self.order:
             ticket = next(iter(self.takers))
-            desk.tell(ticket, self._give(ticket, self.takers.pop(ticket), desk))
+            coord.tell(ticket, self._give(ticket, self.takers.pop(ticket), coord))
 
     # --- to end -------------------------------------------------------------------------------------------------------
 
-    def finish(self, ticket: str, desk: Desk) -> bool:
+    def finish(self, ticket: str, coord: Coordinator) -> bool:
         """Return whether the ticket still had its job, which is done now."""
         number = self.taken.pop(ticket, None)
         if number is None:
             return False
         self.limits.pop(ticket, None)
         self._remove(number, done=True)
-        desk.end(ticket)
+        coord.end(ticket)
         return True
 
     def _remove(self, number: int, *, done: bool) -> None:
@@ -159,8 +162,7 @@ class Jobs(Setbacks):
                 if len(self.past) >= REMEMBERED:
                     self.past, self.past_before = {}, self.past
 
-    def leave(self, ticket: str, desk: Desk, error: str | None = None, *, begun: bool = True) -> None:
-        """Give up, or give a job back, perhaps because of an error, or because nobody has begun with it."""
+    def leave(self, ticket: str, coord: Coordinator, error: str | None = None, *, begun: bool = True) -> None:
         if (number := self.taken.pop(ticket, None)) is not None:
             if not begun:
                 value, attempt = self.jobs[number]
@@ -171,14 +173,14 @@ class Jobs(Setbacks):
         self.takers.pop(ticket, None)
         self.putters.pop(ticket, None)
         self.wanted.pop(ticket, None)
-        desk.end(ticket)
-        self._hand_out(desk)
-        self._let_in(desk)
+        coord.end(ticket)
+        self._hand_out(coord)
+        self._admit(coord)
 
-    def wake(self, desk: Desk) -> None:
+    def wake(self, coord: Coordinator) -> None:
         for number in self._rested():
             heappush(self.order, self._last_in_line(number) if number in self.failures else number)
-        self._hand_out(desk)
+        self._hand_out(coord)
 
     def _last_in_line(self, number: int) -> int:
         """Give a job a new number, behind all others. What people call it stays."""
@@ -195,13 +197,12 @@ class Jobs(Setbacks):
             return name
         return self.ids.get(name)
 
-    def drop(self, name: Hashable, desk: Desk) -> bool:
-        """Remove a job, wherever it is. Who works on it is told. Return whether it was there."""
+    def drop(self, name: Hashable, coord: Coordinator) -> bool:
         number = self._number(name)
         if number is None:
             return False
         if number in self.resting or number in self.aside:
-            self._stop_rest(number)
+            self._clear(number)
         elif number in self.order:
             self.order.remove(number)
             heapify(self.order)
@@ -209,25 +210,24 @@ class Jobs(Setbacks):
             [ticket] = [ticket for ticket, each in self.taken.items() if each == number]
             del self.taken[ticket]
             self.limits.pop(ticket, None)
-            desk.tell(ticket, None)
-            desk.end(ticket)
+            coord.tell(ticket, None)
+            coord.end(ticket)
         self._remove(number, done=False)
-        self._let_in(desk)
+        self._admit(coord)
         return True
 
-    def retry(self, names: Sequence[Hashable], _: str | None, desk: Desk) -> int:
+    def retry(self, names: Sequence[Hashable], items: str | None, coord: Coordinator) -> int:
         """Let jobs begin now that rest or were set aside; without ``names`` all that have failed. Return how many."""
         asked = [self._number(name) for name in names] if names else self._failed()
         numbers = [each for each in asked if each is not None and (each in self.resting or each in self.aside)]
         for number in numbers:
-            self._stop_rest(number)
-            self.failures.pop(number, None)
+            self._clear(number)
             heappush(self.order, number)
-        self._hand_out(desk)
+        self._hand_out(coord)
         return len(numbers)
 
-    def failed(self) -> list[list[Any]]:
-        return [self._told(number, self.names.get(number, number), self.jobs[number][0]) for number in self._failed()]
+    def _id_and_value(self, item: int) -> tuple[Any, Any]:
+        return self.names.get(item, item), self.jobs[item][0]
 
     @property
     def is_idle(self) -> bool:
@@ -244,12 +244,13 @@ class Jobs(Setbacks):
         return [*self.jobs[number], *((self.names.get(number, number),) if ticket in self.limits else ())]
 
     def summary(self) -> dict[str, Any]:
+        unless_none = {"resting": len(self.resting), "failed": len(self.aside)}
         return {
             "size": len(self.order),
             "taken": len(self.taken),
             "waiting": len(self.takers) + len(self.putters),
             "workers": [process_of(ticket) for ticket in self.taken],
-            **self._summary(),
+            **{name: count for name, count in unless_none.items() if count},
         }
 
     def check(self) -> None:

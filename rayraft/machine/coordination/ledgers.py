@@ -1,13 +1,19 @@
 """Ledgers of batch jobs: which parts are done, and who works on the others."""
 
+# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable, Iterator, Sequence
-from typing import Any, Final, TypeAlias
+from collections.abc import Hashable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from rayraft.machine.coordination.place import Desk, process_of
-from rayraft.machine.coordination.setbacks import Setbacks
+from msgspec.structs import astuple, replace
+
+from rayraft.machine.coordination.places import process_of
+from rayraft.machine.coordination.retries import Retrying
+
+if TYPE_CHECKING:
+    from rayraft.machine.coordination.coordinator import Coordinator
 
 Part: TypeAlias = tuple[Hashable, int]  # its key, and how often it was begun
 Todo: TypeAlias = "OrderedDict[Hashable, int]"  # the same of many; an ordinary dict is slow to give its first key away
@@ -16,7 +22,7 @@ Worker: TypeAlias = tuple[float | None, str | None, int | None]  # its ttl, its 
 PATIENCE: Final = 8  # failures after which nobody waits for a part any more, though it is tried again
 
 
-class Ledger(Setbacks):
+class Ledger(Retrying):
     """The parts of one batch job.
 
     Each program has a list of the parts that it wants done. There may be several lists at a time.
@@ -27,24 +33,17 @@ class Ledger(Setbacks):
     4. Who has no list gets the parts of all lists but those that newer ones replace: with which they share a part.
     """
 
-    __slots__ = (
-        *("doing", "done", "todo", "workers"),  # as the first version has stored them
-        *("away", "replaced", "sizes"),
-    )
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.todo: dict[str, Todo] = {}  # by list
-        self.doing: dict[str, Part] = {}  # by ticket
-        self.done: dict[Hashable, str | None] = {}  # with one of the lists that had the part
-        self.workers: dict[str, Worker] = {}  # those who wait
-        self.away: dict[Hashable, tuple[int, tuple[str, ...]]] = {}  # what is neither to do nor done: begun; its lists
-        self.sizes: dict[str, int] = {}  # how many parts each list has
-        self.replaced: dict[str, None] = {}
+    doing: dict[str, Part] = {}  # by ticket
+    done: dict[Hashable, str | None] = {}  # with one of the lists that had the part
+    todo: dict[str, Todo] = {}  # by list
+    workers: dict[str, Worker] = {}  # those who wait
+    away: dict[Hashable, tuple[int, tuple[str, ...]]] = {}  # what is neither to do nor done: how often begun; its lists
+    replaced: dict[str, None] = {}  # lists
+    sizes: dict[str, int] = {}  # how many parts each list has
 
     # --- lists --------------------------------------------------------------------------------------------------------
 
-    def plan(self, keys: list[Hashable], name: str, size: int | None, desk: Desk) -> None:
+    def plan(self, keys: list[Hashable], name: str, size: int | None, coord: Coordinator) -> None:
         """Add parts to a list, those that are not done yet. ``size`` is that of the whole list if it is a new one."""
         todo = self.todo.setdefault(name, OrderedDict())
         self.replaced.pop(name, None)
@@ -66,7 +65,7 @@ class Ledger(Setbacks):
         self.sizes[name] = self.sizes.get(name, 0) + added if size is None else size
         if not todo:
             del self.todo[name]
-        self._hand_out(desk)
+        self._hand_out(coord)
 
     def _has(self, name: str, key: Hashable) -> bool:
         return (
@@ -75,9 +74,9 @@ class Ledger(Setbacks):
             or (key in self.away and name in self.away[key][1])
         )
 
-    def _lists(self, name: str | None) -> Iterator[str]:
-        """Yield the lists for a worker that has this one, or none."""
-        return iter([name] if name is not None else [each for each in self.sizes if each not in self.replaced])
+    def _lists(self, name: str | None) -> list[str]:
+        """Return the lists for a worker that has this one, or none."""
+        return [name] if name is not None else [each for each in self.sizes if each not in self.replaced]
 
     def _awaited(self, name: str | None) -> bool:
         """Whether a worker with this list, or without one, may get a part yet."""
@@ -92,18 +91,24 @@ class Ledger(Setbacks):
     # --- to take ------------------------------------------------------------------------------------------------------
 
     def take(
-        self, ticket: str, ttl: float | None, wait: bool, desk: Desk, limit: int | None = None, name: str | None = None
+        self,
+        ticket: str,
+        ttl: float | None,
+        wait: bool,
+        coord: Coordinator,
+        limit: int | None = None,
+        name: str | None = None,
     ) -> list[Any] | bool | None:
         """Return a part and how often it was begun, None if the ticket waits for one, or False if there is none."""
         worker = ttl, name, limit
-        if (part := self._give(ticket, worker, desk)) is not None:
+        if (part := self._give(ticket, worker, coord)) is not None:
             return part
         if not wait or not self._awaited(name):
             return False
         self.workers[ticket] = worker
         return None
 
-    def _give(self, ticket: str, worker: Worker, desk: Desk) -> list[Any] | None:
+    def _give(self, ticket: str, worker: Worker, coord: Coordinator) -> list[Any] | None:
         ttl, name, limit = worker
         todo = next((self.todo[each] for each in self._lists(name) if each in self.todo), None)
         if todo is None:
@@ -113,7 +118,7 @@ class Ledger(Setbacks):
         self.doing[ticket] = key, begun + 1
         if limit:
             self.limits[ticket] = limit
-        desk.begin(ticket, ttl)
+        coord.begin(ticket, ttl)
         return [key, begun + 1]
 
     def _take_out(self, key: Hashable, begun: int) -> None:
@@ -132,15 +137,15 @@ class Ledger(Setbacks):
             if first:
                 todo.move_to_end(key, last=False)
 
-    def _hand_out(self, desk: Desk) -> None:
+    def _hand_out(self, coord: Coordinator) -> None:
         """Give those who wait a part, or tell them that there will be none."""
         if not self.workers:
             return
         awaited: dict[str | None, bool] = {}
         for ticket, worker in [*self.workers.items()]:
-            if (part := self._give(ticket, worker, desk)) is not None:
+            if (part := self._give(ticket, worker, coord)) is not None:
                 del self.workers[ticket]
-                desk.tell(ticket, part)
+                coord.tell(ticket, part)
                 awaited.clear()
                 continue
             name = worker[1]
@@ -148,29 +153,28 @@ class Ledger(Setbacks):
                 awaited[name] = self._awaited(name)
             if not awaited[name]:
                 del self.workers[ticket]
-                desk.tell(ticket, False)
-                desk.end(ticket)
+                coord.tell(ticket, False)
+                coord.end(ticket)
 
     # --- to end -------------------------------------------------------------------------------------------------------
 
-    def finish(self, ticket: str, desk: Desk) -> bool:
+    def finish(self, ticket: str, coord: Coordinator) -> bool:
         """Return whether the ticket still had its part, which is done now."""
         part = self.doing.pop(ticket, None)
         if part is None:
             return False
         self.limits.pop(ticket, None)
-        self._is_done(part[0])
-        desk.end(ticket)
-        self._hand_out(desk)
+        self._mark_done(part[0])
+        coord.end(ticket)
+        self._hand_out(coord)
         return True
 
-    def _is_done(self, key: Hashable) -> None:
+    def _mark_done(self, key: Hashable) -> None:
         _, lists = self.away.pop(key)
         self.done[key] = lists[0]
         self.failures.pop(key, None)
 
-    def leave(self, ticket: str, desk: Desk, error: str | None = None, *, begun: bool = True) -> None:
-        """Give up, or give a part back, perhaps because of an error, or because nobody has begun with it."""
+    def leave(self, ticket: str, coord: Coordinator, error: str | None = None, *, begun: bool = True) -> None:
         if (part := self.doing.pop(ticket, None)) is not None:
             key, times = part
             if not begun:
@@ -179,34 +183,34 @@ class Ledger(Setbacks):
                 self._come_back(key, first=not begun)
         self.limits.pop(ticket, None)
         self.workers.pop(ticket, None)
-        desk.end(ticket)
-        self._hand_out(desk)
+        coord.end(ticket)
+        self._hand_out(coord)
 
-    def wake(self, desk: Desk) -> None:
+    def wake(self, coord: Coordinator) -> None:
         for key in self._rested():
             self._come_back(key)
-        self._hand_out(desk)
+        self._hand_out(coord)
 
     # --- what people do -----------------------------------------------------------------------------------------------
 
-    def drop(self, key: Hashable, desk: Desk) -> bool:
+    def drop(self, key: Hashable, coord: Coordinator) -> bool:
         """Have a part count as done. Who works on it is told. Return whether it was not done yet."""
         if key in self.away:
-            self._stop_rest(key)
+            self._clear(key)
             for ticket in [ticket for ticket, part in self.doing.items() if part[0] == key]:
                 del self.doing[ticket]
                 self.limits.pop(ticket, None)
-                desk.tell(ticket, None)
-                desk.end(ticket)
+                coord.tell(ticket, None)
+                coord.end(ticket)
         elif any(key in todo for todo in self.todo.values()):
             self._take_out(key, 0)
         else:
             return False
-        self._is_done(key)
-        self._hand_out(desk)
+        self._mark_done(key)
+        self._hand_out(coord)
         return True
 
-    def retry(self, keys: Sequence[Hashable], name: str | None, desk: Desk) -> int:
+    def retry(self, keys: Sequence[Hashable], name: str | None, coord: Coordinator) -> int:
         """Have parts done anew, or begun now that rest or were set aside. Return how many there are.
 
         Without ``keys``, these are all that have failed. ``name`` is the list of who wants this.
@@ -220,19 +224,11 @@ class Ledger(Setbacks):
                     self.sizes.setdefault(each, 0)
             elif key not in self.resting and key not in self.aside:
                 continue
-            self._stop_rest(key)
-            self.failures.pop(key, None)
+            self._clear(key)
             self._come_back(key)
             found += 1
-        self._hand_out(desk)
+        self._hand_out(coord)
         return found
-
-    def failed(self) -> list[list[Any]]:
-        return [self._told(key, key, key) for key in self._failed()]
-
-    @property
-    def is_idle(self) -> bool:
-        return False  # what is done stays done
 
     def waits(self, ticket: str) -> bool:
         return ticket in self.workers
@@ -256,8 +252,7 @@ class Ledger(Setbacks):
         return {**self.counts(None), "workers": [process_of(ticket) for ticket in self.doing]}
 
     def dump(self) -> tuple[Any, ...]:
-        plain = {name: dict(todo) for name, todo in self.todo.items()}
-        return tuple([plain if name == "todo" else getattr(self, name) for name in self.fields()])
+        return astuple(replace(self, todo={name: dict(todo) for name, todo in self.todo.items()}))
 
     @classmethod
     def load(cls, values: tuple[Any, ...]) -> Ledger:

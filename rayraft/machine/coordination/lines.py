@@ -1,11 +1,15 @@
 """Locks, semaphores and elections: so much of something, and a line of those who want a part."""
 
+# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rayraft.machine.coordination.place import Desk, process_of
+from rayraft.machine.coordination.places import NamedPlace, process_of
 from rayraft.machine.moment import new_token, now
+
+if TYPE_CHECKING:
+    from rayraft.machine.coordination.coordinator import Coordinator
 
 
 class Wish(NamedTuple):
@@ -23,7 +27,7 @@ class Turn(NamedTuple):
     since: float
 
 
-class Line:
+class Line(NamedPlace):
     """A lock, a semaphore or an election.
 
     1. No more than ``size`` is held at a time. When it shrinks, nobody has to leave, so ``free`` may be below 0.
@@ -32,50 +36,48 @@ class Line:
     3. Each turn has a newer token than all before it.
     """
 
-    __slots__ = ("free", "holding", "is_resized", "size", "waiting")
+    size: int
+    free: int
+    holding: dict[str, Turn] = {}
+    waiting: dict[str, Wish] = {}
+    is_resized: bool = False  # the size is one to remember, whatever its users say
 
-    def __init__(self, size: int) -> None:
-        self.size = self.free = size
-        self.is_resized = False  # the size is one to remember, whatever its users say
-        self.holding: dict[str, Turn] = {}
-        self.waiting: dict[str, Wish] = {}
-
-    def enter(self, ticket: str, wish: Wish, wait: bool, desk: Desk) -> int | None:
+    def enter(self, ticket: str, wish: Wish, wait: bool, coord: Coordinator) -> int | None:
         """Return the token of a turn, None if the ticket waits, or 0 if it cannot have a turn and does not wait."""
         if wish.amount <= self.free and (not self.waiting or self._first() is None):
-            return self._grant(ticket, wish, desk)
+            return self._grant(ticket, wish, coord)
         if not wait:
             return 0
         self.waiting[ticket] = wish
         return None
 
-    def _grant(self, ticket: str, wish: Wish, desk: Desk) -> int:
+    def _grant(self, ticket: str, wish: Wish, coord: Coordinator) -> int:
         self.free -= wish.amount
         token = new_token()
         self.holding[ticket] = Turn(wish, token, now())
-        desk.begin(ticket, wish.ttl)
+        coord.begin(ticket, wish.ttl)
         return token
 
     def _first(self) -> str | None:
         """Return who is next in line."""
         return next((ticket for ticket, wish in self.waiting.items() if wish.amount <= self.size), None)
 
-    def resize(self, size: int, desk: Desk) -> None:
+    def resize(self, size: int, coord: Coordinator) -> None:
         self.free += size - self.size
         self.size, self.is_resized = size, True
-        self._let_in(desk)
+        self._admit(coord)
 
-    def leave(self, ticket: str, desk: Desk) -> None:
+    def leave(self, ticket: str, coord: Coordinator) -> None:
         if (turn := self.holding.pop(ticket, None)) is not None:
             self.free += turn.wish.amount
         else:
             self.waiting.pop(ticket, None)
-        desk.end(ticket)
-        self._let_in(desk)
+        coord.end(ticket)
+        self._admit(coord)
 
-    def _let_in(self, desk: Desk) -> None:
+    def _admit(self, coord: Coordinator) -> None:
         while (first := self._first()) is not None and self.waiting[first].amount <= self.free:
-            desk.tell(first, self._grant(first, self.waiting.pop(first), desk))
+            coord.tell(first, self._grant(first, self.waiting.pop(first), coord))
 
     def dump(self) -> tuple[Any, ...]:
         """Return a plain form, which is short for most locks: one has it, and nobody waits."""
@@ -91,15 +93,10 @@ class Line:
     def load(cls, values: tuple[Any, ...]) -> Line:
         if len(values) == 3:
             ticket, token, since = values
-            made = cls(1)
-            made.free, made.holding[ticket] = 0, Turn(PLAIN, token, since)
-            return made
+            return cls(1, 0, {ticket: Turn(PLAIN, token, since)})
         size, free, holding, waiting, *resized = values
-        made = cls(size)
-        made.free, made.is_resized = free, bool(resized)
-        made.holding = {ticket: Turn(Wish(*wish), token, since) for ticket, (*wish, token, since) in holding.items()}
-        made.waiting = {ticket: Wish(*wish) for ticket, wish in waiting.items()}
-        return made
+        holding = {ticket: Turn(Wish(*wish), token, since) for ticket, (*wish, token, since) in holding.items()}
+        return cls(size, free, holding, {ticket: Wish(*wish) for ticket, wish in waiting.items()}, bool(resized))
 
     @property
     def is_idle(self) -> bool:

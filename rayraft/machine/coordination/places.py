@@ -1,69 +1,55 @@
-"""The places of a coordinator by name, in a form that is quick to save and to load."""
+"""What all things have in common for which processes queue up: locks, queues, ledgers, barriers, latches."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from rayraft.machine.coordination.flows import Flows
-from rayraft.machine.coordination.jobs import Jobs
-from rayraft.machine.coordination.ledgers import Ledger
-from rayraft.machine.coordination.lines import Line
-from rayraft.machine.coordination.meetings import Countdown, Meeting
-from rayraft.machine.coordination.place import NamedPlace
+from msgspec import Struct
+from msgspec.structs import astuple
 
-KINDS: dict[str, type[Any]] = {
-    "lock": Line,
-    "semaphore": Line,
-    "election": Line,
-    "queue": Jobs,
-    "progress": Ledger,
-    "barrier": Meeting,
-    "latch": Countdown,
-    "flow": Flows,
-}
+if TYPE_CHECKING:
+    from rayraft.machine.coordination.coordinator import Coordinator
 
 
-class Places:
-    """The places by name: ``KIND/NAME``.
+class NamedPlace(Struct):
+    """A named thing. Each process that waits there, or has something of it, has a ticket of its own.
 
-    1. A place stays in the plain form in which it was saved until somebody uses it. To make an object of each of
-       100,000 locks would take longer than to load them.
+    1. The values of its fields are stored in their order, without names: a new one is the last of
+       ``__struct_fields__``, and has a default.
     """
 
-    __slots__ = ("_all",)
+    def dump(self) -> tuple[Any, ...]:
+        """Return the plain form in which it is stored: only containers and values that pickle knows."""
+        return astuple(self)
 
-    def __init__(self, plain: dict[str, Any]) -> None:
-        self._all: dict[str, Any] = plain
+    @classmethod
+    def load(cls, values: tuple[Any, ...]) -> Any:
+        """Make a place from its plain form, which has fewer values if an earlier version has stored it."""
+        return cls(**dict(zip(cls.__struct_fields__, values, strict=False)))
 
-    def __len__(self) -> int:
-        return len(self._all)
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing has to be remembered. What a ledger or a latch has counted always has to."""
+        return False
 
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._all)
+    def waits(self, ticket: str) -> bool:
+        raise NotImplementedError
 
-    def get(self, name: str) -> NamedPlace | None:
-        found = self._all.get(name)
-        if type(found) is tuple:
-            found = self._all[name] = KINDS[name.partition("/")[0]].load(found)
-        return found
+    def answer(self, ticket: str) -> Any:
+        """Return what the ticket has got, or None."""
+        return None
 
-    def __getitem__(self, name: str) -> NamedPlace:
-        found = self.get(name)
-        assert found is not None, name
-        return found
+    def leave(self, ticket: str, coord: Coordinator) -> None:
+        """Take a ticket out of the line, or take back what it has. The next in line gets that."""
+        raise NotImplementedError
 
-    def __setitem__(self, name: str, place: NamedPlace) -> None:
-        self._all[name] = place
+    def summary(self) -> dict[str, Any]:
+        """Return what people want to know of it."""
+        raise NotImplementedError
 
-    def tidy(self, name: str) -> None:
-        """Forget a place that has nothing to remember."""
-        found = self._all.get(name)
-        if found is not None and type(found) is not tuple and found.is_idle:
-            del self._all[name]
+    def check(self) -> None:
+        raise NotImplementedError
 
-    def forget(self, name: str) -> None:
-        self._all.pop(name, None)
 
-    def plain(self) -> dict[str, Any]:
-        return {name: place if type(place) is tuple else place.dump() for name, place in self._all.items()}
+def process_of(ticket: str) -> str:
+    return ticket[: ticket.rindex("#")]

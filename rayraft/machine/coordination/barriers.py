@@ -1,48 +1,49 @@
 """Barriers, where processes wait for one another, and latches, where they wait for a count to reach 0."""
 
+# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from rayraft.machine.coordination.place import Desk, Plain
+from rayraft.machine.coordination.places import NamedPlace
+
+if TYPE_CHECKING:
+    from rayraft.machine.coordination.coordinator import Coordinator
 
 BROKEN = -1  # in place of a rank
 
 
-class Meeting(Plain):
+class Meeting(NamedPlace):
     """A barrier.
 
     1. As soon as ``parties`` tickets wait, all go on, each with a rank of its own.
     2. If one of them leaves before, all are told that the barrier is broken. Then it begins anew.
     """
 
-    __slots__ = ("parties", "waiting")
+    parties: int
+    waiting: dict[str, None] = {}
 
-    def __init__(self, parties: int) -> None:
-        self.parties = parties
-        self.waiting: dict[str, None] = {}
-
-    def meet(self, ticket: str, desk: Desk) -> int | None:
+    def meet(self, ticket: str, coord: Coordinator) -> int | None:
         """Return the rank of the last one to come, or None if the ticket waits."""
         self.waiting[ticket] = None
         if len(self.waiting) < self.parties:
             return None
-        for rank, one in enumerate(self._all(desk)):
+        for rank, one in enumerate(self._release_all(coord)):
             if one != ticket:
-                desk.tell(one, rank)
+                coord.tell(one, rank)
         return self.parties - 1
 
-    def _all(self, desk: Desk) -> list[str]:
+    def _release_all(self, coord: Coordinator) -> list[str]:
         tickets, self.waiting = [*self.waiting], {}
         for ticket in tickets:
-            desk.end(ticket)
+            coord.end(ticket)
         return tickets
 
-    def leave(self, ticket: str, desk: Desk) -> None:
+    def leave(self, ticket: str, coord: Coordinator) -> None:
         if ticket in self.waiting:
-            for one in self._all(desk):
+            for one in self._release_all(coord):
                 if one != ticket:
-                    desk.tell(one, BROKEN)
+                    coord.tell(one, BROKEN)
 
     @property
     def is_idle(self) -> bool:
@@ -51,9 +52,6 @@ class Meeting(Plain):
     def waits(self, ticket: str) -> bool:
         return ticket in self.waiting
 
-    def answer(self, ticket: str) -> Any:
-        return None
-
     def summary(self) -> dict[str, Any]:
         return {"parties": self.parties, "waiting": len(self.waiting)}
 
@@ -61,25 +59,22 @@ class Meeting(Plain):
         assert len(self.waiting) < self.parties, "1: they go on together"
 
 
-class Countdown(Plain):
+class Countdown(NamedPlace):
     """A latch.
 
     1. Nobody waits once the count has reached 0. It stays there.
     """
 
-    __slots__ = ("left", "waiting")
+    left: int  # of the count
+    waiting: dict[str, None] = {}
 
-    def __init__(self, count: int) -> None:
-        self.left = count
-        self.waiting: dict[str, None] = {}
-
-    def count_down(self, by: int, desk: Desk) -> int:
+    def count_down(self, by: int, coord: Coordinator) -> int:
         self.left = max(0, self.left - by)
         if not self.left:
             waiting, self.waiting = self.waiting, {}
             for ticket in waiting:
-                desk.tell(ticket, True)
-                desk.end(ticket)
+                coord.tell(ticket, True)
+                coord.end(ticket)
         return self.left
 
     def pass_by(self, ticket: str) -> bool | None:
@@ -89,13 +84,9 @@ class Countdown(Plain):
         self.waiting[ticket] = None
         return None
 
-    def leave(self, ticket: str, desk: Desk) -> None:
+    def leave(self, ticket: str, coord: Coordinator) -> None:
         self.waiting.pop(ticket, None)
-        desk.end(ticket)
-
-    @property
-    def is_idle(self) -> bool:
-        return False  # what was counted is not forgotten
+        coord.end(ticket)
 
     def waits(self, ticket: str) -> bool:
         return ticket in self.waiting

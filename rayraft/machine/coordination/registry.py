@@ -1,0 +1,51 @@
+"""The places of a coordinator by name, in a form that is quick to save and to load."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rayraft.machine.coordination.barriers import Countdown, Meeting
+from rayraft.machine.coordination.flows import Flows
+from rayraft.machine.coordination.jobs import Jobs
+from rayraft.machine.coordination.ledgers import Ledger
+from rayraft.machine.coordination.lines import Line
+from rayraft.machine.coordination.places import NamedPlace
+
+KINDS: dict[str, type[NamedPlace]] = {
+    "lock": Line,
+    "semaphore": Line,
+    "election": Line,
+    "queue": Jobs,
+    "progress": Ledger,
+    "barrier": Meeting,
+    "latch": Countdown,
+    "flow": Flows,
+}
+
+
+class Places(dict[str, Any]):
+    """The places by name: ``KIND/NAME``.
+
+    1. A place stays in the plain form in which it was saved until somebody uses it. To make an object of each of
+       100,000 locks would take longer than to load them.
+    """
+
+    def get(self, name: str) -> NamedPlace | None:  # type: ignore[override]
+        found = dict.get(self, name)
+        if type(found) is tuple:
+            found = self[name] = KINDS[name.partition("/")[0]].load(found)
+        return found
+
+    def __getitem__(self, name: str) -> NamedPlace:
+        found = self.get(name)
+        assert found is not None, name
+        return found
+
+    def tidy(self, name: str) -> None:
+        """Forget a place that has nothing to remember."""
+        found = dict.get(self, name)
+        if found is not None and type(found) is not tuple and found.is_idle:
+            del self[name]
+
+    def dump(self) -> dict[str, Any]:
+        return {name: place if type(place) is tuple else place.dump() for name, place in self.items()}
