@@ -63,7 +63,7 @@ class transaction(Generic[Arguments, Value]):
             try:
                 result = self._function(view, *args, **kwargs)
             except Exception as error:
-                if isinstance(error, CommandTimeout) or view.is_true():
+                if isinstance(error, CommandTimeout) or view.is_valid():
                     raise
             else:
                 if view.commit():
@@ -147,10 +147,9 @@ class TransactionView:
 
     def increment(self, key: str, by: Any = 1) -> Any:
         """Add ``by`` to a number (0 when ``key`` is new), and return the new value."""
-        ends = self._ends.get(key) if key in self._written else None
         value = self.get(key, 0) + by
-        if key not in self._written or key in self._ends:
-            self._ends[key] = ends
+        if key not in self._written:
+            self._ends[key] = None
         self._written[key] = value
         return value
 
@@ -163,7 +162,7 @@ class TransactionView:
     def _versions(self) -> dict[str, int]:
         return {key: version for key, (_, version) in self._read.items()}
 
-    def is_true(self) -> bool:
+    def is_valid(self) -> bool:
         """Return whether all that was read still holds."""
         unchanged: bool = self._kv.unchanged(self._versions(), self._scanned)
         return unchanged or not (self._read or self._scanned)
@@ -171,7 +170,7 @@ class TransactionView:
     def commit(self) -> bool:
         """Write the changes. Return False, and write nothing, if what was read has changed."""
         if not self._written:
-            return self.is_true()
+            return self.is_valid()
         put = {key: value for key, value in self._written.items() if value is not _MISSING}
         gone = [key for key, value in self._written.items() if value is _MISSING]
         if not self._read and not self._scanned:

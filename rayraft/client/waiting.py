@@ -9,9 +9,10 @@ import sys
 import threading
 import time
 from asyncio import _get_running_loop as running_loop
-from collections.abc import Callable, Coroutine, Generator
-from concurrent.futures import Future
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from concurrent.futures import Future, InvalidStateError
 from concurrent.futures import TimeoutError as FutureTimeout
+from contextvars import copy_context
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from rayraft.client.hints import refuse_await
@@ -26,7 +27,7 @@ ANSWER_SECONDS = 2.0
 
 
 class Awaited(Protocol):
-    """What a step can wait for: `rayraft.client.results.Result`, `Calling` and `Arrival`."""
+    """What a step can wait for: `rayraft.client.results.Result`, `Calling`, `Either` and `Arrival`."""
 
     def result(self) -> Any: ...
 
@@ -34,7 +35,24 @@ class Awaited(Protocol):
 
 
 class Arrival(Future[Any]):
-    """Something that will come. Threads and coroutines can wait for it, and it goes on when they stop waiting."""
+    """A future that threads and coroutines can wait for with a time limit. It goes on when they stop waiting."""
+
+    def offer(self, outcome: Any) -> None:
+        """Set its result, or its exception if ``outcome`` is one. Only the first offer counts."""
+        try:
+            if isinstance(outcome, BaseException):
+                self.set_exception(outcome)
+            else:
+                self.set_result(outcome)
+        except InvalidStateError:
+            return
+
+    def compute(self, function: Callable[[], Any]) -> None:
+        """Set it to what a function returns or raises."""
+        try:
+            self.set_result(function())
+        except BaseException as error:
+            self.set_exception(error)
 
     def has_come(self, timeout_s: float) -> bool:
         """Wait for it in this thread, and return whether it is there."""
@@ -85,6 +103,11 @@ class Within:
         return self._arrival.result()
 
 
+def _set(arrived: asyncio.Future[None]) -> None:
+    if not arrived.done():
+        arrived.set_result(None)
+
+
 class Limits:
     """How long a request may take: its caller says how long to wait in line, and the handle how long for an answer."""
 
@@ -117,9 +140,28 @@ class Calling:
         return self._method.remote(*self._args, **self._kwargs).__await__()  # type: ignore[no-any-return]
 
 
-def _set(arrived: asyncio.Future[None]) -> None:
-    if not arrived.done():
-        arrived.set_result(None)
+class Either:
+    """Something to wait for that a thread does in one way and a coroutine in another one."""
+
+    def __init__(self, here: Callable[[], Any], later: Callable[[], Awaitable[Any]] | None = None) -> None:
+        """Without ``later`` a coroutine leaves it to a thread."""
+        self.result = here
+        self._later = later or (lambda: in_thread(here))
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._later().__await__()
+
+
+def in_thread(work: Callable[[], Any]) -> Arrival:
+    """Do something in a new thread with this context. In a pool, runs that wait for each other could fill all."""
+    done = Arrival()
+    threading.Thread(target=copy_context().run, args=(done.compute, work), name="rayraft-run", daemon=True).start()
+    return done
+
+
+def task_or_thread() -> object:
+    """Return the task of asyncio that runs here, or the id of the thread."""
+    return (asyncio.current_task() if running_loop() is not None else None) or threading.get_ident()
 
 
 # --- steps ------------------------------------------------------------------------------------------------------------
@@ -148,23 +190,20 @@ class both(Generic[Owner, Arguments, Value]):
 class Both(Generic[Arguments, Value]):
     """One method of one object, as `both` makes it."""
 
-    __slots__ = ("_name", "_steps")
+    __slots__ = ("_name", "steps")
 
     def __init__(self, steps: Callable[Arguments, Steps[Value]], name: str) -> None:
-        self._steps, self._name = steps, name
+        self.steps = steps  # to be taken as a part of others
+        self._name = name
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         if running_loop() is not None:
             refuse_await(sys._getframe(1), self._name)
-        return wait(self._steps(*args, **kwargs))
-
-    def steps(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Steps[Value]:
-        """Return the steps, to be taken as a part of others."""
-        return self._steps(*args, **kwargs)
+        return wait(self.steps(*args, **kwargs))
 
     def remote(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
         """Return a coroutine that does the same without blocking the event loop."""
-        return wait_async(self._steps(*args, **kwargs))
+        return wait_async(self.steps(*args, **kwargs))
 
 
 def wait(steps: Steps[Value]) -> Value:

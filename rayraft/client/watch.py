@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
-from types import TracebackType
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -89,9 +88,10 @@ class Watch:
         self._must_follow = "follow" in handle._group.commands
         self._begins = poll.after == FROM_NOW
         self._poll = poll
-        self._ready: deque[Change] = deque()  # events still have their encoded values
+        # The value of an event is decoded when its turn comes, because that may raise an exception.
+        self._ready: deque[tuple[Change, bytes | None]] = deque()
         self._reached = ""
-        self._taking = threading.Lock()  # two threads may share a watch
+        self._lock = threading.Lock()  # two threads may share a watch
         self._news = Arrival()
         self._withdraw: Callable[[], None] = lambda: None
         if not self._must_follow:
@@ -105,7 +105,7 @@ class Watch:
         self._news = news = Arrival()
         while True:
             try:
-                self._withdraw = self._client.poll(self._poll, lambda found: _arrive(news, found))
+                self._withdraw = self._client.poll(self._poll, news.offer)
                 return
             except Elsewhere:
                 self._connect(self._poll, again=True)
@@ -127,43 +127,41 @@ class Watch:
         limits = Limits(timeout_s, self._handle._timeout_s)
         if self._must_follow:
             yield Calling(self._handle.options(timeout_s=limits.seconds_to_answer).follow)
-            with self._taking:
+            with self._lock:
                 if self._must_follow:
                     self._must_follow = False
                     self._ask()
         while True:
-            with self._taking:
+            with self._lock:
                 if self._ready:
-                    change = self._ready.popleft()
+                    change, data = self._ready.popleft()
                     self._reached = change.position
                     break
                 news = self._news
             try:
                 found: News = yield news.within(limits.seconds_left)
             except Elsewhere:
-                with self._taking:
+                with self._lock:
                     if news is self._news:
                         self._begin_elsewhere()
                 continue
-            with self._taking:
+            with self._lock:
                 if news is self._news:  # no other thread has taken it
                     self._on_news(found)
-        return change._replace(value=change.value.decode()) if type(change.value) is Encoded else change
+        return change if data is None else change._replace(value=decode_value(data))
 
     def _on_news(self, news: News) -> None:
-        poll = self._poll
         if news.state is not None:
-            self._ready.extend(self._all_that_is_there(news))
+            self._ready.extend((change, None) for change in self._state_as_changes(news))
         for number, topic, data in news.events:
-            at = _position(news.home, number)
             kind, data = (DELETE, news.old.get(number)) if data is None else (PUT, data)
-            self._ready.append(Change(kind, topic, data if data is None else Encoded(data), at))
+            self._ready.append((Change(kind, topic, None, _position(news.home, number)), data))
         self._begins = False
-        self._poll = replace(poll, home=news.home, after=news.position)
+        self._poll = replace(self._poll, home=news.home, after=news.position)
         self._ask()
 
-    def _all_that_is_there(self, news: News) -> Iterator[Change]:
-        """Yield the state. Only its last change has a position, since one cannot go on in the middle."""
+    def _state_as_changes(self, news: News) -> list[Change]:
+        """Return all that is there. Only its last change has a position, since one cannot go on in the middle."""
         poll = self._poll
         items = unwrap(decode_results(news.state)[0]) if news.state else []
         changes = [Change(PUT, key, value, "") for key, value in items if key == poll.topic or not poll.exact]
@@ -171,12 +169,12 @@ class Watch:
             changes.insert(0, Change(RESET, poll.topic, None, ""))
         if changes:
             changes[-1] = changes[-1]._replace(position=_position(news.home, news.position))
-        yield from changes
+        return changes
 
     def close(self) -> None:
         """End the watch. A loop over it that waits for a change raises ClientClosed."""
         self._withdraw()
-        _arrive(self._news, ClientClosed("this watch was closed"))
+        self._news.offer(ClientClosed("this watch was closed"))
 
     def __iter__(self) -> Iterator[Change]:
         return self
@@ -193,32 +191,9 @@ class Watch:
     def __enter__(self) -> Watch:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.close()
-
-
-class Encoded:
-    """The value of an event. It is decoded when its turn comes, because that may raise an exception."""
-
-    __slots__ = ("_data",)
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-
-    def decode(self) -> Any:
-        return decode_value(self._data)
 
 
 def _position(home: str, number: int) -> str:
     return f"{home}:{number}"
-
-
-def _arrive(arrival: Arrival, found: News | BaseException) -> None:
-    if arrival.done():  # it was closed
-        return
-    if isinstance(found, BaseException):
-        arrival.set_exception(found)
-    else:
-        arrival.set_result(found)

@@ -16,10 +16,9 @@ from types import ModuleType
 from typing import Any, Final
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Calling, Steps, both
+from rayraft.client.waiting import Calling, Either, Limits, Steps, both, in_thread
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.held import now
-from rayraft.coordination.journal import FREE_SLOT, Branch, Either, TakenRun, in_thread
+from rayraft.coordination.journal import FREE_SLOT, Branch, TakenRun
 from rayraft.coordination.mailbox import Mailbox, check_handle, not_a_coordinator, request
 from rayraft.coordination.outcomes import (
     RemoteTraceback,
@@ -102,31 +101,30 @@ class Flow(Structure):
 
         A run that had failed before this `Flow` was made with a function is tried again, from the step that has failed.
         """
-        limit = seconds(timeout)
-        end = None if limit is None else now() + limit
+        limits = Limits(seconds(timeout), self._coordinator._timeout_s)
         code = self._packed(must=False)
         FREE_SLOT.get()()
         while True:
             try:
-                run = yield from _join(self._coordinator, self.name, _seconds_left(end), code, True, self._is_fresh)
+                run = yield from _join(self._coordinator, self.name, limits.seconds_left, code, True, self._is_fresh)
             except LockLost:  # the answer was missed
                 continue
             self._is_fresh = False
             if run is False:
                 found = yield from self._outcome()
-            elif run is not None and end is None:
+            elif run is not None and limits.seconds_left is None:
                 found = yield from work(run, self._function)
             else:
-                found = yield from self._work_beside(run, end, timeout)
+                found = yield from self._work_beside(run, limits, timeout)
             if found is not _AGAIN:
                 return found
 
-    def _work_beside(self, run: TakenRun | None, end: float | None, timeout: float | None) -> Steps[Any]:
-        """Work on the run in another thread, if this process has got it, and wait for that until ``end``."""
+    def _work_beside(self, run: TakenRun | None, limits: Limits, timeout: float | None) -> Steps[Any]:
+        """Work on the run in another thread, if this process has got it, and wait for that within the limits."""
         if run is not None:
             done = in_thread(partial(take_steps, work(run, self._function)))
             with suppress(TimeoutError):
-                yield done.within(_seconds_left(end))
+                yield done.within(limits.seconds_left)
             if done.done():
                 return done.result()
         state = (yield from self.status.steps())["state"]
@@ -254,16 +252,11 @@ def _travels(name: str) -> bool:
 # --- to work on a run -------------------------------------------------------------------------------------------------
 
 
-def _seconds_left(end: float | None) -> float | None:
-    return None if end is None else max(0.0, end - now())
-
-
 def _join(group: Handle, name: str, limit: float | None, *more: Any, command: str = "join_run") -> Steps[Any]:
     """Return a run that this process has now, False if it is over, or None if neither is so within ``limit``."""
-    asked = now()
 
     def make(ticket: str, answer: Any) -> TakenRun | bool:
-        return answer and TakenRun(Mailbox.of(group), ticket, asked, *answer)
+        return answer and TakenRun(Mailbox.of(group), ticket, *answer)
 
     return (yield from request(group, command, RUNS, limit, name, time.time(), *more, make=make))
 
@@ -305,7 +298,7 @@ def _work(run: TakenRun, function: Any) -> Steps[Any]:
                 step.result()
             return value
 
-        with workshop.at(run):
+        with workshop.running(run):
             value = yield Either(whole)
         data = fitting(run.coordinator, f"what {run.name!r} has returned", pack(run.name, value))
     except Exception as caught:

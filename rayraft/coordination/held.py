@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import threading
-from types import TracebackType
 from typing import Any
 
 from rayraft.client.interrupts import wait_for
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import Calling, Steps, both
-from rayraft.coordination.mailbox import Mailbox, release_later
+from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
 
 MAX_DRIFT = 0.01  # by how much the clock of this machine may go slower than that of the leader
 NEVER = float("inf")
-now = uptime
 
 
 class Lost(threading.Event):
@@ -28,9 +26,9 @@ class Lost(threading.Event):
         return super().is_set() or self._holding.is_lost
 
     def wait(self, timeout: float | None = None) -> bool:
-        end = NEVER if timeout is None else now() + timeout
-        while not self.is_set() and (left := end - now()) > 0:
-            left = min(left, self._holding.sure_until - now(), threading.TIMEOUT_MAX)  # which may move meanwhile
+        end = NEVER if timeout is None else uptime() + timeout
+        while not self.is_set() and (left := end - uptime()) > 0:
+            left = min(left, self._holding.sure_until - uptime(), threading.TIMEOUT_MAX)  # which may move meanwhile
             if wait_for(super().wait, left):
                 return True
         return self.is_set()
@@ -70,14 +68,14 @@ class Holding:
     @property
     def sure_until(self) -> float:
         """Until when nobody else can have it, as far as is known now."""
-        return min(self.until, self._mailbox.trust.until)
+        return min(self.until, self._mailbox.lease.until)
 
     @property
     def is_lost(self) -> bool:
-        if not self.was_lost and not self.ended and self._mailbox.trust.is_over():
+        if not self.was_lost and not self.ended and self._mailbox.lease.is_over():
             self.lose()  # for good: whoever was told so may have stopped
-            release_later(self._mailbox, self.ticket)
-        return self.was_lost or (self.until != NEVER and now() >= self.until)
+            self._mailbox.release_later(self.ticket)
+        return self.was_lost or (self.until != NEVER and uptime() >= self.until)
 
     @property
     def is_over(self) -> bool:
@@ -103,14 +101,14 @@ class Holding:
 
     def __del__(self) -> None:
         if not getattr(self, "ended", True):
-            release_later(self._mailbox, self.ticket)
+            self._mailbox.release_later(self.ticket)
 
     @both
     def renew(self) -> Steps[None]:
         """Begin its time to live anew. Raises LockLost if that was over."""
         if self.ttl is None:
             return
-        asked = now()
+        asked = uptime()
         if self.is_over or not (yield Calling(self._mailbox.coordinator.renew, self.ticket, self.ttl)):
             self.lose()
             raise LockLost(f"its {self.ttl} s were over before it was renewed, so somebody else may have it")
@@ -118,8 +116,8 @@ class Holding:
 
     def catch_up(self, asked: float) -> Steps[None]:
         """Renew it if it may have been granted long after ``asked``: nobody knows when its time began."""
-        if self.ttl is not None and now() - asked > self.ttl / 4:
-            self._live_from(now())
+        if self.ttl is not None and uptime() - asked > self.ttl / 4:
+            self._live_from(uptime())
             try:
                 yield from self.renew.steps()
             except BaseException:  # which may be kept, and this with it
@@ -129,15 +127,11 @@ class Holding:
     def __enter__(self) -> Any:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._end("leave")
 
     async def __aenter__(self) -> Any:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.__exit__(kind, error, trace)

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from asyncio import _get_running_loop as running_loop
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from reprlib import Repr
 from typing import Any, NamedTuple
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Arrival, Calling, Steps
-from rayraft.coordination.held import NEVER, Holding, now
+from rayraft.client.uptime import uptime
+from rayraft.client.waiting import Calling, Either, Steps, task_or_thread
+from rayraft.coordination.held import NEVER, Holding
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import files_of, pack_error, unpack
 from rayraft.errors import ClientClosed, CommandTimeout, FlowStopped, Overloaded, SessionExpired, Unreadable
@@ -33,32 +33,6 @@ class Stop(BaseException):
         self.then = then
 
 
-def in_thread(work: Callable[[], Any]) -> Arrival:
-    """Do something in a new thread with this context. In a pool, runs that wait for each other could fill all."""
-    done = Arrival()
-    threading.Thread(target=copy_context().run, args=(settle, done, work), name="rayraft-run", daemon=True).start()
-    return done
-
-
-def settle(arrival: Arrival, get: Callable[[], Any]) -> None:
-    try:
-        arrival.set_result(get())
-    except BaseException as error:
-        arrival.set_exception(error)
-
-
-class Either:
-    """Something to wait for that a thread does in one way and a coroutine in another one."""
-
-    def __init__(self, here: Callable[[], Any], later: Callable[[], Awaitable[Any]] | None = None) -> None:
-        """Without ``later`` a coroutine leaves it to a thread."""
-        self.result = here
-        self._later = later or (lambda: in_thread(here))
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        return self._later().__await__()
-
-
 class ThisStep(NamedTuple):
     """What a step can know of itself: see `rayraft.this_step`."""
 
@@ -72,24 +46,19 @@ class Branch:
     """What one thread or one task of asyncio does in a run. It is known by its first step and who has begun it."""
 
     def __init__(self, run: TakenRun, path: str = "") -> None:
-        self.run, self.path, self.owner = run, path, who()
+        self.run, self.path, self.owner = run, path, task_or_thread()
         self.count = 0  # of its steps
         self.kids: dict[bytes, int] = {}  # how many branches have begun here with the same step
         self.is_new = False  # whether it has got a result that nobody had before: what it begins now is new
 
 
-PLACE: ContextVar[Branch | ThisStep | None] = ContextVar("rayraft_place", default=None)
+SCOPE: ContextVar[Branch | ThisStep | None] = ContextVar("rayraft_scope", default=None)  # what runs here
 # Is called before a run waits in its thread for others: its worker then takes another run, which may be one of these.
 FREE_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_slot", default=lambda: None)
 
 
-def who() -> object:
-    """Return the task of asyncio that runs here, or the thread."""
-    return (asyncio.current_task() if running_loop() is not None else None) or threading.get_ident()
-
-
 class Claim(NamedTuple):
-    """One call of a step: its place in the run, the call in words, a hash of it, and what it came to if it was done."""
+    """One call of a step: its key in the run, the call in words, a hash of it, and what it came to if it was done."""
 
     branch: Branch
     key: str
@@ -126,22 +95,22 @@ class TakenRun(Holding):
 
     __slots__ = (
         *("_claimed", "_errors", "_met", "begun", "doing", "done", "fence", "files", "is_kept", "name", "open"),
-        *("stop", "thread", "threads", "told", "unasked"),
+        *("reported", "stop", "thread", "threads", "unasked"),
     )
 
-    def __init__(self, mailbox: Mailbox, ticket: str, asked: float, name: str, token: int, begun: int) -> None:
-        super().__init__(mailbox, ticket, None, asked)
+    def __init__(self, mailbox: Mailbox, ticket: str, name: str, token: int, begun: int) -> None:
+        super().__init__(mailbox, ticket, None, uptime())
         self.name, self.begun = name, begun
         self.fence = f"{self.coordinator.name}/flow/{name}:{token}"
-        self.done: dict[str, Step] = {}  # by place, what was done before this process had the run
-        self._claimed: dict[str, None] = {}  # the places of the steps that the function has called, in their order
-        self._errors: dict[int, tuple[BaseException, str]] = {}  # of steps, by id, with their places
+        self.done: dict[str, Step] = {}  # by key, what was done before this process had the run
+        self._claimed: dict[str, None] = {}  # the keys of the steps that the function has called, in their order
+        self._errors: dict[int, tuple[BaseException, str]] = {}  # of steps, by id, with their keys
         self._met: dict[int, tuple[str, int]] = {}  # where the function got them, and how many steps it had called
         self.open: dict[Future[Any], Callable[[], Any]] = {}  # steps beside the function, and what cancels them
         self.unasked: dict[Any, None] = {}  # each `StepResult` that nobody has waited for
         self.files: list[bytes] = []  # of results
-        self.doing: dict[str, tuple[str, float]] = {}  # by place, all that are under way: in words, and since when
-        self.told: list[str] = []  # places of those that take long, as the group knows them
+        self.doing: dict[str, tuple[str, float]] = {}  # by key, all that are under way: in words, and since when
+        self.reported: list[str] = []  # keys of those that take long, as the group knows them
         self.is_kept = False  # whether a worker that Ray keeps has it, so that nobody waits here
         self.thread = threading.current_thread()  # of the function
         self.threads: set[threading.Thread] = set()  # in which branches have begun
@@ -173,7 +142,7 @@ class TakenRun(Holding):
     def load(self) -> Steps[bytes]:
         """Fetch what was done, and return the function that is kept."""
         while True:
-            code, _, _, count, steps = yield from self.ask(self.coordinator.run, self.name, len(self.done))
+            code, _, _, count, steps = yield from self._call(self.coordinator.run, self.name, len(self.done))
             self.done.update(steps)
             self.files += files_of(step[3] for _, step in steps)
             if len(self.done) >= count:
@@ -182,15 +151,15 @@ class TakenRun(Holding):
     # --- to call a step -----------------------------------------------------------------------------------------------
 
     def claim(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Claim:
-        """Give a call of the function its place in the run, and find what it has come to. Raise `Stop`."""
-        branch = PLACE.get()
+        """Give a call of the function its key in the run, and find what it has come to. Raise `Stop`."""
+        branch = SCOPE.get()
         assert isinstance(branch, Branch)
         self.check()
         mark = _mark(name, args, kwargs)
-        if branch.owner != who():
+        if branch.owner != task_or_thread():
             kid = branch.kids[mark] = branch.kids.get(mark, 0) + 1
             branch = Branch(self, f"{branch.path}/{mark.hex()}.{kid}")
-            PLACE.set(branch)
+            SCOPE.set(branch)
             self.threads.add(threading.current_thread())
         branch.count += 1
         key = f"{branch.path}:{branch.count}"
@@ -202,9 +171,9 @@ class TakenRun(Holding):
         return Claim(branch, key, call, mark, done, 1 if branch.is_new else self.begun)
 
     @contextmanager
-    def at(self, claim: Claim) -> Generator[None]:
+    def under_way(self, claim: Claim) -> Generator[None]:
         """Note that a step is under way while the context is open."""
-        self.doing[claim.key] = claim.call, now()
+        self.doing[claim.key] = claim.call, uptime()
         try:
             yield
         finally:
@@ -212,7 +181,7 @@ class TakenRun(Holding):
 
     def check(self) -> None:
         """Raise `Stop` if the run was lost or cancelled. Wait while somebody else may have it and nobody can say so."""
-        while self.stop is None and not self.is_over and self._mailbox.trust.is_over():
+        while self.stop is None and not self.is_over and self._mailbox.lease.is_over():
             continue  # it has waited
         if self.stop is not None or self.is_over:
             raise self.stopped()
@@ -237,7 +206,7 @@ class TakenRun(Holding):
         yield from self.send(self.coordinator.end_run, False, pack_error(error), why, again, False)
         raise error
 
-    def ask(self, method: Any, *args: Any) -> Steps[Any]:
+    def _call(self, method: Any, *args: Any) -> Steps[Any]:
         """Make a call that does no harm twice, until it has an answer."""
         while True:
             try:
@@ -249,7 +218,7 @@ class TakenRun(Holding):
 
     def send(self, method: Any, *args: Any) -> Steps[bool]:
         """Send a command about the run. Return whether this process has had it until then."""
-        kept: bool = yield from self.ask(method, self.ticket, *args)
+        kept: bool = yield from self._call(method, self.ticket, *args)
         if not kept:
             self.lose()
         return kept
@@ -279,16 +248,16 @@ class TakenRun(Holding):
     @contextmanager
     def noting(self, claim: Claim) -> Generator[None]:
         """Note where the function gets what a step has come to."""
-        place = PLACE.get()
+        scope = SCOPE.get()
         try:
             yield
         except Exception as error:
-            if isinstance(place, Branch):
-                self._met.setdefault(id(error), (place.path, len(self._claimed)))
+            if isinstance(scope, Branch):
+                self._met.setdefault(id(error), (scope.path, len(self._claimed)))
             raise
         finally:
-            if isinstance(place, Branch) and claim.done is None:
-                place.is_new = True
+            if isinstance(scope, Branch) and claim.done is None:
+                scope.is_new = True
 
     def to_repeat(self, error: BaseException) -> list[str]:
         """Return the steps to do again when a run is tried again that has ended with ``error``.

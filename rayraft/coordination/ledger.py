@@ -11,7 +11,6 @@ from msgspec import msgpack
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import Calling, Steps, both
-from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.tasks import Task, Tasks
 from rayraft.machine.digest import digest_of
 
@@ -33,17 +32,8 @@ class Part(Task):
 
     __slots__ = ("key",)
 
-    def __init__(
-        self,
-        source: Progress,
-        mailbox: Mailbox,
-        ticket: str,
-        ttl: float | None,
-        asked: float,
-        key: Hashable,
-        attempt: int,
-    ) -> None:
-        super().__init__(source, mailbox, ticket, ttl, asked, attempt)
+    def __init__(self, source: Progress, ticket: str, asked: float, key: Hashable, attempt: int) -> None:
+        super().__init__(source, ticket, asked, attempt)
         self.key: Any = key
 
     def __repr__(self) -> str:
@@ -64,7 +54,7 @@ class Progress(Tasks[Part]):
     long as others still work on the last ones, it waits, because these may fail. ``async for`` works as well.
     """
 
-    kind, command = "progress", "work"
+    kind, command, _task = "progress", "work", Part
 
     def __init__(
         self,
@@ -114,9 +104,6 @@ class Progress(Tasks[Part]):
         for start in range(0, len(more), PLANNED):
             yield Calling(self._coordinator.plan, self._place, more[start : start + PLANNED], *of)
 
-    def _made(self, ticket: str, asked: float, found: list[Any]) -> Part:
-        return Part(self, Mailbox.of(self._coordinator), ticket, self._ttl, asked, *found)
-
     def _arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return self._ttl, [*finished], *((wait, self._attempts, self._items) if self.knows_failures else ())
 
@@ -125,7 +112,6 @@ class Progress(Tasks[Part]):
             yield from self.plan.steps()
         return (yield from super()._next(limit))
 
-    @both
     def _next_in_a_loop(self) -> Steps[Part | None]:
         part = yield from self._next(None)
         if part is None and self.knows_failures:
@@ -147,19 +133,11 @@ class Progress(Tasks[Part]):
         """Return how many parts are ``todo``, ``doing`` and ``done``, and how many have ``failed`` for good, if any."""
         if self._new is not None:
             yield from self.plan.steps()
-        found = {"todo": 0, "doing": 0, "done": 0, **(yield from self._summary())}
-        if self.knows_failures:
-            found.update((yield Calling(self._coordinator.counts, self._place, self._items)))
-        return {
-            name: found.get(name, 0)
-            for name in ("todo", "doing", "done", "failed")
-            if name in found or name != "failed"
-        }
-
-    @both
-    def workers(self) -> Steps[list[str]]:
-        """Return the processes that work on a part now."""
-        return list((yield from self._summary()).get("workers", ()))
+        found = yield from self._summary()
+        if self.knows_failures:  # then it also knows lists, and only this one counts
+            found = yield Calling(self._coordinator.counts, self._place, self._items)
+        counts = {state: found.get(state, 0) for state in ("todo", "doing", "done")}
+        return {**counts, "failed": found["failed"]} if "failed" in found else counts
 
     @both
     def retry(self, *ids: Any) -> Steps[int]:

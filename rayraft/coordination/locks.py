@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-from types import TracebackType
 from typing import Any, NamedTuple
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Calling, Steps, both
+from rayraft.client.uptime import uptime
+from rayraft.client.waiting import Calling, Steps, both, task_or_thread, wait, wait_async
 from rayraft.client.watch import Watch, watch
-from rayraft.coordination.held import Holding, now
+from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, request
 from rayraft.coordination.structure import Structure, check_ttl, seconds
 from rayraft.errors import BadCall, LockLost
@@ -79,7 +78,7 @@ class _Turns(Structure):
         return {**vars(self), "_entered": {}}
 
     def _acquire(self, timeout: float | None, amount: int = 1, value: Any = None) -> Steps[Held | None]:
-        timeout, since = seconds(timeout), now()
+        timeout, since = seconds(timeout), uptime()
         options: dict[str, Any] = {
             name: given
             for name, given, default in (
@@ -99,7 +98,7 @@ class _Turns(Structure):
         return held
 
     def _enter(self) -> Steps[Held]:
-        who = _who()
+        who = task_or_thread()
         entered = self._entered.get(who, [])
         if self._size == 1 and any(not held.is_over for held in entered):
             raise BadCall(
@@ -113,28 +112,20 @@ class _Turns(Structure):
         return held
 
     def __enter__(self) -> Held:
-        return self._wait_to_enter()
+        return wait(self._enter())
 
     async def __aenter__(self) -> Held:
-        return await self._wait_to_enter.remote()
+        return await wait_async(self._enter())
 
-    @both
-    def _wait_to_enter(self) -> Steps[Held]:
-        return (yield from self._enter())
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        who = _who()
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        who = task_or_thread()
         if who not in self._entered:  # a fixture of a test, for example, is left by another task than entered
             who = next(reversed(self._entered))
         self._entered[who].pop().release()
         if not self._entered[who]:
             del self._entered[who]
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.__exit__(kind, error, trace)
 
     @both
@@ -148,13 +139,6 @@ class _Turns(Structure):
         """Return the processes that wait in line, the next one first."""
         found = yield from self._summary()
         return list(found.get("waiting", ()))
-
-
-def _who() -> object:
-    try:
-        return asyncio.current_task() or threading.get_ident()
-    except RuntimeError:
-        return threading.get_ident()
 
 
 class Lock(_Turns):

@@ -9,10 +9,9 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import InvalidStateError
-from functools import partial
+from functools import cache, partial
 from queue import SimpleQueue
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.client import CLOSED, Client, KeepAlive
 from rayraft.client.handle import Handle
@@ -20,28 +19,22 @@ from rayraft.client.identity import this_process
 from rayraft.client.results import Result
 from rayraft.client.trouble import own
 from rayraft.client.waiting import ANSWER_SECONDS, Arrival, Calling, Limits, Steps
-from rayraft.coordination.trust import Trust
+from rayraft.coordination.lease import ProcessLease
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, LockLost, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.feed import FROM_NOW, News, Poll, decode_value
 
+if TYPE_CHECKING:
+    from rayraft.coordination.held import Holding
+
 _numbers = itertools.count(1)
-_owed: dict[str, list[tuple[str, tuple[Any, ...]]]] = {}  # by group: commands that a closed client could not send
+_unsent: dict[str, list[tuple[str, tuple[Any, ...]]]] = {}  # by group: commands that a closed client could not send
 _making = threading.Lock()
 _mailboxes: weakref.WeakSet[Mailbox] = weakref.WeakSet()
+_deferred: SimpleQueue[tuple[float, Callable[[], None]]] = SimpleQueue()  # when, and what
 _NOTHING: Final = object()
-GOODBYE_SECONDS = (
-    0.5  # for one whose time is over to hear that the line was left; if the group is silent, that is later
-)
+GOODBYE_SECONDS = 0.5  # for one whose time is over to hear that the line was left; if the group is silent, later
 AGAIN_SECONDS = 1.0  # between two attempts to reach a group that is away
-
-
-class Losable(Protocol):
-    """Something that this process has and can lose: a held lock, or a job that was taken."""
-
-    ticket: str
-
-    def lose(self) -> None: ...
 
 
 class Contender:
@@ -64,7 +57,18 @@ class Contender:
         if not self.is_settled:
             self._mailbox.give_up(self.ticket)
             self.is_settled = True
-        self._mailbox.forget(self.ticket)
+        self._mailbox.contenders.pop(self.ticket, None)
+
+    def wait_in_line(self) -> Arrival:
+        """Return what gets the answer."""
+        arrival = Arrival()
+        with self._mailbox.lock:
+            self.arrival = arrival
+            if self._mailbox.error is not None:
+                arrival.set_exception(own(self._mailbox.error))
+            elif self.answer is not _NOTHING:
+                arrival.set_result(self.answer)
+        return arrival
 
     def deliver(self, answer: Any) -> None:
         """Take what the group has given to the ticket. It may be told twice."""
@@ -73,12 +77,11 @@ class Contender:
             if arrival is None and self.answer is _NOTHING:
                 self.answer = answer
         if arrival is not None:
-            with contextlib.suppress(InvalidStateError):
-                arrival.set_result(answer)
+            arrival.offer(answer)
 
     def __del__(self) -> None:
         if not getattr(self, "is_settled", True):  # Ctrl-C came at an awkward moment
-            _helper.run(partial(self._mailbox.give_up, self.ticket))
+            defer(partial(self._mailbox.give_up, self.ticket))
 
 
 class Mailbox:
@@ -99,15 +102,15 @@ class Mailbox:
         self._lifeline: KeepAlive
         self._topic = f"@{this_process()}"
         self.lock = threading.Lock()  # is never held while something is sent
-        self._contenders: dict[str, weakref.ref[Contender]] = {}
-        self._held: dict[str, weakref.ref[Losable]] = {}
-        self._told: deque[tuple[str, tuple[Any, ...], Result]] = deque()  # commands that nobody waits for
+        self.contenders: dict[str, weakref.ref[Contender]] = {}
+        self._held: dict[str, weakref.ref[Holding]] = {}
+        self._posted: deque[tuple[str, tuple[Any, ...], Result]] = deque()  # commands that nobody waits for
         self._listens = False
         self.started = Arrival()
-        self.trust = Trust()
+        self.lease = ProcessLease()
         self.error: BaseException | None = None
         _mailboxes.add(self)
-        _helper.start()
+        _start_helper()
 
     @classmethod
     def of(cls, handle: Handle, timeout_s: float | None = None) -> Mailbox:
@@ -149,29 +152,15 @@ class Mailbox:
     # --- tickets ------------------------------------------------------------------------------------------------------
 
     def enter(self, place: str) -> Contender:
-        """Return a contender with a new ticket. Its answer is kept until `arrival` is called."""
+        """Return a contender with a new ticket. Its answer is kept until it waits in line."""
         if self.error is not None:
             raise own(self.error)
         contender = Contender(self, f"{self._topic[1:]}#{next(_numbers)}", place)
-        self._contenders[contender.ticket] = weakref.ref(contender)
+        self.contenders[contender.ticket] = weakref.ref(contender)
         return contender
 
-    def arrival(self, contender: Contender) -> Arrival:
-        """Return what gets the answer to a ticket that waits in line."""
-        arrival = Arrival()
-        with self.lock:
-            contender.arrival = arrival
-            if self.error is not None:
-                arrival.set_exception(own(self.error))
-            elif contender.answer is not _NOTHING:
-                arrival.set_result(contender.answer)
-        return arrival
-
-    def forget(self, ticket: str) -> None:
-        self._contenders.pop(ticket, None)
-
     def _all_contenders(self) -> list[Contender]:
-        return [found for each in [*self._contenders.values()] if (found := each()) is not None]
+        return [found for each in [*self.contenders.values()] if (found := each()) is not None]
 
     def withdraw(self, place: str) -> None:
         """Give up what this process waits for at a place, and what it has there."""
@@ -183,9 +172,13 @@ class Mailbox:
             if getattr(each(), "place", None) == place:
                 self._revoke(ticket)
 
-    def hold(self, holding: Losable) -> None:
+    def hold(self, holding: Holding) -> None:
         """Have ``holding`` told if it is lost."""
         self._held[holding.ticket] = weakref.ref(holding)
+
+    def let_go(self, ticket: str) -> None:
+        """Forget what the process has under a ticket: it ends, and need not be told of a loss."""
+        self._held.pop(ticket, None)
 
     def _revoke(self, ticket: str) -> None:
         """Give back what the process has under a ticket, and tell the holder, if there is still one."""
@@ -197,7 +190,7 @@ class Mailbox:
         self._fail(ClientClosed(CLOSED))
         for ticket in [*self._held]:
             self._revoke(ticket)
-        for ticket in [*self._contenders]:
+        for ticket in [*self.contenders]:
             self.give_up(ticket)
 
     # --- news, in any thread ------------------------------------------------------------------------------------------
@@ -210,7 +203,7 @@ class Mailbox:
             return
         if not self._listens:
             return
-        in_touch = self.trust.renew(news.trust)
+        in_touch = self.lease.renew(news.trust)
         missed = news.state is not None
         home = news.home if in_touch or missed else ""  # without it, the answer comes at once
         with contextlib.suppress(ClientClosed):  # then the client has failed this mailbox
@@ -240,7 +233,7 @@ class Mailbox:
         if answer is None:
             self._lose(ticket)
             return
-        found = self._contenders.get(ticket)
+        found = self.contenders.get(ticket)
         if found is not None and (contender := found()) is not None:
             contender.deliver(answer)
 
@@ -255,8 +248,7 @@ class Mailbox:
             waiting = [contender.arrival for contender in self._all_contenders()]
         for arrival in (self.started, *waiting):
             if arrival is not None:
-                with contextlib.suppress(InvalidStateError):
-                    arrival.set_exception(own(error))
+                arrival.offer(own(error))
 
     def _catch_up(self) -> None:
         """Ask what became of the tickets, because news was missed. This waits for the group."""
@@ -275,10 +267,9 @@ class Mailbox:
             elif ticket not in waiting:
                 self._lose(ticket)
             elif (arrival := waiting[ticket]) is not None:  # else its command may still be on its way
-                with contextlib.suppress(InvalidStateError):
-                    arrival.set_exception(LockLost("the group does not know this request: make it again"))
+                arrival.offer(LockLost("the group does not know this request: make it again"))
         if answers is not None:
-            self.trust.resume()
+            self.lease.resume()
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
@@ -288,16 +279,20 @@ class Mailbox:
         timeout_s = self._timeout_s if method == "finish" else min(self._timeout_s, ANSWER_SECONDS)
         try:
             result = self._client.command_soon(encode_call(method, (ticket, *args), {}), timeout_s)
-            self._told.append((method, (ticket, *args), result))
+            self._posted.append((method, (ticket, *args), result))
         except ClientClosed:
-            _owed.setdefault(self.coordinator.name, []).append((method, (ticket, *args)))
+            _unsent.setdefault(self.coordinator.name, []).append((method, (ticket, *args)))
         with contextlib.suppress(IndexError):  # another thread may see them off, too
-            if self._told[0][2].done():
+            if self._posted[0][2].done():
                 self._resend_failed()
 
     def give_up(self, ticket: str) -> None:
         """Leave the line. What the ticket was given meanwhile goes back as if nobody had had it."""
         self.post("put_back" if "put_back" in self.coordinator._group.commands else "leave", ticket)
+
+    def release_later(self, ticket: str) -> None:
+        """Give back what a ticket has. The garbage collector may call this at any moment."""
+        defer(partial(self.post, "leave", ticket))
 
     def silence(self, seconds: float) -> CommandTimeout:
         """Return the error for a request that the group has not answered in time."""
@@ -306,66 +301,50 @@ class Mailbox:
 
     def _resend_failed(self) -> None:
         """Forget which commands have arrived, and send those again of which that is not known."""
-        again = _owed.pop(self.coordinator.name, []) if self._listens else []
+        again = _unsent.pop(self.coordinator.name, []) if self._listens else []
         with self.lock:
-            while self._told and self._told[0][2].done():
-                method, args, result = self._told.popleft()
+            while self._posted and self._posted[0][2].done():
+                method, args, result = self._posted.popleft()
                 if result.failed:
                     again.append((method, args))
         for method, args in again:
             self.post(method, *args)
-
-    def let_go(self, ticket: str) -> None:
-        """Forget what the process has under a ticket: it ends, and need not be told of a loss."""
-        self._held.pop(ticket, None)
 
     def settled(self, group: Handle) -> Steps[bool]:
         """Wait until the group has done what `post` has sent: what is read after this shows its effect.
 
         Return whether that has taken time.
         """
-        if all(result.done() for _, _, result in [*self._told][-1:]):
+        if all(result.done() for _, _, result in [*self._posted][-1:]):
             return False
         yield Calling(group.withdraw, f"{self._topic[1:]}#0")  # nothing; but commands are done in order
         return True
 
 
-class _Helper:
-    """A thread for what must not be done in the thread that brings the news, nor by the garbage collector."""
+def defer(work: Callable[[], None], delay: float = 0.0) -> None:
+    """Have another thread do what neither the thread that brings the news nor the garbage collector may do.
 
-    def __init__(self) -> None:
-        self._work: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        self._lock = threading.Lock()
-        self._started = False
+    It is done in order, so ``delay`` must be short: what comes later waits for it.
+    """
+    _deferred.put((time.monotonic() + delay, work))
 
-    def run(self, work: Callable[[], None]) -> None:
-        self._work.put(work)
 
-    def start(self) -> None:
-        with self._lock:
-            if not self._started:
-                threading.Thread(target=self._run, name="rayraft-helper", daemon=True).start()
-                self._started = True
-
-    def _run(self) -> None:
+@cache
+def _start_helper() -> None:
+    def run() -> None:
         while True:
-            work = self._work.get()
+            due, work = _deferred.get()
+            time.sleep(max(0.0, due - time.monotonic()))
             with contextlib.suppress(Exception):  # the group or Ray is away, which the program notices by itself
                 work()
 
-
-_helper = _Helper()
+    threading.Thread(target=run, name="rayraft-helper", daemon=True).start()
 
 
 def give_back_all() -> None:
     """Leave every line and give back everything, because this process ends, and nobody else would know that."""
     for mailbox in [*_mailboxes]:
         mailbox.release_all()
-
-
-def release_later(mailbox: Mailbox, ticket: str) -> None:
-    """Give back what a ticket has. The garbage collector may call this at any moment."""
-    _helper.run(lambda: mailbox.post("leave", ticket))
 
 
 def check_handle(found: Handle) -> Handle:
@@ -389,11 +368,11 @@ def request(
     name: str,
     timeout_s: float | None,
     *args: Any,
-    make: Callable[[str, Any], Any] = lambda ticket, answer: (ticket, answer),
+    make: Callable[[str, Any], Any] = lambda ticket, answer: answer,
     is_final: bool = False,
     **kwargs: Any,
 ) -> Steps[Any]:
-    """Send a command that may have to wait in line. Return what ``make`` makes of its ticket and the answer.
+    """Send a command that may have to wait in line. Return the answer, or what ``make`` makes of ticket and answer.
 
     ``command`` gets ``name``, a new ticket, ``args`` and ``kwargs``, and returns None if the ticket waits. Who gives up
     in any way leaves the line, and gives back what came too late. After ``timeout_s`` the result is None, or the error
@@ -412,7 +391,7 @@ def request(
     try:
         answer = yield Calling(getattr(group, command), name, contender.ticket, *args, **kwargs)
         if answer is None:
-            arrival = mailbox.arrival(contender)
+            arrival = contender.wait_in_line()
             try:
                 answer = yield arrival.within(limits.seconds_left)
             except TimeoutError:

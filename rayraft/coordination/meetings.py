@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from threading import BrokenBarrierError
-from typing import Any
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import Calling, Steps, both
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.structure import Structure, seconds
 from rayraft.errors import BadCall
+from rayraft.machine.coordination.barriers import BROKEN
 
 
 class Barrier(Structure):
@@ -38,14 +38,14 @@ class Barrier(Structure):
 
         Raises `threading.BrokenBarrierError` if they do not come within ``timeout`` seconds, or one of them ends.
         """
-        found = yield from request(
+        rank: int | None = yield from request(
             self._coordinator, "meet", self._place, seconds(timeout), self.parties, is_final=True
         )
-        if found is None:
+        if rank is None:
             raise BrokenBarrierError(f"{self}: {self.parties} did not come within {timeout} s. Can all run at once?")
-        if found[1] < 0:
+        if rank == BROKEN:
             raise BrokenBarrierError(f"{self}: one of those who waited has ended or given up")
-        return found[1]  # type: ignore[no-any-return]
+        return rank
 
     @both
     def n_waiting(self) -> Steps[int]:
@@ -87,8 +87,7 @@ class Latch(Structure):
     @both
     def left(self) -> Steps[int]:
         """Return what is left of the count."""
-        found: dict[str, Any] = yield from self._summary()
-        return found.get("left", self._count)  # type: ignore[no-any-return]
+        return (yield from self._summary()).get("left", self._count)  # type: ignore[no-any-return]
 
     @both
     def forget(self) -> Steps[bool]:

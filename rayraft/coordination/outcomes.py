@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from rayraft.client.handle import Handle
-from rayraft.coordination.tasks import SHOWN
 from rayraft.errors import BadCall, CommandFailed, Unreadable
 from rayraft.machine.arguments import pickled
 from rayraft.machine.code.border import loads_result
+from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.storage.files import make_directory, write_file
 
 OVERHEAD: Final = 4096  # bytes of a command beside what a step has returned
@@ -141,4 +141,4 @@ def rebuild_error(cls: type[BaseException], args: tuple[Any, ...], attributes: d
 def traceback_of(error: BaseException) -> str:
     """Return the end of the traceback, without the calls that only lead to the user's code: they would fill it."""
     parts = traceback.format_exception(error)
-    return "".join(part for part in parts if not part.startswith(_PLUMBING))[-SHOWN:]
+    return "".join(part for part in parts if not part.startswith(_PLUMBING))[-MAX_ERROR:]

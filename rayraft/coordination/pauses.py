@@ -10,11 +10,11 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any
 
-from rayraft.client.waiting import Both, Steps
-from rayraft.coordination.journal import FREE_SLOT, Branch, Either, Stop, TakenRun
+from rayraft.client.waiting import Both, Either, Steps
+from rayraft.coordination.journal import FREE_SLOT, Branch, Stop, TakenRun
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.outcomes import pack_error
-from rayraft.coordination.steps import place_of
+from rayraft.coordination.steps import scope_of
 from rayraft.errors import BadCall, CommandTimeout, LockLost
 from rayraft.machine.arguments import pickled
 from rayraft.machine.coordination.runs import RUNS
@@ -54,7 +54,7 @@ def seconds_until(when: float | timedelta | datetime) -> float:
     return when.total_seconds() if isinstance(when, timedelta) else when
 
 
-def _put_down(run: TakenRun, until: float | None, *, listens: bool) -> Stop:
+def _suspend(run: TakenRun, until: float | None, *, listens: bool) -> Stop:
     """Return what to raise so that the run costs nothing until then."""
 
     def then() -> Steps[None]:
@@ -90,7 +90,7 @@ def sleep(
     """
     span, minutes, hours, days = (_checked("sleep", each) for each in (seconds_until(seconds), minutes, hours, days))
     span = _checked("sleep", span + 60 * (minutes + 60 * (hours + 24 * days)))
-    branch = place_of("sleep")
+    branch = scope_of("sleep")
     if not isinstance(branch, Branch):
         yield Either(lambda: time.sleep(span), lambda: asyncio.sleep(span))
         return
@@ -99,7 +99,7 @@ def sleep(
     while (left := until - time.time()) > 0:
         if left > _patience(run):
             if _only_waits(run):
-                raise _put_down(run, until, listens=False)
+                raise _suspend(run, until, listens=False)
             FREE_SLOT.get()()
         yield run.rest(min(left, _patience(run)))
         run.check()
@@ -111,7 +111,7 @@ def receive(timeout: float | None = None) -> Steps[Any]:
 
     This costs as little as `sleep` does, and is for the function of the run, not for its steps.
     """
-    branch = place_of("receive")
+    branch = scope_of("receive")
     if not isinstance(branch, Branch):
         raise BadCall("rayraft.receive() is for the function of a rayraft.Flow, outside of its steps")
     run = branch.run
@@ -125,15 +125,15 @@ def receive(timeout: float | None = None) -> Steps[Any]:
             found = yield from request(run.coordinator, "read_in_run", RUNS, limit, *about, is_final=True)
         except (LockLost, CommandTimeout):  # the answer was missed, and is there when it is asked for again
             continue
-        if found is not None and found[1]:
+        if found:
             claim.branch.is_new = True
-            return claim.unpack(found[1][0])
-        if found is not None:  # the run is somebody else's, or was cancelled
+            return claim.unpack(found[0])
+        if found is False:  # the run is somebody else's, or was cancelled
             run.lose()
         run.check()
         if until is None or time.time() < until:
             if _only_waits(run):
-                raise _put_down(run, until, listens=True)
+                raise _suspend(run, until, listens=True)
             FREE_SLOT.get()()
             patience = min(2 * patience + PATIENCE, LOOK_SECONDS)
             continue

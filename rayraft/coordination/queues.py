@@ -9,7 +9,7 @@ from typing import Any
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import Steps, both
-from rayraft.coordination.mailbox import Mailbox, request
+from rayraft.coordination.mailbox import request
 from rayraft.coordination.structure import check_delay, seconds
 from rayraft.coordination.tasks import Task, Tasks
 from rayraft.errors import BadCall, RayraftError
@@ -32,17 +32,9 @@ class Job(Task):
     __slots__ = ("id", "value")
 
     def __init__(
-        self,
-        source: Queue,
-        mailbox: Mailbox,
-        ticket: str,
-        ttl: float | None,
-        asked: float,
-        value: Any,
-        attempt: int,
-        id: str | int | None = None,
+        self, source: Queue, ticket: str, asked: float, value: Any, attempt: int, id: str | int | None = None
     ) -> None:
-        super().__init__(source, mailbox, ticket, ttl, asked, attempt)
+        super().__init__(source, ticket, asked, attempt)
         self.value = value
         self.id = id
 
@@ -66,7 +58,7 @@ class Queue(Tasks[Job]):
     ``async for``, and ``await jobs.take.remote()``.
     """
 
-    kind, command = "queue", "take"
+    kind, command, _task = "queue", "take", Job
 
     def __init__(
         self,
@@ -132,20 +124,18 @@ class Queue(Tasks[Job]):
         more: tuple[Any, ...] = ()
         if ids is not None or delay:
             self._need("ids and delays")
-            _check(items, ids, delay)
+            _check_ids(items, ids)
+            check_delay(delay)
             more = ids or (), delay
-        found = yield from request(
+        answer = yield from request(
             self._coordinator, "put", self._place, limit, items, limit != 0, max(0, self.maxsize), *more, is_final=True
         )
-        if found is None or not found[1]:
+        if not answer:
             raise queue.Full
-        return len(items) if not ids else found[1][0]
+        return answer[0] if ids else len(items)
 
     def put_nowait(self, item: Any) -> None:
         self.put(item, block=False)
-
-    def _made(self, ticket: str, asked: float, found: list[Any]) -> Job:
-        return Job(self, Mailbox.of(self._coordinator), ticket, self._ttl, asked, *found)
 
     def _arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return wait, True, self._ttl, [*finished], *((self._attempts or 0,) if self.knows_failures else ())
@@ -184,11 +174,6 @@ class Queue(Tasks[Job]):
         """Return how many jobs were taken and are not done."""
         return (yield from self._summary()).get("taken", 0)  # type: ignore[no-any-return]
 
-    @both
-    def workers(self) -> Steps[list[str]]:
-        """Return the processes that have taken a job and are not done."""
-        return list((yield from self._summary()).get("workers", ()))
-
     def empty(self) -> bool:
         return not self.qsize()
 
@@ -199,9 +184,8 @@ class Queue(Tasks[Job]):
         raise BadCall("with rayraft.Queue each job says that it is done: `with jobs.take() as job:`, or job.done()")
 
 
-def _check(items: list[Any], ids: list[str] | None, delay: float) -> None:
+def _check_ids(items: list[Any], ids: list[str] | None) -> None:
     if ids is not None and not (len(ids) == len(items) and all(isinstance(each, str) and each for each in ids)):
         raise BadCall(
             f"each job needs an id, which is a text that is not empty: {len(items)} jobs, and ids {ids!r:.200}"
         )
-    check_delay(delay)

@@ -13,38 +13,28 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
-from rayraft.client.waiting import Arrival, Steps, wait_async
+from rayraft.client.uptime import uptime
+from rayraft.client.waiting import Arrival, Either, Steps, in_thread, task_or_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.held import now
-from rayraft.coordination.journal import (
-    PLACE,
-    Branch,
-    Claim,
-    Either,
-    TakenRun,
-    ThisStep,
-    in_thread,
-    settle,
-    who,
-)
+from rayraft.coordination.journal import SCOPE, Branch, Claim, TakenRun, ThisStep
 from rayraft.coordination.outcomes import fitting, pack, pack_error, unpack
 from rayraft.errors import BadCall, FlowStopped
-from rayraft.machine.coordination.retries import AT_ONCE, FIRST_REST, LONGEST_REST
+from rayraft.machine.coordination.retries import backoff
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 Directory = str | os.PathLike[str] | None
 DEATHS: Final = 3  # of the process of a step, after which that counts as its error
-LONG_SECONDS, MOST_TOLD = 1.0, 10  # of a step that others are told of, and of how many
+LONG_SECONDS, MAX_REPORTED = 1.0, 10  # of a step that others are told of, and of how many
 NOT_OURS: Final = {"max_retries", "retry_exceptions", "num_returns"}
 
 
 # --- to call a function -----------------------------------------------------------------------------------------------
 
 
-def call_here(function: Callable[..., Any], args: Any, kwargs: Any, place: Branch | ThisStep) -> Any:
+def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branch | ThisStep) -> Any:
     """Call a function in this thread, also a coroutine function, as a run or as a step. Return its result."""
-    before = PLACE.set(place)
+    before = SCOPE.set(scope)
     try:
         found = function(*args, **kwargs)
         if not inspect.isawaitable(found):
@@ -53,23 +43,23 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, place: Branc
             return asyncio.run(_goes_on(found))
         return in_thread(lambda: asyncio.run(_goes_on(found))).within(None).result()  # as in a cell of a notebook
     finally:
-        PLACE.reset(before)
+        SCOPE.reset(before)
 
 
 async def _goes_on(found: Awaitable[Any]) -> Any:
-    """Await what a function has returned, in the place of the thread that has called it."""
-    if isinstance(place := PLACE.get(), Branch):
-        place.owner = who()
+    """Await what a function has returned, on behalf of the thread that has called it."""
+    if isinstance(scope := SCOPE.get(), Branch):
+        scope.owner = task_or_thread()
     return await found
 
 
-async def _call_later(function: Callable[..., Any], args: Any, kwargs: Any, place: ThisStep) -> Any:
+async def _call_later(function: Callable[..., Any], args: Any, kwargs: Any, scope: ThisStep) -> Any:
     """Await a coroutine function in this task."""
-    before = PLACE.set(place)
+    before = SCOPE.set(scope)
     try:
         return await function(*args, **kwargs)
     finally:
-        PLACE.reset(before)
+        SCOPE.reset(before)
 
 
 async def launch_here(step: StepFunction[Any, Any], args: Any, kwargs: Any, this: ThisStep) -> bytes:
@@ -95,14 +85,14 @@ class Workshop:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._process = 0
-        self._tells = False
+        self._reports = False
 
     @contextmanager
-    def at(self, run: TakenRun) -> Generator[None]:
+    def running(self, run: TakenRun) -> Generator[None]:
         """Note that the function of a run runs here while the context is open."""
         with self._lock:
             self.runs.add(run)
-            begins, self._tells = not self._tells, True
+            begins, self._reports = not self._reports, True
         if begins:
             self.begin(self._report_long_steps())
         try:
@@ -115,14 +105,15 @@ class Workshop:
         while True:
             await asyncio.sleep(LONG_SECONDS)
             with self._lock:
-                self._tells = bool(self.runs)
+                self._reports = bool(self.runs)
                 runs = [*self.runs]
             if not runs:
                 return
             for run in runs:
-                long = [key for key, (_, since) in [*run.doing.items()] if now() - since >= LONG_SECONDS][:MOST_TOLD]
-                if long != run.told:
-                    run.told = long
+                long = [key for key, (_, since) in [*run.doing.items()] if uptime() - since >= LONG_SECONDS]
+                del long[MAX_REPORTED:]
+                if long != run.reported:
+                    run.reported = long
                     with suppress(Exception):  # the group is away
                         await run.coordinator.note_steps.remote(run.ticket, [run.doing[key][0] for key in long])
 
@@ -231,13 +222,15 @@ class StepFunction(Generic[Arguments, Value]):
         if isinstance(claim, Claim):
             claim.branch.run.unasked[found] = None
             if claim.done is not None:
-                settle(found.arrival, claim.outcome)
+                found.arrival.compute(claim.outcome)
                 return found
         run = claim.branch.run if isinstance(claim, Claim) else None
-        step = self if run is not None or self.spill_dir is None else self._without_files()
+        step = self
+        if run is None and self.spill_dir is not None:  # the result is not kept, so nobody would remove its file
+            step = StepFunction(self.function, self.retries, None, self.resources)
 
         async def work() -> tuple[Any, BaseException | None]:
-            PLACE.set(None)
+            SCOPE.set(None)
             steps = step._steps(claim, args, kwargs, lambda *about: workshop.launch(step, *about), packed=True)
             try:
                 return await wait_async(steps), None
@@ -256,16 +249,12 @@ class StepFunction(Generic[Arguments, Value]):
         task.add_done_callback(end)
         return found
 
-    def _without_files(self) -> StepFunction[Arguments, Value]:
-        """Return the step for where its result is not kept, so that nobody would remove a file."""
-        return StepFunction(self.function, self.retries, None, self.resources)
-
     def _claim(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Claim | ThisStep:
-        place = place_of(self.name)
-        if isinstance(place, ThisStep):
-            return place
+        scope = scope_of(self.name)
+        if isinstance(scope, ThisStep):
+            return scope
         named = {name: _shown(each) for name, each in kwargs.items()}
-        return place.run.claim(self.name, tuple([_shown(each) for each in args]), named)
+        return scope.run.claim(self.name, tuple([_shown(each) for each in args]), named)
 
     def _steps(
         self, claim: Claim | ThisStep, args: Any, kwargs: Any, begin: Callable[..., Any], packed: bool = False
@@ -283,7 +272,7 @@ class StepFunction(Generic[Arguments, Value]):
                 run.check()
                 this = ThisStep(run.name, claim.call, claim.begun + failures + deaths, run.fence)
                 try:
-                    with run.at(claim):
+                    with run.under_way(claim):
                         found = yield begin(args, kwargs, this)
                     data = found if packed else pack(claim.call, found, self.spill_dir)
                     fitting(run.coordinator, f"what {claim.call} has returned", data)
@@ -295,22 +284,22 @@ class StepFunction(Generic[Arguments, Value]):
                         run.raised(error, claim)
                         yield from run.store(claim, False, pack_error(error))
                         raise
-                if (more := failures + deaths - AT_ONCE) > 0:
-                    yield run.rest(min(LONGEST_REST, FIRST_REST * 2 ** min(more - 1, 30)))
+                if rest := backoff(failures + deaths):
+                    yield run.rest(rest)
             yield from run.store(claim, True, data)
             return claim.unpack(data) if packed else found
 
 
-def place_of(name: str) -> Branch | ThisStep:
+def scope_of(name: str) -> Branch | ThisStep:
     """Return where a step is called: in the function of a run, or in another step, which it is a part of."""
-    place = PLACE.get()
-    if place is None and workshop.runs:
+    scope = SCOPE.get()
+    if scope is None and workshop.runs:
         raise BadCall(
             f"this thread does not know to which run its call of {name}() belongs: use {name}.remote(...), which runs "
             "beside the function, asyncio.to_thread, or contextvars.copy_context().run in the new thread. "
             f"{name}.function(...) calls the plain function"
         )
-    return place or ThisStep("", name, 1, "flow:0")
+    return scope or ThisStep("", name, 1, "flow:0")
 
 
 def _shown(argument: Any) -> Any:
@@ -324,7 +313,7 @@ def _shown(argument: Any) -> Any:
 
 
 class _Earlier:
-    """An argument that is the result of another step. It counts by that step's place: words may hold addresses."""
+    """An argument that is the result of another step. It counts by that step's key: words may hold addresses."""
 
     def __init__(self, claim: Claim | ThisStep) -> None:
         self._call, self._key = claim.call, claim.key if isinstance(claim, Claim) else ""
@@ -410,7 +399,7 @@ def this_step() -> ThisStep:
     The ``attempt`` is above 1 if the step may have been begun before: it has failed, or its process has died. With
     ``ledger.options(fence=rayraft.this_step())`` other objects refuse a worker that was taken for dead.
     """
-    place = PLACE.get()
-    if not isinstance(place, ThisStep):
+    scope = SCOPE.get()
+    if not isinstance(scope, ThisStep):
         raise BadCall("rayraft.this_step() is for functions marked with @rayraft.step, while they run")
-    return place
+    return scope

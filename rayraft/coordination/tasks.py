@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import threading
-import time
 import traceback
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
-from types import TracebackType
+from functools import cache, partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from rayraft.client.handle import Handle
+from rayraft.client.uptime import uptime
 from rayraft.client.waiting import Calling, Steps, both, wait, wait_async
-from rayraft.coordination.held import Holding, now
-from rayraft.coordination.mailbox import Mailbox, request
+from rayraft.coordination.held import Holding
+from rayraft.coordination.mailbox import Mailbox, defer, request
 from rayraft.coordination.structure import Structure, check_ttl, earlier
 from rayraft.errors import BadCall, LockLost, RayraftError
+from rayraft.machine.coordination.retries import MAX_ERROR
 
 SOON: Final = 0.02  # seconds; who asks for the next task within this time goes on without a rest
-SHOWN: Final = 2_000  # characters of an error that are kept: the last ones
+_prefetching: set[Tasks[Any]] = set()  # for whose prefetched tasks a call of `Tasks._expire` is to come
 
 
 class Failure(NamedTuple):
@@ -44,10 +44,8 @@ class Task(Holding):
 
     __slots__ = ("_source", "attempt")
 
-    def __init__(
-        self, source: Tasks[Any], mailbox: Mailbox, ticket: str, ttl: float | None, asked: float, attempt: int
-    ) -> None:
-        super().__init__(mailbox, ticket, ttl, asked)
+    def __init__(self, source: Tasks[Any], ticket: str, asked: float, attempt: int) -> None:
+        super().__init__(Mailbox.of(source._coordinator), ticket, source._ttl, asked)
         self._source = source
         self.attempt = attempt
 
@@ -67,7 +65,7 @@ class Task(Holding):
     def _fail(self, error: BaseException) -> None:
         """Give the task back. If its work has failed, say so; Ctrl-C and the like are no fault of the task."""
         if isinstance(error, Exception) and self._source.knows_failures:
-            self._end("fail", "".join(traceback.format_exception(type(error), error, error.__traceback__))[-SHOWN:])
+            self._end("fail", "".join(traceback.format_exception(error))[-MAX_ERROR:])
         else:
             self._end("leave")
 
@@ -77,17 +75,13 @@ class Task(Holding):
             self.ended = True
             yield from self._source.finish_and_go_on(self.ticket)
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is not None:
             self._fail(error)
         else:
             wait(self.finish_steps())
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is not None:
             self._fail(error)
         else:
@@ -103,11 +97,12 @@ class Tasks(Structure, Generic[OneTask]):
     A worker that takes one task after the other needs one request for each: that which ends a task brings the next one,
     as long as the worker has asked for it at once before.
 
-    1. A task that was brought along waits here for `SOON` seconds at most. Then it goes back as if nobody had taken it.
+    1. A prefetched task waits here for `SOON` seconds at most. Then it goes back as if nobody had taken it.
     2. Nor does it wait while this process looks at the tasks, or leaves its loop.
     """
 
     command = ""  # that takes a task
+    _task: type[OneTask]
 
     def __init__(self, coordinator: Handle, name: str, ttl: float | None, attempts: int | None) -> None:
         super().__init__(coordinator, name)
@@ -115,23 +110,25 @@ class Tasks(Structure, Generic[OneTask]):
             raise BadCall(f"attempts is a number from 1 on, or None for no limit, not {attempts!r}")
         self._ttl = check_ttl(ttl)
         self._attempts = attempts
-        self._forget_here()
+        self._reset_prefetching()
 
-    def _forget_here(self) -> None:
-        self._brought: deque[tuple[float, OneTask]] = deque()  # since when, and what
+    def _reset_prefetching(self) -> None:
+        self._prefetched: deque[tuple[float, OneTask]] = deque()  # since when, and what
         self._ended_at = 0.0  # when the last task ended
         self._goes_on = False  # whether somebody asked at once for the next one then
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name not in ("_brought", "_ended_at", "_goes_on")}
+        return {
+            name: value for name, value in vars(self).items() if name not in ("_prefetched", "_ended_at", "_goes_on")
+        }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update({"_attempts": None, **state})
-        self._forget_here()
+        self._reset_prefetching()
 
-    def _made(self, ticket: str, asked: float, found: list[Any]) -> OneTask:
-        """Return the task that the coordinator has given to a ticket."""
-        raise NotImplementedError
+    def _make(self, asked: float, ticket: str, answer: Any) -> OneTask | None:
+        """Return the task that the coordinator has given to a ticket, if any."""
+        return self._task(self, ticket, asked, *answer) if answer else None
 
     def _arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         """Return what `command` gets behind the name and the ticket. ``finished`` are the tickets of tasks that end."""
@@ -141,34 +138,34 @@ class Tasks(Structure, Generic[OneTask]):
 
     def _next(self, limit: float | None) -> Steps[OneTask | None]:
         """Return a task, or None if there is none within ``limit`` seconds, or none any more."""
-        since = now()
+        since = uptime()
         self._goes_on = since - self._ended_at < SOON
-        while self._brought:
+        while self._prefetched:
             with contextlib.suppress(IndexError, LockLost):  # another thread was faster, or its time is over
-                since, task = self._brought.popleft()
+                since, task = self._prefetched.popleft()
                 yield from task.catch_up(since)
                 return task
-        found = yield from request(self._coordinator, self.command, self._place, limit, *self._arguments(limit != 0))
-        if found is None or not found[1]:
-            return None
-        task = self._made(found[0], since, found[1])
-        yield from task.catch_up(since)
-        return task
+        arguments, make = self._arguments(limit != 0), partial(self._make, since)
+        found: OneTask | None = yield from request(
+            self._coordinator, self.command, self._place, limit, *arguments, make=make
+        )
+        if found is not None:
+            yield from found.catch_up(since)
+        return found
 
-    @both
     def _next_in_a_loop(self) -> Steps[OneTask | None]:
-        return (yield from self._next(None))
+        return self._next(None)
 
     def __iter__(self) -> Iterator[OneTask]:
         try:
-            while (task := self._next_in_a_loop()) is not None:
+            while (task := wait(self._next_in_a_loop())) is not None:
                 yield task
         finally:
             self.give_back_brought()
 
     async def __aiter__(self) -> AsyncIterator[OneTask]:
         try:
-            while (task := await self._next_in_a_loop.remote()) is not None:
+            while (task := await wait_async(self._next_in_a_loop())) is not None:
                 yield task
         finally:
             self.give_back_brought()
@@ -184,27 +181,26 @@ class Tasks(Structure, Generic[OneTask]):
         except BaseException:
             self._finish_later(mailbox, ticket)
             raise
-        self._ended_at = now()
+        self._ended_at = uptime()
         return done
 
     def finish_and_go_on(self, ticket: str) -> Steps[None]:
-        """Do the same, and bring the next task along if somebody will probably ask for it at once."""
+        """Do the same, and prefetch the next task if somebody will probably ask for it at once."""
         if not (self._goes_on and self.knows_failures):
             yield from self.finish(ticket)
             return
-        mailbox, asked = Mailbox.of(self._coordinator), now()
+        mailbox, asked = Mailbox.of(self._coordinator), uptime()
         mailbox.let_go(ticket)
+        arguments, make = self._arguments(False, ticket), partial(self._make, asked)
         try:
-            found = yield from request(
-                self._coordinator, self.command, self._place, None, *self._arguments(False, ticket)
-            )
+            task = yield from request(self._coordinator, self.command, self._place, None, *arguments, make=make)
         except BaseException:
             self._finish_later(mailbox, ticket)
             raise
-        if found is not None and found[1]:
-            self._brought.append((asked, self._made(found[0], asked, found[1])))
-            _prefetch_expiry.watch(self)
-        self._ended_at = now()
+        if task is not None:
+            self._prefetched.append((asked, task))
+            self._order_expiry()
+        self._ended_at = uptime()
 
     @staticmethod
     def _finish_later(mailbox: Mailbox, ticket: str) -> None:
@@ -212,19 +208,37 @@ class Tasks(Structure, Generic[OneTask]):
         with contextlib.suppress(RayraftError):  # there is another one to raise
             mailbox.post("finish", ticket)
 
-    # --- what was brought along ---------------------------------------------------------------------------------------
+    # --- prefetched tasks ---------------------------------------------------------------------------------------------
+
+    def _order_expiry(self) -> None:
+        if self not in _prefetching:
+            _prefetching.add(self)
+            _give_back_at_exit()
+            defer(self._expire, SOON)
+
+    def _expire(self) -> None:
+        """Give back what was prefetched for workers who rest now."""
+        self.give_back_brought(SOON)
+        _prefetching.discard(self)  # first: who prefetches from now on orders the next call
+        if self._prefetched:
+            self._order_expiry()
 
     def give_back_brought(self, but_newest: float = 0.0) -> None:
         """Give back what nobody has asked for, unless that has waited for less than ``but_newest`` seconds."""
-        latest = now() - but_newest
+        latest = uptime() - but_newest
         with contextlib.suppress(IndexError, RayraftError):
-            while self._brought[0][0] <= latest:
-                _, task = self._brought.popleft()
+            while self._prefetched[0][0] <= latest:
+                _, task = self._prefetched.popleft()
                 task._end("put_back")
 
     def _summary(self) -> Steps[dict[str, Any]]:
         self.give_back_brought()
         return (yield from super()._summary())
+
+    @both
+    def workers(self) -> Steps[list[str]]:
+        """Return the processes that have taken a job or a part and are not done."""
+        return list((yield from self._summary()).get("workers", ()))
 
     # --- what has failed ----------------------------------------------------------------------------------------------
 
@@ -262,44 +276,11 @@ class Tasks(Structure, Generic[OneTask]):
         return (yield Calling(self._coordinator.drop, self._place, ids))  # type: ignore[no-any-return]
 
 
-class _PrefetchExpiry:
-    """Gives back the tasks that were brought along for workers who rest now."""
+@cache
+def _give_back_at_exit() -> None:
+    """Have prefetched tasks go back when the process ends. Ordered this late, it comes before the clients close."""
 
-    def __init__(self) -> None:
-        self._watched: set[Tasks[Any]] = set()
-        self._news = threading.Event()
-        self._lock = threading.Lock()
-        self._started = False
-
-    def watch(self, tasks: Tasks[Any]) -> None:
-        self._watched.add(tasks)
-        if not self._news.is_set():
-            self._news.set()
-            self._start()
-
-    def _start(self) -> None:
-        with self._lock:
-            if not self._started:
-                atexit.register(self._end)
-                threading.Thread(target=self._run, name="rayraft-keeper", daemon=True).start()
-                self._started = True
-
-    def _run(self) -> None:
-        while True:
-            self._news.wait()
-            self._news.clear()
-            while self._watched:
-                time.sleep(SOON)
-                for tasks in [*self._watched]:
-                    tasks.give_back_brought(SOON)
-                    if not tasks._brought:
-                        self._watched.discard(tasks)
-                        if tasks._brought:  # since just now
-                            self._watched.add(tasks)
-
-    def _end(self) -> None:
-        for tasks in [*self._watched]:
+    @atexit.register
+    def give_back() -> None:
+        for tasks in [*_prefetching]:
             tasks.give_back_brought()
-
-
-_prefetch_expiry = _PrefetchExpiry()

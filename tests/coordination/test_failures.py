@@ -39,7 +39,9 @@ def work_off(group: Solo, tasks: Tasks[Any], bad: set[Any], rests: float = 0.0, 
                 if name_of(task) in bad:
                     raise OSError(f"{name_of(task)} is cut short")
         except OSError:
-            group.pass_time(rests)
+            if rests and task.attempt < ENOUGH:
+                tasks.failed()  # waits until the failure is stored, which is when its rest begins
+                group.pass_time(rests)
     return begun
 
 
@@ -148,6 +150,15 @@ def test_a_loop_says_what_it_leaves(group: Solo, processes: Processes, caplog: p
     assert "'align' ends without 'bad'" in caplog.text
     assert "retry()" in caplog.text
     assert work.counts() == {"todo": 0, "doing": 0, "done": 1, "failed": 1}
+
+
+def test_what_has_failed_on_another_list_is_not_counted(processes: Processes) -> None:
+    _, ann = processes.new()
+    north = rayraft.Progress(ann, "align", items=["bad"], attempts=1)
+    with pytest.raises(OSError, match="cut short"), north.take():  # type: ignore[union-attr]
+        raise OSError("it is cut short")
+    assert north.counts() == {"todo": 0, "doing": 0, "done": 0, "failed": 1}
+    assert rayraft.Progress(ann, "align", items=["a"]).counts() == {"todo": 1, "doing": 0, "done": 0}
 
 
 def test_a_job_with_an_id_is_put_once(group: Solo, processes: Processes) -> None:

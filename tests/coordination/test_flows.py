@@ -20,7 +20,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination import flow, pauses, steps
 from rayraft.coordination.flow import Flow
-from rayraft.coordination.journal import FREE_SLOT, PLACE, Branch
+from rayraft.coordination.journal import FREE_SLOT, SCOPE, Branch
 from rayraft.coordination.pauses import receive, sleep
 from rayraft.coordination.steps import launch_here, step, this_step, wait, workshop
 from rayraft.errors import BadCall, BadConfiguration, FlowStopped
@@ -174,14 +174,14 @@ def test_who_was_taken_for_dead_keeps_nothing(group: Solo, processes: Processes)
 
 
 def test_what_was_done_while_the_group_was_away_is_kept(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.coordination.trust.NEWS_SECONDS", 0.01)
+    monkeypatch.setattr("rayraft.coordination.lease.NEWS_SECONDS", 0.01)
     _, coord = processes.new()
 
     @step
     def work() -> str:
-        trust = coord._access.mailbox.trust
-        trust.until = 0.0  # for all that it knows, somebody else may have the run
-        threading.Timer(0.1, lambda: (trust.renew(None), trust.resume())).start()
+        lease = coord._access.mailbox.lease
+        lease.until = 0.0  # for all that it knows, somebody else may have the run
+        threading.Timer(0.1, lambda: (lease.renew(None), lease.resume())).start()
         return do.function("work")  # type: ignore[no-any-return]
 
     assert Flow(coord, "main", lambda: log.do("") + work() + do("!")).result() == "work!"
@@ -194,12 +194,12 @@ def test_a_rest_costs_nothing_while_the_group_is_away(processes: Processes, monk
     _, coord = processes.new()
 
     def main() -> None:
-        trust, place = coord._access.mailbox.trust, PLACE.get()
-        assert isinstance(place, Branch)
-        trust.until = 0.0
-        place.run.rest(0.05).result()
-        trust.renew(None)
-        trust.resume()
+        lease, scope = coord._access.mailbox.lease, SCOPE.get()
+        assert isinstance(scope, Branch)
+        lease.until = 0.0
+        scope.run.rest(0.05).result()
+        lease.renew(None)
+        lease.resume()
 
     Flow(coord, "main", main).result()
     assert len(looks) == 1

@@ -333,7 +333,7 @@ def test_a_lock_that_cannot_be_renewed_in_time_is_given_back(group: Solo, monkey
     had = rayraft.Lock(bob, "nightly", ttl=60).acquire()
     waiting = Thread(rayraft.Lock(ann, "nightly", ttl=60).acquire)
     until(lambda: rayraft.Lock(bob, "nightly").waiting())
-    monkeypatch.setattr(held, "now", lambda: 1e9)  # this process was asleep
+    monkeypatch.setattr(held, "uptime", lambda: 1e9)  # this process was asleep
 
     def renew(self: Any) -> Any:
         raise CommandTimeout("no answer")

@@ -115,7 +115,7 @@ def test_a_holder_that_is_cut_off_knows_when_its_time_is_over(
 ) -> None:
     clock = [1000.0]
     for module in ("held", "locks"):
-        monkeypatch.setattr(f"rayraft.coordination.{module}.now", lambda: clock[0])
+        monkeypatch.setattr(f"rayraft.coordination.{module}.uptime", lambda: clock[0])
     _, ann = processes.new()
     held = rayraft.Lock(ann, "nightly", ttl=10).acquire()
     assert held is not None
@@ -300,10 +300,8 @@ class Apart:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.ahead = 0.0
-        for module in ("coordination.trust", "client.polls"):
+        for module in ("coordination.lease", "coordination.held", "coordination.locks", "client.polls"):
             patch.setattr(f"rayraft.{module}.uptime", self.clock)
-        for module in ("held", "locks"):
-            patch.setattr(f"rayraft.coordination.{module}.now", self.clock)
 
     def clock(self) -> float:
         return uptime() + self.ahead
@@ -313,7 +311,7 @@ def test_a_holder_that_hears_nothing_of_the_group_knows_it(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apart = Apart(monkeypatch)
-    monkeypatch.setattr("rayraft.coordination.trust.NEWS_SECONDS", 0.0)
+    monkeypatch.setattr("rayraft.coordination.lease.NEWS_SECONDS", 0.0)
     (_, ann), (_, bob) = processes.new(), processes.new()
     held = rayraft.Lock(ann, "nightly").acquire()
     assert held is not None
@@ -331,7 +329,7 @@ def test_a_holder_that_stood_still_first_asks_what_it_still_has(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apart = Apart(monkeypatch)
-    monkeypatch.setattr("rayraft.coordination.trust.NEWS_SECONDS", PATIENCE)
+    monkeypatch.setattr("rayraft.coordination.lease.NEWS_SECONDS", PATIENCE)
     (name, ann), (_, bob) = processes.new(), processes.new()
     kept, lost = rayraft.Lock(ann, "kept").acquire(), rayraft.Lock(ann, "lost").acquire()
     assert kept is not None

@@ -44,7 +44,7 @@ def make(request: pytest.FixtureRequest, group: Solo) -> Make:
 def no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have every worker taken for one that goes on at once, and keep what was brought along for it."""
     monkeypatch.setattr(tasks, "SOON", PATIENCE)
-    monkeypatch.setattr(tasks._prefetch_expiry, "watch", lambda _: None)
+    monkeypatch.setattr(Tasks, "_order_expiry", lambda _: None)
 
 
 def left(group: Solo, place: Tasks[Any]) -> list[Any]:
@@ -125,7 +125,7 @@ def test_the_next_one_is_not_kept_by_a_worker_that_rests(group: Solo, processes:
     with next(loop):
         pass
     found = others.take()  # type: ignore[attr-defined]
-    until(lambda: not mine._brought)
+    until(lambda: not mine._prefetched)
     rest = [found, others.take(), others.take()]  # type: ignore[attr-defined]
     assert sorted((name_of(task), task.attempt) for task in rest) == [("b", 1), ("c", 1), ("d", 1)]
 

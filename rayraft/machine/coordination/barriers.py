@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 BROKEN = -1  # in place of a rank
 
 
-class Meeting(NamedPlace):
+class BarrierState(NamedPlace):
     """A barrier.
 
     1. As soon as ``parties`` tickets wait, all go on, each with a rank of its own.
@@ -59,7 +59,7 @@ class Meeting(NamedPlace):
         assert len(self.waiting) < self.parties, "1: they go on together"
 
 
-class Countdown(NamedPlace):
+class LatchState(NamedPlace):
     """A latch.
 
     1. Nobody waits once the count has reached 0. It stays there.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, TypeVar
 
-from rayraft.machine.coordination.barriers import Countdown, Meeting
+from rayraft.machine.coordination.barriers import BarrierState, LatchState
 from rayraft.machine.coordination.flows import Flows
 from rayraft.machine.coordination.jobs import Jobs
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
@@ -251,23 +251,23 @@ class Coordinator:
     @command
     def meet(self, name: str, ticket: str, parties: int) -> int | None:
         """Return the rank of the last one who comes to a barrier, or None if the ticket waits for others."""
-        meeting = self._place(name, Meeting, parties)
-        if meeting.parties != parties:
-            raise ValueError(f"{name!r} waits for {meeting.parties} parties, not {parties}: its users must agree")
+        barrier = self._place(name, BarrierState, parties)
+        if barrier.parties != parties:
+            raise ValueError(f"{name!r} waits for {barrier.parties} parties, not {parties}: its users must agree")
         self._register(ticket, name)
-        rank = meeting.meet(ticket, self)
+        rank = barrier.meet(ticket, self)
         self._places.tidy(name)
         return rank
 
     @command
     def count_down(self, name: str, count: int, by: int = 1) -> int:
         """Return what is left of the count."""
-        return self._place(name, Countdown, count).count_down(by, self)
+        return self._place(name, LatchState, count).count_down(by, self)
 
     @command
     def pass_by(self, name: str, ticket: str, count: int) -> bool | None:
         """Return True if the count of a latch is 0, or None if the ticket waits for that."""
-        open_now = self._place(name, Countdown, count).pass_by(ticket)
+        open_now = self._place(name, LatchState, count).pass_by(ticket)
         if open_now is None:
             self._register(ticket, name)
         return open_now

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rayraft.machine.coordination.barriers import Countdown, Meeting
+from rayraft.machine.coordination.barriers import BarrierState, LatchState
 from rayraft.machine.coordination.flows import Flows
 from rayraft.machine.coordination.jobs import Jobs
 from rayraft.machine.coordination.ledgers import Ledger
@@ -17,8 +17,8 @@ KINDS: dict[str, type[NamedPlace]] = {
     "election": Line,
     "queue": Jobs,
     "progress": Ledger,
-    "barrier": Meeting,
-    "latch": Countdown,
+    "barrier": BarrierState,
+    "latch": LatchState,
     "flow": Flows,
 }
 

@@ -1,4 +1,4 @@
-"""For how long this process may trust that the group takes it for alive."""
+"""The lease of this process: for how long it may trust that the group takes it for alive."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rayraft.client.uptime import uptime
 NEWS_SECONDS = 1.0  # for the news that a process which stood still finds in its sockets
 
 
-class Trust:
+class ProcessLease:
     """A process has what it holds only until ``until``: then the group may give it up (`rayraft.replica.liveness`).
 
     1. The group gives this process up only after ``until``.
