@@ -118,9 +118,8 @@ class Tasks(Structure, Generic[OneTask]):
         self._goes_on = False  # whether somebody asked at once for the next one then
 
     def __getstate__(self) -> dict[str, Any]:
-        return {
-            name: value for name, value in vars(self).items() if name not in ("_prefetched", "_ended_at", "_goes_on")
-        }
+        local = "_prefetched", "_ended_at", "_goes_on"
+        return {name: value for name, value in vars(self).items() if name not in local}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update({"_attempts": None, **state})
@@ -211,10 +210,15 @@ class Tasks(Structure, Generic[OneTask]):
     # --- prefetched tasks ---------------------------------------------------------------------------------------------
 
     def _order_expiry(self) -> None:
-        if self not in _prefetching:
+        if self in _prefetching:
+            return
+        _give_back_at_exit()
+        try:
             _prefetching.add(self)
-            _give_back_at_exit()
             defer(self._expire, SOON)
+        except BaseException:  # Ctrl-C: else no call would ever be ordered again
+            _prefetching.discard(self)
+            raise
 
     def _expire(self) -> None:
         """Give back what was prefetched for workers who rest now."""

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -128,6 +129,21 @@ def test_the_next_one_is_not_kept_by_a_worker_that_rests(group: Solo, processes:
     until(lambda: not mine._prefetched)
     rest = [found, others.take(), others.take()]  # type: ignore[attr-defined]
     assert sorted((name_of(task), task.attempt) for task in rest) == [("b", 1), ("c", 1), ("d", 1)]
+
+
+def test_ctrl_c_does_not_keep_later_ones_from_going_back(
+    processes: Processes, make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    work = make(processes.new()[1])
+    work._ended_at = float("inf")
+    loop = iter(work)
+    with monkeypatch.context() as patch:
+        patch.setattr(tasks, "defer", Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt), next(loop):
+            pass
+    with next(loop):
+        pass
+    until(lambda: not work._prefetched)
 
 
 def test_who_looks_sees_what_was_brought_along(group: Solo, processes: Processes, no_rest: None) -> None:
