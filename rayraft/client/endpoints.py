@@ -49,9 +49,9 @@ class Endpoints(Protocol):
         ...
 
     def submit_traced(
-        self, node: NodeId, request: bytes, done: Done, told: Callable[[LeaderSteps], None]
+        self, node: NodeId, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]
     ) -> Pending | None:
-        """Do as `submit`. If the node tells its steps, ``told`` gets them before ``done`` gets the answer."""
+        """Do as `submit`. If the node tells its steps, ``on_steps`` gets them before ``done`` gets the answer."""
         ...
 
     def query(self, node: NodeId, queries: bytes, done: Done) -> Pending | None:

@@ -2,25 +2,13 @@
 
 from __future__ import annotations
 
-import enum
 from dataclasses import dataclass
+from math import inf
 
-FOREVER = float("inf")
 # How many seconds to wait, in all and for each caller: they are woken one after the other. A call to a node takes some
 # milliseconds.
 GATHERING_START, GATHERING_EACH, MAX_GATHERING = 0.001, 0.0001, 0.008
 ROUNDS_OFF = 32  # answers after which nobody is waited for, once fewer than half of the callers came
-
-
-class When(enum.Enum):
-    """When to look whether a new call can be sent."""
-
-    NOW = "in the caller's thread"
-    SOON = "in the client's thread, so that the caller can add more calls"
-    LATER = "when more callers have called, or the moment is over"
-
-
-NOW, SOON, LATER = When  # names for the members, because Python 3.11 calls a function to look one up in its class
 
 
 @dataclass(slots=True)
@@ -33,15 +21,13 @@ class Gathering:
     2. When fewer than half of them have called, the next few rounds wait for nobody: the callers have gone away.
     3. If more calls were answered than callers waited, some callers make many calls in series. ``in_series`` says so
        until the next answers. More calls most likely follow each one, so it should not be sent at once.
-    4. Unless it ``has_work``, nobody is waited for, and `arrived` and an answer to a single call change nothing.
     """
 
     expected: int = 0  # callers who have not called again yet
-    until: float = FOREVER  # when to stop waiting for them
+    until: float = 0.0  # when to stop waiting for them
     called: int = 0  # how many callers were expected at first
     rounds_off: int = 0  # how many of the next rounds wait for nobody
     in_series: bool = False
-    has_work: bool = False
 
     def begin(self, callers: int, calls: int, now: float) -> None:
         """Begin a round: ``calls`` calls are answered now, for which ``callers`` callers have waited."""
@@ -51,16 +37,16 @@ class Gathering:
         elif callers > 1:
             self.called = self.expected = callers
             self.until = now + min(MAX_GATHERING, GATHERING_START + callers * GATHERING_EACH)
-        self.has_work = self.in_series or self.rounds_off > 0 or self.expected > 0
 
-    def arrived(self) -> When:
-        """Count a call, and return when to look whether it can be sent."""
-        if self.expected:
-            self.expected -= 1
-            if not self.expected:
-                self.until = FOREVER
-            return LATER if self.expected else NOW
-        return SOON if self.in_series else NOW
+    @property
+    def due(self) -> float:
+        """When to call `goes_on`."""
+        return self.until if self.expected else inf
+
+    def arrived(self) -> bool:
+        """Count the call of an expected caller. Return whether that was the last one."""
+        self.expected -= 1
+        return not self.expected
 
     def goes_on(self, now: float) -> bool:
         """Return whether to go on waiting for callers."""
@@ -68,6 +54,4 @@ class Gathering:
             if self.expected > self.called // 2:
                 self.rounds_off = ROUNDS_OFF
             self.expected = 0
-        if not self.expected:
-            self.until = FOREVER
         return self.expected > 0

@@ -6,9 +6,9 @@ import logging
 import sys
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
-from functools import cached_property, partial
+from functools import cached_property
 from types import TracebackType
-from typing import Any, NoReturn, Protocol, TypeAlias, TypeVar
+from typing import Any, NoReturn, Protocol, TypeAlias
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig, check_timeout
@@ -24,8 +24,8 @@ from rayraft.machine.shards import ONLY_HERE, for_every
 
 log = logging.getLogger("rayraft")
 DEFAULT_TIMEOUT_S = 30.0
+HANDLE_CLOSED = "this handle was closed: rayraft.connect(name) gives a new one"
 
-T = TypeVar("T")
 Hold: TypeAlias = Callable[[float], tuple[Client, KeepAlive]]  # gets a timeout in seconds
 
 
@@ -77,28 +77,24 @@ class Access:
         self.mailbox: Any = None  # `rayraft.coordination.mailbox.Mailbox`, once one is needed
 
     def client(self, timeout_s: float) -> tuple[Client, KeepAlive]:
-        """Return the client, and the lifeline that keeps it open, within ``timeout_s`` seconds.
+        """Return the client, and what keeps it open, within ``timeout_s`` seconds.
 
         Raise ClientClosed after `close`, and whatever ``hold`` raises.
         """
-        self._check_open()
+        if self._closed:
+            raise ClientClosed(HANDLE_CLOSED)
         held = self._held
         # Ray or the group had gone, and may be back.
         if held is None or (self._shared and held[0].closed and not held[0].moved):
             held = self._held = self._hold(timeout_s)
         return held
 
-    def way(self, choose: Callable[[Client], Callable[..., T]], timeout_s: float) -> Callable[..., T]:
-        """Return the client's function that ``choose`` picks. If the client is replaced, it calls the new one."""
-        client, _ = self.client(timeout_s)
+    def bind(self, method: str, timeout_s: float) -> Callable[..., Any]:
+        """Return a method of the client. If the client is replaced, it calls the new one."""
+        bound: Callable[..., Any] = getattr(self.client(timeout_s)[0], method)
         if not self._shared:
-            return choose(client)
-
-        def through_the_present_one(*args: Any, **kwargs: Any) -> T:
-            held = self.client(timeout_s)
-            return choose(held[0])(*args, **kwargs)
-
-        return through_the_present_one
+            return bound
+        return lambda *args, **kwargs: getattr(self.client(timeout_s)[0], method)(*args, **kwargs)
 
     @property
     def held(self) -> Client | None:
@@ -107,7 +103,8 @@ class Access:
 
     def anew(self) -> Access:
         """Return an access with a new client in place of one that has given its calls back."""
-        self._check_open()
+        if self._closed:
+            raise ClientClosed(HANDLE_CLOSED)
         if self._shared or self._held is None:
             return Access(self._hold, self.config, shared=self._shared)
         client = self._held[0].successor()
@@ -115,10 +112,6 @@ class Access:
         made = Access(lambda _: held, self.config)
         made._held = held
         return made
-
-    def _check_open(self) -> None:
-        if self._closed:
-            raise ClientClosed("this handle was closed: rayraft.connect(name) gives a new one")
 
     def close(self) -> None:
         """Refuse all further calls, and close the client unless it is shared."""
@@ -330,20 +323,18 @@ def _kind_of(group: Group, name: str) -> bool:
 class Method:
     """One command or query of a handle: call it to wait for its result, or call its `remote` to go on at once."""
 
-    __slots__ = ("_access", "_name", "_reads", "_way")
+    __slots__ = ("_access", "_bound", "_name")
 
     def __init__(self, handle: Handle, name: str, *, is_command: bool) -> None:
-        self._access, reads = handle._access, handle._reads
-        self._reads = None if is_command else reads
+        self._access = handle._access  # which keeps the client open
         self._name = name
+        send: Callable[..., Result] = handle._access.bind("send", handle._timeout_s)
         if is_command:
-            send = self._access.way(lambda client: client.command, handle._timeout_s)
-            encode = _encoder(handle._fence)
+            encode, reads = _encoder(handle._fence), None
         else:
-            send = self._access.way(lambda client: partial(client.query, reads=reads), handle._timeout_s)
-            encode = _encode_only_here if handle._only_here else encode_call
+            encode, reads = _encode_only_here if handle._only_here else encode_call, handle._reads
         # In one attribute, because Python finds those of a class with ``__getattr__`` several times as slowly.
-        self._way = send, encode, name, handle._group.sealed.get(name, {}), handle._timeout_s
+        self._bound = send, encode, name, handle._group.sealed.get(name, {}), handle._timeout_s, reads
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
         """Send the call and return its `Result` without waiting for the answer.
@@ -355,15 +346,15 @@ class Method:
         A process or a Ray task ends only when its commands have been answered or their deadlines have passed. The
         methods of an asyncio actor do not wait for that, because they run side by side: await the results there.
         """
-        send, encode, name, sealed, timeout_s = self._way
-        return send(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s)
+        send, encode, name, sealed, timeout_s, reads = self._bound
+        return send(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s, reads)
 
     def marked(
         self, mark: Callable[[bytes], bytes], args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False
     ) -> Result:
-        """Do as `remote`, with an encoded call that ``mark`` has changed. See `Client.command` for ``waits``."""
-        send, encode, name, sealed, timeout_s = self._way
-        return send(mark(encode(name, args, _with_owner(kwargs), sealed)), timeout_s, waits=waits)
+        """Do as `remote`, with an encoded call that ``mark`` has changed. See `Client.send` for ``waits``."""
+        send, encode, name, sealed, timeout_s, reads = self._bound
+        return send(mark(encode(name, args, _with_owner(kwargs), sealed)), timeout_s, reads, waits=waits)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for its answer and return what the method returned.
@@ -372,8 +363,8 @@ class Method:
         """
         if running_loop() is not None:
             refuse_await(sys._getframe(1), self._name)
-        send, encode, name, sealed, timeout_s = self._way
-        return send(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s, waits=True).result()
+        send, encode, name, sealed, timeout_s, reads = self._bound
+        return send(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s, reads, waits=True).result()
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
@@ -410,10 +401,10 @@ class TracedCommand(Method):
             tracing.end()
 
     def _begin(self, tracing: CommandTrace, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
-        send, encode, name, sealed, timeout_s = self._way
+        send, encode, name, sealed, timeout_s, reads = self._bound
         call = encode(name, args, _with_owner(kwargs), sealed)
         tracing.encoded()
-        return send(call, timeout_s, waits=tracing.waits, tracing=tracing)
+        return send(call, timeout_s, reads, waits=tracing.waits, tracing=tracing)
 
 
 class Batch:
@@ -437,7 +428,7 @@ class Batch:
         self._packet = Packet()
         self._packet.collecting = self._packet.whole = True
         self._access = access
-        self._send = access.way(lambda client: client.batch, timeout_s)
+        self._send = access.bind("batch", timeout_s)
         self._group = group
         self._timeout_s = timeout_s
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from math import inf
 
 from msgspec import Struct
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.gathering import FOREVER, Gathering
+from rayraft.client.gathering import Gathering
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply
 from rayraft.client.trace import CommandTrace
@@ -20,28 +22,39 @@ from rayraft.raft.types import NO_NODE, NodeId
 LEARNS_FROM = 4  # about how many of the last answers count for the size that is expected of the next one
 
 
-class Sent(Struct, eq=False):
-    """A request that was sent: to whom, when to repeat it, and its outcome."""
+class Retried(Struct, eq=False, kw_only=True):
+    """Something that is sent until it is answered. A refusal of an earlier ``attempt`` does not count."""
+
+    node: NodeId = NO_NODE  # whose answer is outstanding
+    attempt: int = 0
+    due: float = 0.0  # when to send it (again)
+    backoff: float = 0.0
+
+    def back_off(self, config: ClientConfig) -> None:
+        """Make it due after a pause, which doubles each time."""
+        self.node = NO_NODE
+        self.backoff = min(self.backoff * 2 or config.backoff, config.max_backoff)
+        self.due = time.monotonic() + self.backoff
+
+
+class Sent(Retried):
+    """A request that was sent, and its outcome."""
 
     number: int
     packets: list[Packet]  # whose calls it carries, in order
     data: bytes
-    born: float  # when it was sent first, by `uptime`: the group applied it later
-    node: NodeId = NO_NODE
-    attempt: int = 0
-    due: float = 0.0  # when to send it (again)
-    backoff: float = 0.0
+    born: float  # when commands were sent first, by `uptime`: the group applied them later
     too_stale: frozenset[NodeId] = frozenset()  # nodes whose state may be older than the query allows
     outcome: Reply | BaseException | None = None
     traced: Sequence[CommandTrace] = ()  # of those of its commands that are traced
 
-    def told(self, steps: LeaderSteps) -> None:
+    def on_steps(self, steps: LeaderSteps) -> None:
         for tracing in self.traced:
-            tracing.told(steps)
+            tracing.leader = steps
 
     def is_given_up(self, now: float) -> bool:
         """Return whether the deadlines of all its calls have passed and nobody waits for them."""
-        deadline = max((packet.deadline for packet in self.packets), default=FOREVER)
+        deadline = max((packet.deadline for packet in self.packets), default=inf)
         return now > deadline and not any(packet.awaited for packet in self.packets)
 
     def hand_out(self) -> None:
@@ -73,10 +86,6 @@ class Lane:
     gathering: Gathering = field(default_factory=Gathering)
     from_any_node: bool = False
     weight: float = 1.0  # bytes of request and answer for each byte of request: answers to queries may be large
-
-    @property
-    def in_use(self) -> bool:
-        return bool(self.sent or self.waiting or self.filling.calls)
 
     def __post_init__(self) -> None:
         self.filling = Packet(self.trouble)
@@ -127,3 +136,34 @@ class Lane:
     def was_answered(self, request: int, answer: int) -> None:
         """Learn from the sizes of a query and its answer, in bytes, how large the next answers will be."""
         self.weight += (1.0 + answer / request - self.weight) / LEARNS_FROM
+
+    def under_way(self, first: float = -inf) -> list[Packet]:
+        """Return the packets of the requests from number ``first`` on, in order."""
+        return [packet for number, sent in sorted(self.sent.items()) if number >= first for packet in sent.packets]
+
+    def packets(self) -> list[Packet]:
+        """Return all packets that have calls, in order."""
+        return [packet for packet in (*self.under_way(), *self.waiting, self.filling) if packet.calls]
+
+    def unsent_from(self, first: float) -> tuple[dict[int, Sent], deque[Packet]]:
+        """Return ``sent`` and ``waiting`` as if the requests from number ``first`` on had not been sent."""
+        before = {number: sent for number, sent in self.sent.items() if number < first}
+        return before, deque([*self.under_way(first), *self.waiting])
+
+    def clear(self) -> list[Packet]:
+        """Remove and return all packets."""
+        self.close_filling()
+        packets = self.packets()
+        self.sent, self.waiting = {}, deque()
+        return packets
+
+    def repair(self) -> None:
+        """Work everything out anew from what is certain: ``sent``, and the outcomes of its requests (invariant 1)."""
+        for sent in self.sent.values():
+            sent.hand_out()
+        under_way = self.under_way()
+        self.sent = {number: sent for number, sent in self.sent.items() if sent.outcome is None}
+        self.last_number = max(self.last_number, *self.sent, 0)
+        self.waiting = deque(packet for packet in self.waiting if not packet.done and packet not in under_way)
+        if self.filling in (*self.waiting, *under_way):
+            self.filling = Packet(self.trouble)

@@ -9,9 +9,12 @@ from __future__ import annotations
 import random
 import struct
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from math import inf
 from typing import NamedTuple
 
 from rayraft.client.endpoints import Endpoints
+from rayraft.machine.requests import Status, decode_hint
 from rayraft.raft.types import NO_NODE, NodeId
 
 MAX_WATCHES = 3  # nodes watched at once, so that a survivor reports a new leader
@@ -19,7 +22,7 @@ SILENCE = 10.0  # seconds for which a node that did not answer gets no call that
 RETRY_AFTER = 0.1  # seconds before a node that did not answer is watched again
 AT_ONCE = 1.0  # seconds: a node that answers a watch sooner and has no news has no room for it
 LONGEST_PAUSE = 5.0  # seconds before a node without room for watches is asked again
-LOOK_AFTER = 0.5  # seconds before a lost node is looked up again: an election and the calls that wait for it come first
+REFRESH_AFTER = 0.5  # seconds before a lost node is looked up: an election and the calls that wait for it come first
 
 
 class View(NamedTuple):
@@ -67,7 +70,7 @@ class LeaderTracker:
         self._rng.shuffle(others)
         self._watch_due = kept | dict.fromkeys(others[: MAX_WATCHES - len(kept)], 0.0)
 
-    def learn(self, term: int, leader: NodeId) -> bool:
+    def _learn(self, term: int, leader: NodeId) -> bool:
         """Note what a node says about the leader. Return whether another leader is known now."""
         if term < self.term or leader == NO_NODE:
             return False
@@ -97,17 +100,31 @@ class LeaderTracker:
         self._silent[node] = now + SILENCE
         self.suspect(node)
 
-    def heard(self, node: NodeId) -> None:
-        """Note that ``node`` has answered, whatever it said."""
+    def refused(self, node: NodeId, answer: bytes | BaseException, now: float) -> bool:
+        """Note an answer that serves no call. Return whether another leader is known now."""
+        if isinstance(answer, BaseException):
+            self.failed(node, now)
+            return False
         self._silent.pop(node, None)
+        if answer[0] != Status.NOT_LEADER:
+            return False
+        self.suspect(node)
+        leader, term = decode_hint(answer[1:])
+        return self._learn(term, leader)
 
     def target(self, now: float) -> NodeId:
         """Return the leader, or any other node if it is not known or did not answer: that node may name it."""
         if self.leader != NO_NODE and self.leader != self._suspect:
             return self.leader
-        return self.anyone(now, but={self._suspect})
+        return self._anyone(now, but={self._suspect})
 
-    def anyone(self, now: float, but: Collection[NodeId] = ()) -> NodeId:
+    def reader(self, now: float, too_stale: Collection[NodeId]) -> NodeId:
+        """Return a node for a query that any one can answer: the leader if the states of others were ``too_stale``."""
+        if too_stale and self.target(now) == self.leader and self.leader not in too_stale:
+            return self.leader
+        return self._anyone(now, but=too_stale)
+
+    def _anyone(self, now: float, but: Collection[NodeId]) -> NodeId:
         """Return each node in turn. Avoid those in ``but`` and those that failed lately, if there are others."""
         known = self._endpoints.nodes
         answering = [node for node in known if self._silent.get(node, 0.0) <= now]
@@ -120,34 +137,27 @@ class LeaderTracker:
         self._guess += 1
         return nodes[self._guess % len(nodes)]
 
-    def watches_due(self, now: float) -> list[NodeId]:
-        """Return the nodes to watch (again) now."""
+    def send_watches(self, now: float, done: Callable[[NodeId, bytes | BaseException], None]) -> float:
+        """Send the watches that are due, and return when the next one is. ``done`` must pass answers to `watched`."""
         if self._endpoints.nodes is not self._nodes:
             self._choose_watched()
-        return [node for node, due in self._watch_due.items() if due <= now]
-
-    @property
-    def next_watch(self) -> float:
-        return min(self._watch_due.values(), default=float("inf"))
-
-    def watch(self, node: NodeId, now: float, done: Callable[[NodeId, bytes | BaseException], None]) -> None:
-        """Watch ``node``. The answer goes to ``done``, which must pass it to `watched`."""
-        self._watch_due[node] = float("inf")
-        self._watched_since[node] = now
-        self._endpoints.watch(node, self.term, self.leader, lambda answer: done(node, answer))
+        for node in [node for node, due in self._watch_due.items() if due <= now]:
+            self._watch_due[node], self._watched_since[node] = inf, now
+            self._endpoints.watch(node, self.term, self.leader, partial(done, node))
+        return min(self._watch_due.values(), default=inf)
 
     def watched(self, node: NodeId, answer: bytes | BaseException, now: float) -> bool:
         """Note the answer to a watch. Return whether another leader is known now."""
         if isinstance(answer, BaseException):
             self._ask_again(node, now + RETRY_AFTER)
             self.failed(node, now)
-            self._endpoints.refresh(LOOK_AFTER)
+            self._endpoints.refresh(REFRESH_AFTER)
             return False
-        self.heard(node)
+        self._silent.pop(node, None)
         view = View.decode(answer)
         if not set(view.members).issubset(self._endpoints.nodes):
             self._endpoints.refresh()
-        news = self.learn(view.term, view.leader)
+        news = self._learn(view.term, view.leader)
         # A node that answers without news has no room for watches: ask it again, but not at once.
         self._ask_again(node, now if news else now + self._pause(node, now))
         return news

@@ -1,30 +1,31 @@
-"""The pipeline: sends a client's packets as numbered requests, repeats them, and takes the answers."""
+"""The pipeline: takes calls, sends them as numbered requests, repeats these, and hands out the answers."""
 
 from __future__ import annotations
 
+import contextlib
 import random
 import threading
 import time
-from collections import deque
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
+from math import inf
+from queue import Empty, SimpleQueue
 
-from rayraft.client.backpressure import Backpressure
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints
-from rayraft.client.gathering import FOREVER
+from rayraft.client.hints import too_large
+from rayraft.client.interrupts import wait_for
 from rayraft.client.lane import Lane, Sent
 from rayraft.client.leader import LeaderTracker
-from rayraft.client.reads import Reads
-from rayraft.client.results import Packet, Reply
+from rayraft.client.reads import LINEARIZABLE, Reads
+from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.trace import CommandTrace
-from rayraft.client.trouble import LEADERLESS, Reason, Trouble
-from rayraft.errors import ClientClosed, SessionExpired, TooStale
-from rayraft.machine.calls import decode_refusal
+from rayraft.client.trouble import Trouble, own
+from rayraft.errors import ClientClosed, Overloaded, SessionExpired, TooStale
 from rayraft.machine.requests import (
     NEW_SESSION,
     Status,
-    decode_hint,
     encode_ending,
     encode_opening,
     encode_queries,
@@ -47,102 +48,123 @@ SLOWEST = 4 << 20
 OPENING = -1  # the number in `Lane.sent` of the request that opens the session
 
 
-class Pipeline:
-    """Carries packets to the group and their answers back. Call its methods with ``lock`` held.
+class Pipeline(ABC):
+    """Carries calls to the group and their answers back. `rayraft.client.client.Client` adds how that ends.
 
-    Only `_on_answer` and `_on_watch` are called without it, in any thread.
+    ``_lock`` protects all state. It is taken where a thread enters: by a call, with an answer, or in `_run_due`.
 
     1. The requests of a session are numbered 1, 2, 3, … in the order of the calls. Each keeps its bytes and its number
        through every retry, so the machine applies it once.
-    2. A request that was sent is repeated until it is answered or `end` is called, even if its callers gave up: the
-       group waits for its number before it applies later ones. Queries are repeated only while a caller has time for
-       them: one that never ends would block leader after leader.
+    2. A request that was sent is repeated until it is answered or the client closes, even if its callers gave up:
+       the group waits for its number before it applies later ones. Queries are repeated only while a caller has time
+       for them: one that never ends would block leader after leader.
     3. A session is replaced only when none of its requests is under way, or when the group has forgotten it. In that
        case calls that may have been applied fail with SessionExpired, because a retry might be applied twice. Calls
        that were certainly not applied are sent in the new session.
-    4. When the group refuses a request because its keys are elsewhere, it has applied all requests before it, and none
-       after it. Those that were not applied wait, in order, for `take_back`.
+    4. `ClientConfig.max_open_bytes` and `max_open_calls` limit the calls that have no answer yet.
     """
 
-    def __init__(
-        self,
-        endpoints: Endpoints,
-        config: ClientConfig,
-        clock: Callable[[], float],
-        wake: Callable[[], None],
-        on_closed: Callable[[BaseException], None],
-        on_elsewhere: Callable[[], BaseException | None],
-    ) -> None:
-        """``wake`` makes another thread call `send_due` soon. ``on_closed`` is called when the nodes cannot be called.
-
-        ``on_elsewhere`` is called, with the lock held, when the group refuses keys that another one has. It returns the
-        error for their callers, or None if somebody will `take_back` the calls.
-        """
-        self._endpoints = endpoints
-        self._config = config
-        self._clock = clock
-        self._wake = wake
-        self._on_closed = on_closed
-        self._on_elsewhere = on_elsewhere
-        self.lock = threading.RLock()  # reentrant, because a request may be answered within the call that sends it
-        self.room = Backpressure(self.lock, config)
+    def __init__(self, endpoints: Endpoints, config: ClientConfig, clock: Callable[[], float]) -> None:
+        self.config = config
         self.trouble = Trouble()
-        self.commands = Lane(self.trouble)
-        self.queries: dict[Reads, Lane] = {}
-        self.halted = False  # another group has some of the keys: nothing new is sent (invariant 4)
-        self.wakes_always = False  # whether every answer wakes the thread that calls `send_due`
-        self.tracker = LeaderTracker(endpoints, random.Random())
+        self.halted = False  # another group has some of the keys: nothing new is sent
+        self._endpoints = endpoints
+        self._clock = clock
+        self._tracker = LeaderTracker(endpoints, random.Random())
+        self._lock = threading.RLock()  # reentrant, because a request may be answered within the call that sends it
+        self._commands = Lane(self.trouble)
+        self._queries: dict[Reads, Lane] = {}
+        self._refusal: BaseException | None = None  # why it takes no more calls
+        self._open_calls = self._open_bytes = 0  # without an answer
+        self._room = threading.Condition(self._lock)  # is notified when they become fewer
+        self._blocked = 0  # callers who wait for that
         self._session = NEW_SESSION
-        self._session_used = self._now = clock()  # ``_now`` is when commands were looked through last
+        self._session_used = clock()
         self._renewed = False  # the session replaces a forgotten one, and nothing has been answered in it yet
-        self._next_due = FOREVER  # when `send_due` is called next, if nobody wakes its thread before
+        self._thread: threading.Thread | None = None
+        self._wakes: SimpleQueue[None] = SimpleQueue()  # the garbage collector may call `_wake` at any moment
+        self._wake: Callable[[], None] = partial(self._wakes.put, None)  # makes the thread call `_run_due`
+        self._wakes_always = False  # whether every answer does that
+        self._next_due = inf  # when the thread calls it anyway
 
-    def add_lane(self, reads: Reads) -> Lane:
-        """Return a new lane for queries. Each distinct ``max_staleness_s`` needs one, so drop idle ones if many."""
-        if len(self.queries) >= MAX_LANES:
-            self.queries = {reads: lane for reads, lane in self.queries.items() if lane.in_use}
-        lane = self.queries[reads] = Lane(self.trouble, reads)
-        return lane
+    @abstractmethod
+    def _run_due(self) -> float | None:
+        """Call `_send_due`, and return when to call this again. None ends the thread. The lock is not held."""
 
-    def lanes(self) -> list[Lane]:
-        return [self.commands, *self.queries.values()]
+    @abstractmethod
+    def _cut_off(self, error: BaseException) -> None:
+        """Close, because no answer can come any more."""
 
-    def packets(self) -> list[Packet]:
-        """Return all packets without an answer, and those that are being filled."""
-        packets = []
-        for lane in self.lanes():
-            packets += [packet for sent in lane.sent.values() for packet in sent.packets]
-            packets += [*lane.waiting, lane.filling]
-        return packets
+    @abstractmethod
+    def _on_other_group(self, lane: Lane, refused: Sent) -> None:
+        """Deal with a request whose keys another group has."""
 
-    # --- the way of a request that is answered ------------------------------------------------------------------------
+    # --- the way of a call that is answered ---------------------------------------------------------------------------
 
-    def pump(self, lane: Lane, awaited: Packet | None = None) -> None:
+    def send(
+        self,
+        call: bytes,
+        timeout_s: float,
+        reads: Reads | None = None,
+        *,
+        waits: bool = False,
+        tracing: CommandTrace | None = None,
+    ) -> Result:
+        """Send one encoded command, or with ``reads`` a query, in one packet with those that are made at the same time.
+
+        ``waits`` means that the caller waits for the result at once, so that its thread can receive the answer itself.
+        Raise BadCall if the call is too large, Overloaded or ClientClosed.
+        """
+        size, config = len(call), self.config
+        if size > config.max_call_bytes:
+            raise too_large(size, config.max_call_bytes)
+        with self._lock:  # this runs for every call, so whatever can be done once per packet is done elsewhere
+            is_full = self._open_bytes + size > config.max_open_bytes or self._open_calls >= config.max_open_calls
+            if is_full or self._refusal is not None or self._thread is None:
+                self._admit(size, timeout_s)
+            lane = self._commands if reads is None else self._queries.get(reads) or self._lane(reads)
+            try:
+                self._open_bytes += size
+                self._open_calls += 1
+                packet, gathering = lane.filling, lane.gathering
+                result = packet.add(call, timeout_s)
+                if tracing is not None:
+                    packet.traced += (tracing,)
+                at_once = gathering.arrived() if gathering.expected else not gathering.in_series
+                if packet.size * lane.weight >= config.packet_bytes or len(packet.calls) >= config.packet_calls:
+                    lane.close_filling()
+                    self._pump(lane, packet if waits else None)
+                elif len(lane.sent) < config.window and not gathering.expected:
+                    if at_once:
+                        self._pump(lane, packet if waits else None)
+                    elif len(packet.calls) == 1:  # the client's thread runs when this one waits, or after 5 ms
+                        self._wake()
+            except BaseException:
+                self._repair()
+                raise
+        return result
+
+    def _pump(self, lane: Lane, awaited: Packet | None = None) -> None:
         """Send every request that `Lane.next_packets` lets go now. The caller will wait for ``awaited`` at once."""
+        held = lane.gathering.expected > 0 and lane.gathering.goes_on(time.monotonic())
         if self.halted:
             return
+        born = 0.0
         if lane.reads is None:
-            self._now = self._clock()
-            if not self._has_session():
-                if lane.waiting or lane.filling.calls:
-                    self._open_session()
+            born = self._clock()
+            if born - self._session_used > self.config.session_ttl / 2:  # the group may be about to forget it
+                self._drop_idle_session()
+            if self._session == NEW_SESSION:
+                self._open_session()
                 return
-        held = lane.gathering.expected > 0 and lane.gathering.goes_on(time.monotonic())
-        if len(lane.sent) < self._config.window and not held:
+        if len(lane.sent) < self.config.window and not held:
             lane.close_filling()
-        while lane.waiting and (packets := lane.next_packets(self._config, held)):
+        while lane.waiting and (packets := lane.next_packets(self.config, held)):
             if lane.reads is None and self._session == NEW_SESSION:
                 break  # the last request was answered at once: the group has forgotten this session
-            self._number_and_send(lane, packets, awaited)
+            self._number_and_send(lane, packets, born, awaited)
 
-    def _has_session(self) -> bool:
-        lane = self.commands
-        idle = 0.0 if self._session == NEW_SESSION or lane.sent else self._now - self._session_used
-        if idle > self._config.session_ttl / 2:  # the group may be about to forget it
-            self._session, lane.last_number = NEW_SESSION, 0
-        return self._session != NEW_SESSION
-
-    def _number_and_send(self, lane: Lane, packets: list[Packet], awaited: Packet | None) -> None:
+    def _number_and_send(self, lane: Lane, packets: list[Packet], born: float, awaited: Packet | None) -> None:
         calls: list[bytes] = []
         traced: tuple[CommandTrace, ...] = ()
         for packet in packets:
@@ -154,34 +176,35 @@ class Pipeline:
             for packet in packets:
                 lane.waiting.popleft()
                 packet.fail(packet.withdrawn())
-            self.room.free(packets)
+            self._free(packets)
             return
         if lane.reads is not None:
             data = encode_queries(pack(calls), lane.reads.consistency, lane.reads.max_age)
         else:
             answered = min(lane.sent, default=number) - 1
             data = encode_request(self._session, number, answered, calls)
-        # From this line on it is under way. After Ctrl-C, `repair` works out the rest from it.
-        lane.sent[number] = sent = Sent(number, packets, data, self._now, traced=traced)
+        # From this line on it is under way. After Ctrl-C, `_repair` works out the rest from it.
+        lane.sent[number] = sent = Sent(number, packets, data, born, traced=traced)
         lane.last_number = number
         for _ in packets:
             lane.waiting.popleft()
-        self._send(lane, sent, awaited)
+        self._attempt(lane, sent, awaited)
 
-    def _send(self, lane: Lane, sent: Sent, awaited: Packet | None = None) -> None:
+    def _attempt(self, lane: Lane, sent: Sent, awaited: Packet | None = None) -> None:
+        """Send a request to a node, for the first time or again."""
         now = time.monotonic()
         sent.attempt += 1
-        patience = self._config.attempt_timeout + len(sent.data) / SLOWEST  # seconds until another node is asked
+        patience = self.config.attempt_timeout + len(sent.data) / SLOWEST  # seconds until another node is asked
         if lane.from_any_node:  # do not wait long for one that hangs: asking two nodes does no harm
-            sent.node = self._choose_node(sent, now)
-            patience = min(patience, self._config.hedge_after * 2 ** min(sent.attempt - 1, 20))
+            sent.node = self._tracker.reader(now, sent.too_stale)
+            patience = min(patience, self.config.hedge_after * 2 ** min(sent.attempt - 1, 20))
         else:
-            sent.node = self.tracker.target(now)
+            sent.node = self._tracker.target(now)
         # If Ctrl-C comes before the end of this function, the client's thread sends the request again.
         attempt, sent.due = sent.attempt, 0.0
         send = self._endpoints.submit if lane.reads is None else self._endpoints.query
         if sent.traced:
-            send = partial(self._endpoints.submit_traced, told=sent.told)
+            send = partial(self._endpoints.submit_traced, on_steps=sent.on_steps)
             for tracing in sent.traced:
                 tracing.sent()
         call = send(sent.node, sent.data, partial(self._on_answer, lane, sent, attempt))
@@ -198,63 +221,155 @@ class Pipeline:
 
     def _on_answer(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> None:
         try:
-            if isinstance(answer, bytes) and answer[0] == Status.OK:
-                self._on_ok(lane, sent, answer)
-            elif isinstance(answer, ClientClosed):  # Ray was shut down in this process
-                self._on_closed(answer)
-            else:
+            if not isinstance(answer, bytes) or answer[0] != Status.OK:
                 self._on_refusal(lane, sent, attempt, answer)
+                return
+            for tracing in sent.traced:
+                tracing.answered()
+            reply = Reply(answer[1:])
+            with self._lock:
+                if lane.sent.get(sent.number) is not sent:
+                    return
+                sent.outcome = reply
+                self._settle(lane, sent, answer)
+                has_more = bool(lane.waiting or lane.filling.calls or lane.gathering.expected or self._wakes_always)
+            sent.hand_out()
+            if has_more:
+                self._wake()  # the client's thread does it, because this one may be Ray's
+            for tracing in sent.traced:
+                if not tracing.waits:
+                    tracing.end()
         except BaseException:  # Ctrl-C, in a thread that waits for the answer
-            self.repair(sent)
+            self._repair(sent)
             raise
 
-    def _on_ok(self, lane: Lane, sent: Sent, answer: bytes) -> None:
-        for tracing in sent.traced:
-            tracing.answered()
-        given = Reply(answer[1:])
-        with self.lock:
-            if lane.sent.get(sent.number) is not sent:
-                return
-            sent.outcome = given
-            more = self._settle(lane, sent, answer)
-        sent.hand_out()
-        if more:
-            self._wake()  # the client's thread does it, because this one may be Ray's
-        for tracing in sent.traced:
-            if not tracing.waits:
-                tracing.end()
-
-    def _settle(self, lane: Lane, sent: Sent, answer: bytes) -> bool:
-        """Note that a request was served. Return whether there is something to do now for the client's thread."""
-        number, gathering = sent.number, lane.gathering
-        if number == OPENING:
+    def _settle(self, lane: Lane, sent: Sent, answer: bytes) -> None:
+        """Note that a request was served."""
+        if sent.number == OPENING:
             self._session = int.from_bytes(answer[1:], "little")
-        del lane.sent[number]
+        elif not lane.from_any_node:
+            self._tracker.answered(sent.node)
+        del lane.sent[sent.number]
         if self.trouble.known:
             self.trouble.served()
         if lane.reads is None:
             self._session_used = sent.born
+            self._renewed &= sent.number == OPENING
         else:
             lane.was_answered(len(sent.data), len(answer))
-        if number != OPENING:
-            if not lane.from_any_node:
-                self.tracker.answered(sent.node)
-            if lane.reads is None:
-                self._renewed = False
-            self.room.free(sent.packets)
-        calls = 0
-        for packet in sent.packets:
-            calls += packet.sent_calls
-        if calls > 1 or gathering.has_work:
+        calls, gathering = self._free(sent.packets), lane.gathering
+        if calls > 1 or gathering.in_series or gathering.rounds_off:
             gathering.begin(sum(packet.awaited for packet in sent.packets), calls, time.monotonic())
-        return bool(lane.waiting or lane.filling.calls or self.wakes_always or gathering.expected)
 
-    # --- repeating, and finding the leader ----------------------------------------------------------------------------
+    def _free(self, packets: list[Packet]) -> int:
+        """Make room, because these packets have ended. Return how many calls they have sent."""
+        calls = 0
+        for packet in packets:
+            self._open_bytes -= packet.size
+            self._open_calls -= len(packet.calls)
+            calls += packet.sent_calls
+        if self._blocked:
+            self._room.notify_all()
+        return calls
 
-    def send_due(self, now: float, latest: float) -> float:
+    # --- other ways in, and waiting for room --------------------------------------------------------------------------
+
+    command = send  # without ``reads``
+
+    def query(self, call: bytes, timeout_s: float, reads: Reads = LINEARIZABLE, *, waits: bool = False) -> Result:
+        """`send` a query."""
+        return self.send(call, timeout_s, reads, waits=waits)
+
+    def batch(self, packet: Packet, timeout_s: float) -> None:
+        """Send a packet of commands as one request. The caller must wait for it at once."""
+        with self._lock:
+            self._admit(packet.size, timeout_s)
+            if self._commands.gathering.expected:
+                self._commands.gathering.arrived()
+            self._send_packet(self._commands, packet, awaited=packet)
+
+    def _send_packet(self, lane: Lane, packet: Packet, awaited: Packet | None = None) -> None:
+        try:
+            lane.close_filling()  # calls that were made before it are sent before it
+            self._open_bytes += packet.size
+            self._open_calls += len(packet.calls)
+            packet.trouble = self.trouble
+            packet.close()
+            lane.waiting.append(packet)
+            self._pump(lane, awaited)
+        except BaseException:
+            self._repair()
+            raise
+
+    def _admit(self, size: int, timeout_s: float) -> None:
+        """Wait for room for ``size`` bytes, and start the thread. Raise Overloaded, or why no more calls are taken."""
+        config, deadline = self.config, time.monotonic() + timeout_s
+        while self._refusal is None and self._open_calls:  # a call above the limit is sent alone
+            if self._open_bytes + size <= config.max_open_bytes and self._open_calls < config.max_open_calls:
+                break
+            if not self._wait_for_room(deadline - time.monotonic()):
+                why = str(self.trouble) or "make fewer calls at a time, or check that most of the nodes are alive"
+                raise Overloaded(
+                    f"{self._open_calls} calls ({self._open_bytes} bytes) wait for their answers, and there was no "
+                    f"room for another one within {timeout_s} s, so this one was not sent: {why}"
+                ) from self.trouble.cause
+        if self._refusal is not None:
+            raise own(self._refusal)
+        if self._thread is None:
+            self._start_thread()
+
+    def _wait_for_room(self, timeout_s: float) -> bool:
+        """Release the lock until there is more room. Return False after ``timeout_s`` seconds without any."""
+        self._blocked += 1
+        try:
+            return wait_for(self._room.wait, timeout_s)
+        finally:
+            self._blocked -= 1
+
+    def _recount(self) -> None:
+        """Count the open calls anew, and wake all callers who wait for room."""
+        packets = self._packets()
+        self._open_bytes = sum(packet.size for packet in packets)
+        self._open_calls = sum(len(packet.calls) for packet in packets)
+        self._room.notify_all()
+
+    def _lane(self, reads: Reads | None) -> Lane:
+        """Return the lane of these calls. Each distinct ``max_staleness_s`` needs one, so drop idle ones if many."""
+        if reads is None:
+            return self._commands
+        if reads not in self._queries and len(self._queries) >= MAX_LANES:
+            self._queries = {reads: lane for reads, lane in self._queries.items() if lane.packets()}
+        return self._queries.setdefault(reads, Lane(self.trouble, reads))
+
+    def _lanes(self) -> list[Lane]:
+        return [self._commands, *self._queries.values()]
+
+    def _packets(self) -> list[Packet]:
+        return [packet for lane in self._lanes() for packet in lane.packets()]
+
+    # --- the client's thread: it repeats, and finds the leader --------------------------------------------------------
+
+    def _start_thread(self) -> None:
+        """Start the thread, unless it was started. After an error (RuntimeError) or Ctrl-C this can be tried again."""
+        if self._thread is None:
+            thread = threading.Thread(target=self._run, name="rayraft-client", daemon=True)
+            thread.start()
+            self._thread = thread
+
+    def _run(self) -> None:
+        with self._lock:
+            if self._thread is not threading.current_thread():  # `_start_thread` was interrupted
+                return
+        while (due := self._run_due()) is not None:
+            with contextlib.suppress(Empty):
+                self._wakes.get(timeout=None if due == inf else max(0.0, due - time.monotonic()))
+                while True:
+                    self._wakes.get_nowait()
+
+    def _send_due(self, now: float, latest: float) -> float:
         """Send what is due, and return when to call this again, which is ``latest`` at the latest."""
         due = latest
-        for lane in self.lanes():
+        for lane in self._lanes():
             for number, sent in sorted(lane.sent.items()):
                 if sent.due <= now and lane.sent.get(number) is sent:  # not answered while the others were sent
                     if lane.reads is not None and sent.is_given_up(now):
@@ -262,100 +377,94 @@ class Pipeline:
                         continue
                     if sent.node != NO_NODE:  # the node did not answer in time, so another one may lead by now
                         self.trouble.lost(sent.node)
-                        self.tracker.failed(sent.node, now)
-                    self._send(lane, sent)
-            self.pump(lane)
-            due = min(due, lane.gathering.until, *(sent.due for sent in lane.sent.values()))
-        for node in self.tracker.watches_due(now):
-            self.tracker.watch(node, now, self._on_watch)
-        self._next_due = min(due, self.tracker.next_watch)
+                        self._tracker.failed(sent.node, now)
+                    self._attempt(lane, sent)
+            self._pump(lane)
+            due = min(due, lane.gathering.due, *(sent.due for sent in lane.sent.values()))
+        self._next_due = min(due, self._tracker.send_watches(now, self._on_watch))
         return self._next_due
 
-    def _choose_node(self, sent: Sent, now: float) -> NodeId:
-        """Return the node that is to answer a query which any node can answer."""
-        if sent.too_stale:
-            leader = self.tracker.target(now)
-            if leader == self.tracker.leader and leader not in sent.too_stale:
-                return leader
-        return self.tracker.anyone(now, but=sent.too_stale)
-
-    def _back_off(self, sent: Sent) -> None:
-        sent.node = NO_NODE  # no answer is outstanding
-        sent.backoff = min(sent.backoff * 2 or self._config.backoff, self._config.max_backoff)
-        sent.due = time.monotonic() + sent.backoff
+    def _on_watch(self, node: NodeId, answer: bytes | BaseException) -> None:
+        if isinstance(answer, ClientClosed):
+            self._cut_off(answer)
+            return
+        with self._lock:
+            if self._tracker.watched(node, answer, time.monotonic()):
+                self._resend_all()
         self._wake()
 
     def _resend_all(self) -> None:
         """Have everything that is under way sent to the new leader, in order."""
         now = time.monotonic()
-        for lane in self.lanes():
+        for lane in self._lanes():
             for sent in lane.sent.values():
-                if sent.node != self.tracker.leader and not lane.from_any_node:
+                if sent.node != self._tracker.leader and not lane.from_any_node:
                     sent.due = now
-        self._wake()
-
-    def _on_watch(self, node: NodeId, answer: bytes | BaseException) -> None:
-        if isinstance(answer, ClientClosed):
-            self._on_closed(answer)
-            return
-        with self.lock:
-            if self.tracker.watched(node, answer, time.monotonic()):
-                self._resend_all()
         self._wake()
 
     # --- refusals -----------------------------------------------------------------------------------------------------
 
     def _on_refusal(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> None:
-        with self.lock:
+        if isinstance(answer, ClientClosed):  # Ray was shut down in this process
+            self._cut_off(answer)
+            return
+        with self._lock:
             if lane.sent.get(sent.number) is not sent or sent.attempt != attempt:
                 return  # it was answered already, or repeated: then only the last attempt counts
-            if isinstance(answer, BaseException):
-                self.trouble.lost(sent.node, answer)
-                self.tracker.failed(sent.node, time.monotonic())
-                self._back_off(sent)
-                return
-            self.tracker.heard(sent.node)
-            if answer[0] == Status.NOT_LEADER:
-                self._on_not_leader(lane, sent, answer[1:])
-                return
-            if answer[0] == Status.SESSION_EXPIRED:
-                self._on_expired(sent)
-                return
-            if answer[0] == Status.ELSEWHERE:
-                self._on_other_group(lane, sent)
-                return
-            if answer[0] == Status.TOO_STALE:
-                self._on_too_stale(lane, sent)
-                return
-            if answer[0] == Status.FAILED:
-                self.trouble.refused(sent.node, Reason(*decode_refusal(answer[1:])))
-                self.tracker.suspect(sent.node)
-            self._back_off(sent)
+            self.trouble.note(sent.node, answer)
+            new_leader = self._tracker.refused(sent.node, answer, time.monotonic())
+            match answer[0] if isinstance(answer, bytes) else None:
+                case Status.SESSION_EXPIRED:
+                    self._on_expired(sent)
+                case Status.ELSEWHERE:
+                    self._on_other_group(lane, sent)
+                case Status.TOO_STALE:
+                    self._on_too_stale(lane, sent)
+                case Status.FAILED:
+                    self._tracker.suspect(sent.node)
+                    self._back_off(sent)
+                case _:
+                    sent.node = NO_NODE  # it has answered
+                    if new_leader:
+                        self._resend_all()
+                    if not new_leader or lane.from_any_node:
+                        self._back_off(sent)
 
-    def _on_not_leader(self, lane: Lane, sent: Sent, body: bytes) -> None:
-        leader, term = decode_hint(body)
-        self.tracker.suspect(sent.node)
-        if leader == NO_NODE:
-            self.trouble.refused(sent.node, LEADERLESS)
-        else:
-            self.trouble.heard(sent.node)
-        sent.node = NO_NODE  # it has answered
-        news = self.tracker.learn(term, leader)
-        if news:
-            self._resend_all()
-        if not news or lane.from_any_node:
-            self._back_off(sent)
+    def _back_off(self, sent: Sent) -> None:
+        sent.back_off(self.config)
+        self._wake()
 
     def _on_too_stale(self, lane: Lane, sent: Sent) -> None:
         """Ask the leader next, whose state is the newest. If there is none, ask each of the other nodes."""
         sent.too_stale |= {sent.node}
-        leader_was_asked = sent.node == self.tracker.leader and sent.node == self.tracker.target(time.monotonic())
+        leader_was_asked = sent.node == self._tracker.leader and sent.node == self._tracker.target(time.monotonic())
         if not leader_was_asked and not sent.too_stale.issuperset(self._endpoints.nodes):
-            self._send(lane, sent)
+            self._attempt(lane, sent)
             return
         asked = f"max_staleness_s={lane.reads.max_age}" if lane.reads is not None else ""
         error = f"no node certainly has a state as new as {asked} asks: allow more, or is a majority of them away?"
         self._fail(lane, sent, TooStale(error))
+
+    def _fail(self, lane: Lane, sent: Sent, error: BaseException) -> None:
+        sent.outcome = error
+        del lane.sent[sent.number]
+        self._free(sent.packets)
+        sent.hand_out()
+
+    # --- sessions -----------------------------------------------------------------------------------------------------
+
+    def _open_session(self) -> None:
+        """Ask for a session if commands wait for one."""
+        lane = self._commands
+        if OPENING not in lane.sent and (lane.waiting or lane.filling.calls):
+            nonce = random.SystemRandom().getrandbits(63)
+            opening = encode_opening(nonce, int(self.config.session_ttl * 1000))
+            sent = lane.sent[OPENING] = Sent(OPENING, [], opening, self._clock())
+            self._attempt(lane, sent)
+
+    def _drop_idle_session(self) -> None:
+        if not self._commands.sent:  # invariant 3
+            self._session, self._commands.last_number = NEW_SESSION, 0
 
     def _on_expired(self, refused: Sent) -> None:
         """Replace the session, which the group has forgotten (invariant 3).
@@ -363,100 +472,34 @@ class Pipeline:
         A request that was sent only once and then refused was not applied. Nor was any request behind it, because the
         group applies numbers without gaps.
         """
-        lane = self.commands
-        # Requests from here on are repeated.
-        first = refused.number if refused.attempt == 1 and not self._renewed else FOREVER
-        again = [packet for key, sent in sorted(lane.sent.items()) if key >= first for packet in sent.packets]
-        lost = {key: sent for key, sent in lane.sent.items() if key < first}
-        waiting = deque([*again, *lane.waiting])
-        error = SessionExpired(FORGOTTEN)
+        lane, error = self._commands, SessionExpired(FORGOTTEN)
+        lost, waiting = lane.unsent_from(refused.number if refused.attempt == 1 and not self._renewed else inf)
         for sent in lost.values():
             sent.outcome = error
         # One statement, so that Ctrl-C comes either before it or after it.
         lane.sent, lane.waiting, lane.last_number, self._session, self._renewed = lost, waiting, 0, NEW_SESSION, True
-        self.repair()
+        self._repair()
 
-    def _on_other_group(self, lane: Lane, refused: Sent) -> None:
-        first = refused.number if lane.reads is None else 0  # queries may be answered by anybody, in any order
-        again = [packet for key, sent in sorted(lane.sent.items()) if key >= first for packet in sent.packets]
-        rest = {key: sent for key, sent in lane.sent.items() if key < first}
-        error = self._on_elsewhere()
-        if error is not None:
-            if lane.reads is None:
-                self._on_closed(error)  # no later command of this session would be carried out
-            else:
-                self._fail(lane, refused, error)
-            return
-        lane.sent, lane.waiting = rest, deque([*again, *lane.waiting])
-        self.halted = True
-        self.room.recount(self.packets())  # which wakes whoever waits in `Client.give_back`
-
-    def take_back(self) -> list[tuple[Reads | None, list[Packet]]] | None:
-        """Stop sending. Return what the group has not carried out; None as long as it may still answer a command."""
-        self.halted = True
-        if any(key != OPENING for key in self.commands.sent):
-            return None
-        taken: list[tuple[Reads | None, list[Packet]]] = []
-        for lane in self.lanes():
-            lane.close_filling()
-            under_way = [packet for _, sent in sorted(lane.sent.items()) for packet in sent.packets]
-            taken.append((lane.reads, [*under_way, *lane.waiting]))
-            lane.sent, lane.waiting = {}, deque()
-        self.room.recount(())
-        return taken
-
-    def _fail(self, lane: Lane, sent: Sent, error: BaseException) -> None:
-        sent.outcome = error
-        del lane.sent[sent.number]
-        self.room.free(sent.packets)
-        sent.hand_out()
-
-    # --- beginning, interruption and end ------------------------------------------------------------------------------
-
-    def _open_session(self) -> None:
-        if OPENING in self.commands.sent:
-            return
-        nonce = random.SystemRandom().getrandbits(63)
-        opening = encode_opening(nonce, int(self._config.session_ttl * 1000))
-        sent = self.commands.sent[OPENING] = Sent(OPENING, [], opening, self._clock())
-        self._send(self.commands, sent)
-
-    def repair(self, ended: Sent | None = None) -> None:
-        """Repair everything after Ctrl-C at any place, so that the thread which calls `send_due` can go on.
-
-        This works everything out anew from what is certain: `Lane.sent` and the outcomes of requests. ``ended`` is a
-        request that may be in no lane any more. If Ctrl-C interrupts the repair, it can be repeated.
-        """
-        with self.lock:
-            for lane in self.lanes():
-                for sent in lane.sent.values():
-                    sent.hand_out()
-                under_way = [packet for sent in lane.sent.values() for packet in sent.packets]
-                lane.sent = {number: sent for number, sent in lane.sent.items() if sent.outcome is None}
-                lane.last_number = max(lane.last_number, *lane.sent, 0)
-                lane.waiting = deque(packet for packet in lane.waiting if not packet.done and packet not in under_way)
-                if lane.filling in (*lane.waiting, *under_way):
-                    lane.filling = Packet(self.trouble)
-            if ended is not None:
-                ended.hand_out()
-            self.room.recount(self.packets())
-        self._wake()
-
-    def end_session(self) -> None:
+    def _end_session(self) -> None:
         """Tell the group once that the session has ended. If that fails, the group keeps it for its time to live."""
         if self._session != NEW_SESSION:
-            node = self.tracker.target(time.monotonic())
+            node = self._tracker.target(time.monotonic())
             call = self._endpoints.submit(node, encode_ending(self._session), lambda _: None)
             if call is not None:
                 call.detach()
             self._session = NEW_SESSION
 
-    def end(self) -> list[Packet]:
-        """Stop sending and repeating. Return the packets that have no answer."""
-        packets = self.packets()
-        for lane in self.lanes():
-            lane.sent.clear()
-            lane.waiting.clear()
-            lane.filling = Packet()
-        self.room.recount(())
-        return packets
+    # --- Ctrl-C -------------------------------------------------------------------------------------------------------
+
+    def _repair(self, ended: Sent | None = None) -> None:
+        """Repair everything after Ctrl-C at any place, so that the client's thread can go on.
+
+        ``ended`` is a request that may be in no lane any more. If Ctrl-C interrupts the repair, it can be repeated.
+        """
+        with self._lock:
+            for lane in self._lanes():
+                lane.repair()
+            if ended is not None:
+                ended.hand_out()
+            self._recount()
+        self._wake()

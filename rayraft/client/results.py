@@ -7,12 +7,12 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
+from math import inf
 from typing import Any, NoReturn
 
 from msgspec import Struct, field
 
 from rayraft.client.endpoints import Pending
-from rayraft.client.gathering import FOREVER
 from rayraft.client.hints import HOW_TO_WAIT, ShowsHowToWait, no_such_attribute
 from rayraft.client.interrupts import wait_for
 from rayraft.client.trace import CommandTrace
@@ -28,22 +28,17 @@ SLACK = 0.005  # seconds by which a timeout may come late, so that coroutines ca
 class Reply(Struct, eq=False):
     """The results of one request, shared by its packets. The first caller who asks for them decodes them."""
 
-    _encoded: bytes
-    _decoded: list[Any] | None = None
+    _encoded: bytes = b""
+    decoded: list[Any] | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    @classmethod
-    def of(cls, results: list[Any]) -> Reply:
-        """Make a reply of results that are decoded already."""
-        return cls(b"", results)
-
     def results(self) -> list[Any]:
-        if self._decoded is None:
+        if self.decoded is None:
             with self._lock:
-                if self._decoded is None:
-                    self._decoded = decode_results(self._encoded)
+                if self.decoded is None:
+                    self.decoded = decode_results(self._encoded)
                     self._encoded = b""
-        return self._decoded
+        return self.decoded
 
 
 class SharedTimer:
@@ -79,7 +74,7 @@ class Packet(Struct, eq=False):
     2. ``size`` counts every call that was added, withdrawn or not, because the client accounts for them so.
     3. A packet ends once, by `complete` or by `fail`; later answers change nothing. ``done`` is set last.
     4. At the end each waiting thread wakes the next one. All at once, they would queue for the interpreter lock, and
-       each would have to be woken twice. A thread whose turn comes wakes the next one even if it has stopped waiting.
+       each would have to be woken twice. So the first of ``_waiters`` is woken at the end, and whenever one leaves.
     5. ``deadline`` is set by `close`. By then every call in the packet has run out of time.
     """
 
@@ -89,10 +84,11 @@ class Packet(Struct, eq=False):
     size: int = 0
     sealed: bool = False
     patience: float = 0.0  # the longest timeout of its calls, in seconds
-    deadline: float = FOREVER
-    hopeless_at: float = FOREVER  # when to stop waiting for a group that was shut down
+    deadline: float = inf
+    hopeless_at: float = inf  # when to stop waiting for a group that was shut down
     collecting: bool = False  # True for a batch until its block ends without an error; nothing is sent before
     done: bool = False
+    error: BaseException | None = None  # why it has ended without an answer
     traced: tuple[CommandTrace, ...] = ()  # of those of its calls that are traced
     order: tuple[int, ...] = ()  # among packets that had to be sent to other groups
     whole: bool = False  # its calls take effect in one step, or not at all
@@ -102,26 +98,24 @@ class Packet(Struct, eq=False):
     call: Pending | None = None  # the call under way, if the first caller to wait receives its answer
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _waiters: list[threading.Lock] = []  # one for each waiting thread, released to wake it
-    _to_wake: list[threading.Lock] = []  # at the end: the waiters still to be woken, the next one last
     _reply: Reply | None = None
     _start: int = 0
     _decoded: list[Any] | None = None
-    _error: BaseException | None = None
     # The callers in one event loop are woken together, because each wake-up costs a system call.
     _arrivals: dict[asyncio.AbstractEventLoop, list[asyncio.Future[bool]]] = {}
 
-    def add(self, call: bytes, timeout_s: float | None = None) -> Result:
+    def add(self, call: bytes, timeout_s: float) -> Result:
         calls = self.calls
         calls.append(call)
         self.sent_calls += 1
         self.size += len(call)
-        if timeout_s is not None and timeout_s > self.patience:
+        if timeout_s > self.patience:
             self.patience = timeout_s
         return Result(self, len(calls) - 1, timeout_s)
 
     def close(self) -> None:
         """Set the deadline; no call is added after this."""
-        if self.deadline == FOREVER:
+        if self.deadline == inf:
             self.deadline = time.monotonic() + self.patience
 
     def seal(self) -> list[bytes]:
@@ -144,7 +138,7 @@ class Packet(Struct, eq=False):
                 self.calls[position] = WITHDRAWN
             return True
 
-    def give_up(self, positions: Sequence[int], timeout_s: float | None) -> None:
+    def give_up(self, positions: Sequence[int], timeout_s: float) -> None:
         """Withdraw these calls, whose deadline has passed, and raise CommandTimeout, unless the answer has just come.
 
         ``positions`` is empty for a caller who only stops waiting: the calls go on.
@@ -152,7 +146,7 @@ class Packet(Struct, eq=False):
         if positions and self.withdraw(positions):
             raise self.withdrawn()
         if not self.done:
-            span = f" within {timeout_s} s" if self.hopeless_at == FOREVER else ""
+            span = f" within {timeout_s} s" if self.hopeless_at == inf else ""
             raise self._timeout(
                 f"no answer{span}",
                 "A command may still take effect, once: call result() again to go on waiting, or read what the command "
@@ -180,16 +174,13 @@ class Packet(Struct, eq=False):
         """End with the results in ``reply`` from position ``start`` on, or with ``error``."""
         with self._lock:
             if not self.done:
-                self._reply, self._start, self._error = reply, start, error
+                self._reply, self._start, self.error = reply, start, error
                 self.done = True
             # Even if it is done already: Ctrl-C may have interrupted the first attempt here.
-            self._to_wake, self._waiters = self._waiters[::-1] + self._to_wake, []
-            waiting, self._arrivals = self._arrivals, {}
-        if self._to_wake:
-            self._wake_next()
-        for loop, arrivals in waiting.items():
-            with contextlib.suppress(RuntimeError):  # the loop was closed, so nobody waits there
-                loop.call_soon_threadsafe(_arrive, arrivals, True)
+            if self._waiters and self._waiters[0].locked():
+                self._waiters[0].release()
+        if self._arrivals:
+            self._wake_coroutines(answered=True)
         if self.then is not None:
             then, self.then = self.then, None
             then()
@@ -198,34 +189,36 @@ class Packet(Struct, eq=False):
         """Let everybody stop waiting, because no answer is expected. One may still come later."""
         with self._lock:
             waiters, self._waiters = self._waiters, []
+            for waiter in waiters:
+                if waiter.locked():
+                    waiter.release()
+        self._wake_coroutines(answered=False)
+
+    def _wake_coroutines(self, *, answered: bool) -> None:
+        with self._lock:
             awaiting, self._arrivals = self._arrivals, {}
-        for waiter in waiters:
-            waiter.release()
         for loop, arrivals in awaiting.items():
             with contextlib.suppress(RuntimeError):  # the loop was closed, so nobody waits there
-                loop.call_soon_threadsafe(_arrive, arrivals, False)
+                loop.call_soon_threadsafe(_arrive, arrivals, answered)
 
     def abandon(self, error: BaseException) -> None:
         """Fail in a forked child, which has none of the waiting threads, and where a lock may be held for ever."""
         self._lock = threading.Lock()
-        self._waiters, self._to_wake, self._arrivals, self.call = [], [], {}, None
-        self._error, self.done = error, True
-
-    @property
-    def failed(self) -> bool:
-        """Whether it has ended without an answer."""
-        return self._error is not None
+        self._waiters, self._arrivals, self.call = [], {}, None
+        self.error, self.done = error, True
 
     @property
     def awaited(self) -> int:
         """The number of callers who wait for the end."""
         with self._lock:
-            waiting = len(self._waiters)
-            return waiting + sum(map(len, self._arrivals.values())) if self._arrivals else waiting
+            if self.done:
+                return 0
+            threads = len(self._waiters)
+            return threads + sum(map(len, self._arrivals.values())) if self._arrivals else threads
 
-    def wait(self, timeout_s: float | None) -> bool:
-        """Wait for the end, at most ``timeout_s`` seconds (None: without a limit), and return whether it has come."""
-        deadline = time.monotonic() + (threading.TIMEOUT_MAX if timeout_s is None else timeout_s)
+    def wait(self, timeout_s: float) -> bool:
+        """Wait for the end, at most ``timeout_s`` seconds, and return whether it has come."""
+        deadline = time.monotonic() + timeout_s
         waiter = threading.Lock()
         waiter.acquire()
         call: Pending | None = None
@@ -237,13 +230,9 @@ class Packet(Struct, eq=False):
                 call, self.call = self.call, None
             if call is not None:
                 call.wait(max(0.0, deadline - time.monotonic()))
-            in_turn = waiter.acquire(False) or wait_for(
-                lambda seconds: waiter.acquire(timeout=seconds), deadline - time.monotonic()
-            )
-            if not in_turn:
-                self._stop_waiting(waiter)
-            elif self._to_wake:
-                self._wake_next()
+            if not waiter.acquire(False):
+                wait_for(lambda seconds: waiter.acquire(timeout=seconds), deadline - time.monotonic())
+            self._stop_waiting(waiter)
         except BaseException:  # Ctrl-C
             self._stop_waiting(waiter)
             if call is not None:
@@ -251,20 +240,13 @@ class Packet(Struct, eq=False):
             raise
         return self.done
 
-    def _wake_next(self) -> None:
-        with self._lock:
-            waiter = self._to_wake.pop() if self._to_wake else None
-        if waiter is not None:
-            waiter.release()
-
     def _stop_waiting(self, waiter: threading.Lock) -> None:
-        """Remove the waiter of a thread that stops waiting. If it was woken just now, wake the next one."""
+        """Remove the waiter of a thread. After the end, wake the next one. It does no harm to do this twice."""
         with self._lock:
-            for queue in (self._waiters, self._to_wake):
-                if waiter in queue:
-                    queue.remove(waiter)
-                    return
-        self._wake_next()
+            if waiter in self._waiters:
+                self._waiters.remove(waiter)
+            if self._waiters and self.done and self._waiters[0].locked():
+                self._waiters[0].release()
 
     def arrival(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[bool] | None:
         """Return a future of ``loop`` that becomes True at the end, or None if the end has come.
@@ -289,22 +271,19 @@ class Packet(Struct, eq=False):
         """Return the result of one call, or raise what it raised."""
         if self.calls[position] is WITHDRAWN:
             raise self.withdrawn()
-        result = (self._decoded or self._results())[position]
+        result = (self._decoded or self.results())[position]
         return result if type(result) in PLAIN else unwrap(result)
-
-    def result_to_pass_on(self) -> Any:
-        """Return the result of the only call as it came. Raise why there is none."""
-        return self._results()[0]
 
     def outcomes(self) -> list[Any]:
         """Return the results of all calls in order, or raise the first exception that one of them raised."""
         if self.sent_calls < len(self.calls):
             raise self.withdrawn()
-        return [result if type(result) in PLAIN else unwrap(result) for result in self._results()]
+        return [result if type(result) in PLAIN else unwrap(result) for result in self.results()]
 
-    def _results(self) -> list[Any]:
-        if self._error is not None:
-            raise own(self._error)
+    def results(self) -> list[Any]:
+        """Return the results as they came. Raise why there are none."""
+        if self.error is not None:
+            raise own(self.error)
         if self._decoded is None:
             assert self._reply is not None
             results = self._reply.results()
@@ -326,7 +305,7 @@ class Result(metaclass=ShowsHowToWait):
 
     __slots__ = ("_packet", "_position", "_timeout_s")
 
-    def __init__(self, packet: Packet, position: int, timeout_s: float | None = None) -> None:
+    def __init__(self, packet: Packet, position: int, timeout_s: float) -> None:
         self._packet = packet
         self._position = position
         self._timeout_s = timeout_s
@@ -338,7 +317,7 @@ class Result(metaclass=ShowsHowToWait):
     @property
     def failed(self) -> bool:
         """Whether there will be no answer."""
-        return self._packet.failed
+        return self._packet.error is not None
 
     def result(self, timeout_s: float | None = None, *, timeout: None = None) -> Any:
         """Wait for the call to end and return what the method returned, or raise what it raised.
@@ -361,13 +340,11 @@ class Result(metaclass=ShowsHowToWait):
             raise BadCall(f"result() takes timeout_s, in seconds: result(timeout_s={timeout!r})")
         packet = self._packet
         if not packet.done:
-            own = self._timeout_s
             if packet.collecting:
                 packet.check_sent()
-            timeout_s = own if timeout_s is None else timeout_s
+            timeout_s = self._timeout_s if timeout_s is None else timeout_s
             if not packet.wait(timeout_s):
-                positions = (self._position,) if own is None or timeout_s is None or timeout_s >= own else ()
-                packet.give_up(positions, timeout_s)
+                packet.give_up((self._position,) if timeout_s >= self._timeout_s else (), timeout_s)
         return packet.outcome(self._position)
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -377,7 +354,7 @@ class Result(metaclass=ShowsHowToWait):
         loop = asyncio.get_running_loop()
         arrival = packet.arrival(loop)
         if arrival is not None:
-            timer, deadline = packet.timer, loop.time() + (threading.TIMEOUT_MAX if timeout_s is None else timeout_s)
+            timer, deadline = packet.timer, loop.time() + timeout_s
             if timer is None or not timer.join(loop, arrival, deadline):
                 timer = packet.timer = SharedTimer(loop, arrival, deadline)
             try:

@@ -81,14 +81,14 @@ class CommandTrace:
        for it. A command without an answer gives no trace.
     """
 
-    __slots__ = ("_answered", "_begun", "_encoded", "_leader", "_method", "_on_trace", "_sent", "attempts", "waits")
+    __slots__ = ("_answered", "_begun", "_encoded", "_method", "_on_trace", "_sent", "attempts", "leader", "waits")
 
     def __init__(self, method: str, on_trace: OnTrace, *, waits: bool) -> None:
         """``waits`` means that the caller waits for the answer, and will call `end`."""
         self._method, self._on_trace, self.waits = method, on_trace, waits
         self._begun = self._encoded = self._sent = time.perf_counter()
         self._answered = 0.0
-        self._leader = LeaderSteps()
+        self.leader = LeaderSteps()
         self.attempts = 0
 
     def encoded(self) -> None:
@@ -99,10 +99,6 @@ class CommandTrace:
             self._sent = time.perf_counter()
         self.attempts += 1
 
-    def told(self, steps: LeaderSteps) -> None:
-        """Take the steps in the leader."""
-        self._leader = steps
-
     def answered(self) -> None:
         """Note that the answer has arrived in this process."""
         self._answered = time.perf_counter()
@@ -110,7 +106,7 @@ class CommandTrace:
     def end(self) -> None:
         if not self._answered:
             return
-        now, leader = time.perf_counter(), self._leader
+        now, leader = time.perf_counter(), self.leader
         self._on_trace(
             Trace(
                 self._method,

@@ -7,7 +7,9 @@ from collections import defaultdict
 from typing import NamedTuple
 
 from rayraft.errors import CommandTimeout, NoQuorum, RayraftError
-from rayraft.raft.types import NodeId
+from rayraft.machine.calls import decode_refusal
+from rayraft.machine.requests import Status, decode_hint
+from rayraft.raft.types import NO_NODE, NodeId
 
 LONGEST_REASON = 500  # characters
 
@@ -49,9 +51,16 @@ class Trouble:
         self.gone: RayraftError | None = None  # the error that says that the group was shut down
         self.known: dict[NodeId, Reason] = {}
 
-    def refused(self, node: NodeId, reason: Reason) -> None:
-        """Note the reason that ``node`` gives for not serving."""
-        self.known[node] = reason
+    def note(self, node: NodeId, answer: bytes | BaseException) -> None:
+        """Note what an answer that serves no call says about its node."""
+        if isinstance(answer, BaseException):
+            self.lost(node, answer)
+        elif answer[0] == Status.FAILED:
+            self.known[node] = Reason(*decode_refusal(answer[1:]))
+        elif answer[0] == Status.NOT_LEADER and decode_hint(answer[1:])[0] == NO_NODE:
+            self.known[node] = LEADERLESS
+        elif answer[0] == Status.NOT_LEADER:  # it knows the leader, so it is well
+            self.known.pop(node, None)
 
     def lost(self, node: NodeId, error: BaseException | None = None) -> None:
         """Note that a call to ``node`` broke, or had no answer for long."""
@@ -59,21 +68,14 @@ class Trouble:
         if node not in self.known or not self.known[node].is_told:
             self.known[node] = Reason(how, is_told=False)
 
-    def heard(self, node: NodeId) -> None:
-        """Forget the reasons of ``node``, which has answered and knows the leader."""
-        self.known.pop(node, None)
-
     def served(self) -> None:
         """Forget all reasons, as the group has served a call: no node that is away holds up others."""
         self.known.clear()
 
-    def _reasons(self) -> dict[NodeId, Reason]:
-        return dict(sorted(self.known.items()))
-
     @property
     def cause(self) -> RayraftError | None:
         """The most helpful error: what a node reports of itself comes before NoQuorum, which is about other nodes."""
-        causes = [reason.cause for reason in self._reasons().values() if reason.cause is not None]
+        causes = [reason.cause for _, reason in sorted(self.known.items()) if reason.cause is not None]
         return self.gone or min(causes, key=lambda cause: isinstance(cause, NoQuorum), default=None)
 
     def __str__(self) -> str:
@@ -81,7 +83,7 @@ class Trouble:
         if self.gone is not None:
             return str(self.gone)
         nodes_by_text = defaultdict[str, list[str]](list)
-        for node, reason in self._reasons().items():
+        for node, reason in sorted(self.known.items()):
             nodes_by_text[reason.text[:LONGEST_REASON]].append(str(node))
         return "; ".join(
             f"node{'s' * (len(nodes) > 1)} {' and '.join(nodes)}: {text}" for text, nodes in nodes_by_text.items()

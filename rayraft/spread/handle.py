@@ -223,8 +223,8 @@ class ShardedMethod:
                 method = methods.get(owner) or self._method(ways, owner)
                 if kwargs or type(method) is not Method:
                     return method.remote(*args, **kwargs)
-                send, encode, name, sealed, timeout_s = method._way  # the same, quicker
-                return send(encode(name, args, kwargs, sealed), timeout_s)
+                send, encode, name, sealed, timeout_s, reads = method._bound  # the same, quicker
+                return send(encode(name, args, kwargs, sealed), timeout_s, reads)
             except Elsewhere:
                 self._router.wait_beyond(ways, self._handle._timeout_s)
 
@@ -267,8 +267,8 @@ class ShardedMethod:
         try:
             return method.marked(Divisible, args, kwargs)
         except Elsewhere:  # other parts were sent, and must not be sent again
-            _, encode, name, sealed, timeout_s = method._way
-            return self._router.send(Divisible(encode(name, args, kwargs, sealed)), method._reads, timeout_s)
+            _, encode, name, sealed, timeout_s, reads = method._bound
+            return self._router.send(Divisible(encode(name, args, kwargs, sealed)), reads, timeout_s)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for its answer and return it."""
@@ -354,7 +354,7 @@ class EveryGroup(AllResults):
                 results.append(method._method(ways, number).marked(mark, self._args, self._kwargs))
             except Elsewhere as error:
                 refused = Packet()
-                results.append(refused.add(b"refused"))
+                results.append(refused.add(b"refused", 0.0))
                 refused.fail(error)
         return results
 

@@ -20,7 +20,7 @@ class Resent(NamedTuple):
         """Return the result as `rayraft.machine.calls.decode_results` would."""
         try:
             if self.join is None:
-                return self.packets[0].result_to_pass_on()
+                return self.packets[0].results()[0]
             return freeze(self.join([packet.outcome(0) for packet in self.packets]))
         except BaseException as error:
             return Raised.of(error)
@@ -43,4 +43,4 @@ class Rejoined:
             self._open -= 1
             if self._open:
                 return
-        self._packet.complete(Reply.of([call.result() for call in self._calls]))
+        self._packet.complete(Reply(decoded=[call.result() for call in self._calls]))

@@ -245,11 +245,8 @@ class Router:
             events, self._events, told = self._events, [], self._told
         refusing = [event for event in events if isinstance(event, Client)]
         for client in dict.fromkeys([*refusing, *losers]):
-            while (given := client.give_back(ANSWER_SECONDS)) is None:
-                pass  # its group has no majority now
-            for reads, packets in given:
-                for packet in packets:
-                    self._waiting += self._opened(reads, packet, client)
+            for reads, packet in client.give_back():
+                self._waiting += self._opened(reads, packet, client)
         for event in events:
             if not isinstance(event, Client):
                 self._waiting += self._opened(*event)

@@ -350,7 +350,7 @@ def check_what_a_forgotten_session_may_have_applied_fails() -> None:
         under_way.ok()  # too late
         packet.ok()
         assert kept.result() == "kept"
-        assert s.client._pipeline.room.calls == s.client._pipeline.room.bytes == 0
+        assert s.client._open_calls == s.client._open_bytes == 0
 
 
 def test_what_a_forgotten_session_may_have_applied_fails_and_the_rest_goes_in_a_new_one() -> None:
@@ -375,7 +375,7 @@ def test_what_came_back_from_a_forgotten_session_the_first_time_goes_in_a_new_on
         packet = first_of_a_new_session(s, "a", "b", "c", "d")
         packet.ok()
         assert results(*made) == ["a", "b", "c", "d"]
-        assert s.client._pipeline.room.calls == s.client._pipeline.room.bytes == 0
+        assert s.client._open_calls == s.client._open_bytes == 0
 
 
 def test_what_left_before_the_one_that_came_back_fails() -> None:
@@ -520,7 +520,7 @@ def test_a_call_that_did_not_leave_is_withdrawn_and_certainly_has_no_effect() ->
         with pytest.raises(CommandTimeout) as caught:
             withdrawn.result()
         assert caught.value.outcome_known
-        assert s.client._pipeline.room.calls == s.client._pipeline.room.bytes == 0
+        assert s.client._open_calls == s.client._open_bytes == 0
 
 
 def test_a_packet_of_which_everything_was_withdrawn_is_not_sent() -> None:
@@ -535,7 +535,7 @@ def test_a_packet_of_which_everything_was_withdrawn_is_not_sent() -> None:
         assert (packet.header.number, packet.contents) == (1, ["kept"])
         packet.ok()
         assert kept.result() == "kept"
-        assert s.client._pipeline.room.calls == s.client._pipeline.room.bytes == 0
+        assert s.client._open_calls == s.client._open_bytes == 0
 
 
 def test_to_wait_for_less_than_the_handles_time_withdraws_nothing() -> None:
@@ -556,15 +556,15 @@ def test_a_query_that_nobody_has_time_for_is_not_asked_again() -> None:
     """A query that never ends would otherwise be sent to each new leader, and hang that one, too."""
     with story_in_session(attempt_timeout=0.02) as s:
         endless = s.look("endless", timeout_s=0.01)
-        lane = s.client._pipeline.queries[LINEARIZABLE]
+        lane = s.client._queries[LINEARIZABLE]
         assert s.next().contents == ["endless"]
         while not endless.done():  # a caller who waits for it has time for it
             threading.Event().wait(0.001)
         with pytest.raises(CommandTimeout, match="not sent again") as caught:
             endless.result()
         assert caught.value.outcome_known
-        assert not lane.in_use
-        assert s.client._pipeline.room.calls == s.client._pipeline.room.bytes == 0
+        assert not lane.packets()
+        assert s.client._open_calls == s.client._open_bytes == 0
         s.look("short")
         assert s.next().contents == ["short"], "the endless one was sent once"
 
@@ -612,7 +612,7 @@ def test_when_too_many_calls_are_open_the_caller_waits_for_room_and_then_is_told
         for _ in range(2):
             s.next().ok()
         assert results(*made) == ["a", "b", "d"]
-        assert s.client._pipeline.room.calls == s.client._pipeline.room.bytes == 0
+        assert s.client._open_calls == s.client._open_bytes == 0
 
 
 def test_a_single_call_above_the_bound_still_goes_alone() -> None:
@@ -687,7 +687,7 @@ def test_all_who_wait_are_woken() -> None:
         waiting = [waiting_for(packet, pool) for _ in range(8)]
         end(packet)
         assert all(future.result(PATIENCE) for future in waiting)
-    assert not packet._to_wake
+    assert not packet._waiters
 
 
 def check_who_waits_no_longer_keeps_nobody_waiting(place: int) -> None:
@@ -716,7 +716,7 @@ def test_who_left_before_its_turn_takes_no_turn_of_others() -> None:
     last = a_thread_that_waits_no_longer(packet)
     end(packet)
     packet._stop_waiting(second)
-    assert packet._to_wake == [last]
+    assert packet._waiters == [first, last]
     assert last.locked()
     packet._stop_waiting(first)  # whose turn it was
     assert not last.locked()
@@ -801,7 +801,7 @@ def test_a_caller_whose_deadline_passes_leaves_the_answer_to_others() -> None:
             s.note_and_wait("a", 0.01)
         assert deferred[0].left
         s.next().ok()
-        assert s.client._pipeline.room.calls == 0
+        assert s.client._open_calls == 0
 
 
 def check_who_takes_the_answer_is_one_of_those_who_wait_for_it() -> None:
@@ -837,7 +837,7 @@ def test_a_batch_goes_whole_and_after_the_calls_made_before_it() -> None:
         second.ok()
         assert [first.contents, second.contents] == [["a"], ["b", "c", "d", "e"]]
         assert results(*made) == ["a", "b", "c", "d", "e"]
-        assert s.client._pipeline.room.calls == s.client._pipeline.room.bytes == 0
+        assert s.client._open_calls == s.client._open_bytes == 0
 
 
 def test_batches_that_wait_travel_together_and_each_gets_its_own_results() -> None:
@@ -946,7 +946,7 @@ def test_closing_releases_a_caller_who_waits_for_room() -> None:
 
 def test_a_client_that_is_closed_ends_its_thread_and_sends_nothing_more() -> None:
     with story_in_session() as s:
-        thread = s.client._worker.thread
+        thread = s.client._thread
         assert thread is not None
         s.client.close()
         thread.join(PATIENCE)
@@ -1087,7 +1087,7 @@ def on_a_bad_network(seed: int, forgets: float = 0.0, **settings: Any) -> Iterat
     client = Client(group, config)
     try:
         yield group, client
-        assert client._pipeline.room.calls == client._pipeline.room.bytes == 0
+        assert client._open_calls == client._open_bytes == 0
     finally:
         client.close()
         group.end()
@@ -1168,7 +1168,7 @@ def test_many_threads_share_one_client() -> None:
             assert list(pool.map(work, range(8))) == [[(thread, n) for n in range(50)] for thread in range(8)]
         numbers = [call.header.number for call in s.endpoints.seen if call.header.session != NEW_SESSION]
         assert numbers == list(range(1, len(numbers) + 1))
-        assert s.client._pipeline.room.calls == s.client._pipeline.room.bytes == 0
+        assert s.client._open_calls == s.client._open_bytes == 0
 
 
 # --- queries that any node can answer ---------------------------------------------------------------------------------
@@ -1216,14 +1216,30 @@ def test_a_node_that_says_who_leads_is_not_taken_for_one_that_hangs() -> None:
         first.not_leader(leader=3, term=7)
         s.next().ok()
         assert result.result() == "x"
-        assert first.node not in s.client._pipeline.tracker._silent
+        assert first.node not in s.client._tracker._silent
 
 
 def test_lanes_of_queries_do_not_pile_up() -> None:
     with story(Scripted(react=Call.ok)) as s:
         for number in range(500):
             assert look_stale(s, number, 1.0 + number).result() == number
-        assert len(s.client._pipeline.queries) <= MAX_LANES
+        assert len(s.client._queries) <= MAX_LANES
+
+
+def test_a_query_that_waits_for_room_is_repeated_although_idle_lanes_were_dropped_meanwhile() -> None:
+    with story(max_open_bytes=100) as s, ThreadPoolExecutor(1) as pool:
+        look_stale(s, "under way")
+        under_way = s.next()
+        large = pool.submit(s.look, "x" * 100)
+        while not s.client._blocked:
+            threading.Event().wait(0.001)
+        s.endpoints.react = Call.ok
+        for number in range(MAX_LANES):
+            look_stale(s, number, 2.0 + number).result()
+        s.endpoints.react = None
+        under_way.ok()
+        sent_twice(s).ok()
+        assert large.result(PATIENCE).result() == "x" * 100
 
 
 # --- its own thread ---------------------------------------------------------------------------------------------------
@@ -1251,14 +1267,14 @@ def test_a_forked_child_is_told_to_connect_anew() -> None:
         held, let_go = threading.Event(), threading.Event()
 
         def hold() -> None:
-            with s.client._pipeline.lock:
+            with s.client._lock:
                 held.set()
                 let_go.wait(PATIENCE)
 
         holder = threading.Thread(target=hold)
         holder.start()
         held.wait(PATIENCE)
-        pending = s.client._pipeline.commands.filling.add(encode_call("note", ("open",), {}))
+        pending = s.client._commands.filling.add(encode_call("note", ("open",), {}), PATIENCE)
         pid = os.fork()
         if pid == 0:
             told = 0
@@ -1347,7 +1363,7 @@ def check_a_client_that_nobody_held_for_its_time_leaves() -> None:
     s.open_session()
     s.next().ok()
     assert first.result() == "first"
-    thread = client._worker.thread
+    thread = client._thread
     assert thread is not None
     del held
     assert s.next().header == (SESSION, LAST, 0)

@@ -21,7 +21,7 @@ from tests.client.support import PATIENCE, Call, Scripted, Story, story_in_sessi
 def made(monkeypatch: pytest.MonkeyPatch) -> Iterator[Story]:
     monkeypatch.setattr(ending, "SILENT_SECONDS", 0.0)
     with story_in_session(attempt_timeout=PATIENCE) as s:
-        monkeypatch.setattr(ending, "all_clients", lambda: [s.client])
+        monkeypatch.setattr(ending, "clients", [s.client])
         yield s
 
 
@@ -103,4 +103,4 @@ def test_a_forked_child_and_a_closed_client_wait_for_nothing(made: Story, caplog
 
 def test_every_client_of_the_process_is_known() -> None:
     client = Client(Scripted())
-    assert client in ending.all_clients()
+    assert client in ending.clients

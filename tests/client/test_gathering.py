@@ -32,7 +32,7 @@ def in_round(s: Story, others: str = "") -> Call:
 def test_the_next_request_waits_for_those_who_were_answered_together() -> None:
     with story_in_session() as s:
         in_round(s).ok()
-        s.client._pipeline.commands.gathering.until = float("inf")
+        s.client._commands.gathering.until = float("inf")
         made = [s.note("d"), s.note("e")]
         assert s.endpoints.calls.empty()
         made.append(s.note("f"))
@@ -62,7 +62,7 @@ def test_those_who_come_early_do_not_look_again_whether_all_are_there(monkeypatc
 
     with story_in_session() as s:
         in_round(s).ok()
-        s.client._pipeline.commands.gathering.until = float("inf")
+        s.client._commands.gathering.until = float("inf")
         monkeypatch.setattr(Gathering, "goes_on", goes_on)
         made = [s.note(name) for name in "def"]
         s.next().ok()
@@ -72,8 +72,8 @@ def test_those_who_come_early_do_not_look_again_whether_all_are_there(monkeypatc
 
 def test_a_full_packet_waits_for_nobody() -> None:
     with story_in_session(packet_calls=2) as s:
-        s.client._pipeline.commands.gathering.begin(5, 5, 0.0)
-        s.client._pipeline.commands.gathering.until = float("inf")
+        s.client._commands.gathering.begin(5, 5, 0.0)
+        s.client._commands.gathering.until = float("inf")
         s.note("a")
         s.note("b")
         assert s.next().contents == ["a", "b"]
@@ -148,8 +148,8 @@ def test_calls_that_one_caller_makes_in_series_travel_together(undisturbed: None
 def test_the_last_caller_who_was_waited_for_sends_also_among_calls_in_series(undisturbed: None) -> None:
     with story_in_session() as s:
         in_round(s, "xyz").ok()
-        assert s.client._pipeline.commands.gathering.in_series
-        s.client._pipeline.commands.gathering.until = float("inf")
+        assert s.client._commands.gathering.in_series
+        s.client._commands.gathering.until = float("inf")
         for name in "def":
             assert s.endpoints.calls.empty()
             s.note(name)

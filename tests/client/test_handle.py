@@ -301,7 +301,7 @@ def test_a_copy_of_a_handle_is_a_handle(handle: Handle) -> None:
 
 
 def thread_of(handle: Handle) -> threading.Thread:
-    thread = handle._access.client(1.0)[0]._worker.thread
+    thread = handle._access.client(1.0)[0]._thread
     assert thread is not None
     return thread
 
@@ -447,7 +447,7 @@ def check_a_coroutine_that_gave_up_is_not_waited_for() -> None:
             await impatient
 
     async def wait_long() -> None:
-        await Result(result._packet, result._position, None)
+        await Result(result._packet, result._position, float("inf"))
 
     asyncio.run(give_up())
     assert result._packet.awaited == 0

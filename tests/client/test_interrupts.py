@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.client import backpressure, client, lane, pipeline, results, worker
+from rayraft.client import client, gathering, lane, pipeline, results
 from rayraft.client.results import Packet, Result
 from rayraft.errors import CommandTimeout, SessionExpired
 from rayraft.machine.requests import Status, reply
@@ -23,7 +23,7 @@ from tests.client.support import PATIENCE, SESSION, Call, Scripted, Story, story
 
 # Python checks for signals after calls and at the ends of loops, not at these lines or when it leaves their blocks.
 BLOCKS = ("try:", "with ")
-FILES = tuple(module.__file__ for module in (client, lane, pipeline, results, backpressure, worker))
+FILES = tuple(module.__file__ for module in (client, lane, pipeline, results, gathering))
 Trace = Callable[[FrameType, str, Any], Any]
 
 
@@ -66,13 +66,18 @@ def serve(call: Call) -> None:
         call.ok()
 
 
+def start_thread(made: Story) -> None:
+    with made.client._lock:
+        made.client._start_thread()
+
+
 def works(made: Story) -> None:
     """Check that the client answers new calls, and that no earlier call is left open."""
     assert made.note("after").result() == "after"
     assert made.look("after").result() == "after"
-    lane = made.client._pipeline.commands
+    lane = made.client._commands
     assert (dict(lane.sent), list(lane.waiting), lane.filling.calls) == ({}, [], [])
-    assert (made.client._pipeline.room.calls, made.client._pipeline.room.bytes) == (0, 0)
+    assert (made.client._open_calls, made.client._open_bytes) == (0, 0)
 
 
 @pytest.mark.parametrize("waits", [True, False])
@@ -81,7 +86,7 @@ def test_a_call_interrupted_anywhere(fresh: bool, waits: bool) -> None:
     """The answer comes within the call, so the same thread sends, takes the answer and hands it out."""
     for line in count(1):
         with story(Scripted(react=serve)) as made:
-            made.client._worker.start()
+            start_thread(made)
             if not fresh:
                 made.note("first").result()
             ask = made.note_and_wait if waits else made.note
@@ -95,7 +100,7 @@ def test_a_call_interrupted_while_others_wait() -> None:
     """Packets wait behind a request, and this call causes them to be sent. Each must be sent once, and all answered."""
     for line in count(1):
         with story(packet_calls=2, request_bytes=1 << 20) as made:
-            made.client._worker.start()
+            start_thread(made)
             first = made.note("first")
             made.open_session()
             made.next().ok()
@@ -149,7 +154,7 @@ def test_news_of_a_forgotten_session_interrupted_anywhere(again: bool) -> None:
     for line in count(1):
         group = Forgetful()
         with story(Scripted(react=group.react), window=2, attempt_timeout=0.05) as made:
-            made.client._worker.start()
+            start_thread(made)
             assert made.note("first").result() == "first"
             group.holds = True
             under_way = [made.note(number) for number in range(2)]

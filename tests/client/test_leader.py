@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayraft.client.leader import LONGEST_PAUSE, LOOK_AFTER, RETRY_AFTER, LeaderTracker, View
+from rayraft.client.leader import LONGEST_PAUSE, REFRESH_AFTER, RETRY_AFTER, LeaderTracker, View
 from rayraft.client.pipeline import SLOWEST
 from tests.client.support import NODES, Scripted, story_in_session
 
@@ -55,7 +55,7 @@ def test_after_a_failure_there_is_time_for_a_lookup_and_a_new_leader_has_none() 
     found, endpoints = tracker()
     found.watched(NODES[0], ConnectionError(), now=1.0)
     found.watched(NODES[1], View(3, 99, (*NODES, 99)).encode(), now=1.1)
-    assert endpoints.delays == [LOOK_AFTER, 0.0, 0.0]
+    assert endpoints.delays == [REFRESH_AFTER, 0.0, 0.0]
 
 
 def test_members_that_are_known_are_not_looked_up_again() -> None:
@@ -77,15 +77,20 @@ def test_news_of_members_alone_is_no_news_of_the_leader() -> None:
 def test_a_node_without_room_for_a_watch_is_asked_less_and_less() -> None:
     """Otherwise hundreds of clients, each asking ten times a second, would keep the node busy."""
     found, _ = tracker()
+
+    def send_watch(now: float) -> None:
+        found._watch_due[NODES[0]] = now
+        found.send_watches(now, lambda *_: None)
+
     view, pauses = View(3, NODES[1], NODES).encode(), []
     found.watched(NODES[0], view, now=0.0)  # it reports the leader
     now = 1000.1  # of a machine that has run for a while
     for _ in range(8):
-        found.watch(NODES[0], now, lambda *_: None)
+        send_watch(now)
         found.watched(NODES[0], view, now)
         pauses.append(found._watch_due[NODES[0]] - now)
     assert pauses == pytest.approx([min(RETRY_AFTER * 2**times, LONGEST_PAUSE) for times in range(1, 9)])
-    found.watch(NODES[0], now, lambda *_: None)
+    send_watch(now)
     found.watched(NODES[0], view, now + 30.0)  # it had room, but nothing to report in this time
     assert found._watch_due[NODES[0]] == pytest.approx(now + 30.0 + RETRY_AFTER)
 
@@ -96,5 +101,5 @@ def test_a_large_request_has_more_time_before_it_is_repeated() -> None:
         begin = time.monotonic()
         s.note("x" * SLOWEST)
         s.next()
-        [sent] = s.client._pipeline.commands.sent.values()
+        [sent] = s.client._commands.sent.values()
         assert sent.due >= begin + 2.0

@@ -5,15 +5,14 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from concurrent.futures import TimeoutError as FutureTimeout  # another one in Python 3.10
+from math import inf
 from queue import Empty
 from typing import Any
 
 import pytest
 
 from rayraft.client import pipeline as module
-from rayraft.client.backpressure import Backpressure
 from rayraft.client.client import Client, KeepAlive
-from rayraft.client.gathering import FOREVER
 from rayraft.client.lane import Lane, Sent
 from rayraft.client.pipeline import Pipeline
 from rayraft.client.results import Packet
@@ -38,7 +37,7 @@ def sessions_forgotten() -> None:
 
 def numbers_anew_on_a_retry(patch: pytest.MonkeyPatch) -> None:
     """A request that is sent again gets a new number."""
-    send = Pipeline._send
+    send = Pipeline._attempt
 
     def renumbered(self: Pipeline, lane: Lane, sent: Sent, awaited: Packet | None = None) -> None:
         if sent.attempt and sent.number > 0 and lane.reads is None:
@@ -46,18 +45,18 @@ def numbers_anew_on_a_retry(patch: pytest.MonkeyPatch) -> None:
             sent.data = encode_request(self._session, lane.last_number, 0, request_commands(sent.data))
         send(self, lane, sent, awaited)
 
-    patch.setattr(Pipeline, "_send", renumbered)
+    patch.setattr(Pipeline, "_attempt", renumbered)
 
 
 def opens_a_session_for_a_retry(patch: pytest.MonkeyPatch) -> None:
     """Requests that were under way when a session ended are sent again in the next one."""
 
     def on_expired(self: Pipeline, refused: Sent) -> None:
-        lane = self.commands
+        lane = self._commands
         for sent in lane.sent.values():
             lane.waiting.extendleft(sent.packets)
         lane.sent, lane.last_number = {}, 0
-        self._session, self._opening = 0, False
+        self._session = 0
         self._wake()
 
     patch.setattr(Pipeline, "_on_expired", on_expired)
@@ -82,12 +81,12 @@ def confirms_what_it_has_not_heard(patch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_what_was_answered_in_the_account(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Backpressure, "free", lambda self, packets: None)
+    patch.setattr(Pipeline, "_free", lambda self, packets: 0)
 
 
 def gives_up_after_one_attempt(patch: pytest.MonkeyPatch) -> None:
     def back_off(self: Pipeline, sent: Sent) -> None:
-        sent.due = FOREVER
+        sent.due = inf
 
     patch.setattr(Pipeline, "_back_off", back_off)
 
@@ -129,16 +128,14 @@ def test_sending_lost_commands_again_in_a_new_session_is_caught(monkeypatch: pyt
 
 
 def test_leaving_a_session_with_something_under_way_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    has_session = Pipeline._has_session
+    drop = Pipeline._drop_idle_session
 
-    def careless(self: Pipeline) -> bool:
-        sent, self.commands.sent = self.commands.sent, {}
-        try:
-            return has_session(self)
-        finally:
-            self.commands.sent = sent
+    def careless(self: Pipeline) -> None:
+        sent, self._commands.sent = self._commands.sent, {}
+        drop(self)
+        self._commands.sent = sent
 
-    monkeypatch.setattr(Pipeline, "_has_session", careless)
+    monkeypatch.setattr(Pipeline, "_drop_idle_session", careless)
     caught_by(test_client.check_a_session_with_something_under_way_is_not_left)
 
 
@@ -159,7 +156,7 @@ def test_leaving_without_a_word_is_caught(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_a_client_that_lingers_for_ever_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Client, "_ends", lambda self, now: FOREVER)
+    monkeypatch.setattr(Client, "_ends", lambda self, now: inf)
     noticed(monkeypatch, test_client.check_a_client_that_nobody_held_for_its_time_leaves)
 
 
@@ -168,7 +165,7 @@ def test_a_dropped_handle_that_fails_its_calls_is_caught(monkeypatch: pytest.Mon
 
     def hold(self: Client) -> KeepAlive:
         held = KeepAlive()
-        self._lifeline = weakref.ref(held, lambda _: self.close())
+        self._keep_alive = weakref.ref(held, lambda _: self.close())
         return held
 
     monkeypatch.setattr(Client, "hold", hold)
@@ -185,7 +182,7 @@ def test_a_dropped_handle_that_keeps_its_client_is_caught(monkeypatch: pytest.Mo
 
 def test_a_retired_client_that_waits_for_answers_only_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(test_handle, "PATIENCE", PATIENCE)
-    monkeypatch.setattr(Client, "_ends", lambda self, now: FOREVER if self._pipeline.room.calls else now)
+    monkeypatch.setattr(Client, "_ends", lambda self, now: inf if self._open_calls else now)
     caught_by(test_handle.check_a_dropped_handle_of_a_group_that_is_gone_ends_its_client)
 
 
@@ -220,9 +217,7 @@ def test_a_turn_to_wake_that_is_not_passed_on_is_caught(place: int, monkeypatch:
     monkeypatch.setattr(test_client, "PATIENCE", PATIENCE)
 
     def leave_and_forget(self: Packet, waiter: Any) -> None:
-        for queue in (self._waiters, self._to_wake):
-            if waiter in queue:
-                queue.remove(waiter)
+        self._waiters.remove(waiter)
 
     monkeypatch.setattr(Packet, "_stop_waiting", leave_and_forget)
     with pytest.raises((AssertionError, FutureTimeout)):

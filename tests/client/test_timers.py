@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from math import inf
 
 import pytest
 
@@ -19,7 +20,7 @@ def test_equal_timeouts_share_a_timer_that_ends_with_the_answer(monkeypatch: pyt
         tasks = [asyncio.ensure_future(packet.add(b"call", 1000.0)) for _ in range(3)]
         await asyncio.sleep(0)
         [timer] = asyncio.get_running_loop()._scheduled
-        packet.complete(Reply.of([1, 2, 3]))
+        packet.complete(Reply(decoded=[1, 2, 3]))
         assert await asyncio.gather(*tasks) == [1, 2, 3]
         assert timer.cancelled()
 
@@ -29,13 +30,13 @@ def test_equal_timeouts_share_a_timer_that_ends_with_the_answer(monkeypatch: pyt
 def test_each_keeps_its_timeout_whatever_the_others_do() -> None:
     async def main() -> None:
         packet = Packet()
-        long, cancelled, short, last = (asyncio.ensure_future(packet.add(b"call", s)) for s in (1e3, 0.01, 0.01, None))
+        long, cancelled, short, last = (asyncio.ensure_future(packet.add(b"call", s)) for s in (1e3, 0.01, 0.01, inf))
         packet.seal()
         await asyncio.sleep(0)
         cancelled.cancel()
         with pytest.raises(CommandTimeout):
             await short
-        packet.complete(Reply.of([1, 2, 3, 4]))
+        packet.complete(Reply(decoded=[1, 2, 3, 4]))
         assert await asyncio.gather(long, last) == [1, 4]
 
     asyncio.run(main())

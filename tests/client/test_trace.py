@@ -21,9 +21,9 @@ TOLD = LeaderSteps(0.001, 0.002, 0.003, 0.004, 0.005, FollowerSteps(0.001, 0.002
 
 class Telling(Scripted):
     def submit_traced(
-        self, node: int, request: bytes, done: Done, told: Callable[[LeaderSteps], None]
+        self, node: int, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]
     ) -> Deferred | None:
-        told(TOLD)
+        on_steps(TOLD)
         return self.submit(node, request, done)
 
 

@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from rayraft.client import client as module
-from rayraft.client.trouble import LEADERLESS, Reason, Trouble
+from rayraft.client.trouble import Trouble
 from rayraft.errors import CommandTimeout, DiskFull, NoQuorum, NoSuchGroup, Overloaded
 from rayraft.machine.calls import decode_refusal, encode_refusal
-from rayraft.machine.requests import Status, reply
+from rayraft.machine.requests import Status, not_leader, reply
 from tests.client.support import PATIENCE, SESSION, Call, Scripted, Story, story, story_in_session
 
 FULL = reply(Status.FAILED, encode_refusal(DiskFull("the disk of /d is full")))
@@ -35,10 +35,10 @@ def test_a_refusal_that_is_no_error_of_ours_is_told_as_it_is(text: str) -> None:
 def test_what_a_node_said_itself_stands_while_it_cannot_be_reached() -> None:
     trouble = Trouble()
     trouble.lost(2, ConnectionError())
-    trouble.refused(1, Reason("full", DiskFull("full")))
+    trouble.note(1, reply(Status.FAILED, encode_refusal(DiskFull("full"))))
     trouble.lost(1, ConnectionError())
     assert str(trouble) == "node 1: full; node 2: unreachable (ConnectionError)"
-    trouble.heard(1)
+    trouble.note(1, not_leader(3, 1))
     assert str(trouble) == "node 2: unreachable (ConnectionError)"
     trouble.served()
     assert not str(trouble)
@@ -46,11 +46,11 @@ def test_what_a_node_said_itself_stands_while_it_cannot_be_reached() -> None:
 
 def test_the_cause_is_what_a_node_says_of_itself() -> None:
     trouble = Trouble()
-    trouble.refused(1, LEADERLESS)
-    trouble.refused(2, LEADERLESS)
+    trouble.note(1, not_leader(0, 1))
+    trouble.note(2, not_leader(0, 1))
     assert str(trouble) == "nodes 1 and 2: no leader is known there"
     assert isinstance(trouble.cause, NoQuorum)
-    trouble.refused(3, Reason("full", DiskFull("full")))
+    trouble.note(3, reply(Status.FAILED, encode_refusal(DiskFull("full"))))
     assert isinstance(trouble.cause, DiskFull)
 
 
@@ -134,14 +134,14 @@ def test_a_group_that_is_started_again_serves_what_it_was_not_shut_down_for() ->
         s.endpoints.react, s.endpoints.gone = Call.ok, None
         assert left.result() == "left"
         assert s.note("another").result() == "another"
-        assert not str(s.client._pipeline.trouble)
+        assert not str(s.client.trouble)
 
 
 def test_a_group_that_is_started_again_soon_serves_who_waits() -> None:
     """Callers wait for that for a part of their time."""
     with story(Scripted(react=Call.fail, gone=GONE)) as s, ThreadPoolExecutor(1) as other:
         waiting = other.submit(s.note("x").result)
-        while s.client._pipeline.trouble.gone is None:
+        while s.client.trouble.gone is None:
             threading.Event().wait(0.001)
 
         def serve(call: Call) -> None:

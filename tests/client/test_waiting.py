@@ -49,7 +49,7 @@ def interrupted(wait: Callable[[], Any], waits: Callable[[], Any], patience: flo
 def check_results(patience: float = PATIENCE) -> None:
     with story_in_session() as made:
         packet = made.note("a")._packet
-        interrupted(lambda: packet.wait(None), lambda: packet.awaited, patience)
+        interrupted(lambda: packet.wait(LONG), lambda: packet.awaited, patience)
         made.next().ok()
         assert packet.wait(PATIENCE)
 
@@ -57,7 +57,7 @@ def check_results(patience: float = PATIENCE) -> None:
 def check_room(patience: float = PATIENCE) -> None:
     with story(max_open_calls=1) as made:
         made.note("a")
-        interrupted(lambda: made.note("b", LONG), lambda: made.client._pipeline.room._callers, patience)
+        interrupted(lambda: made.note("b", LONG), lambda: made.client._blocked, patience)
 
 
 def check_arrivals(patience: float = PATIENCE) -> None:
@@ -81,7 +81,7 @@ def test_the_flag_ends_the_waiting(check: Callable[..., None]) -> None:
 
 @pytest.mark.parametrize("check", CHECKS)
 def test_the_checks_notice_a_thread_that_sleeps_on(check: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interrupts, "LOOK_SECONDS", LONG)
+    monkeypatch.setattr(interrupts, "CHECK_SECONDS", LONG)
     with pytest.raises(AssertionError):
         check(0.1)
 
@@ -95,7 +95,7 @@ def test_a_cancelled_method_of_an_actor_stops_waiting_in_any_thread(monkeypatch:
             raise Cancelled
         return True
 
-    monkeypatch.setattr(interrupts, "look", look)
+    monkeypatch.setattr(interrupts, "check_cancelled", look)
     made = Story()
     raised: list[type[BaseException]] = []
 

@@ -6,14 +6,13 @@ import asyncio
 import itertools
 import random
 import threading
-from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 import rayraft
-from rayraft.client.pipeline import Pipeline
+from rayraft.client.client import Client
 from rayraft.errors import BadCall, CommandFailed, NoQuorum, RayraftError
 from rayraft.machine.routes import SLOTS, slot_of
 from rayraft.machine.table import MOVING
@@ -167,15 +166,15 @@ def test_calls_for_one_several_and_all_groups_keep_their_order(seed: int) -> Non
 
 def sends_again_what_may_be_done(patch: pytest.MonkeyPatch) -> None:
     """A client does not wait for the answers of the old group before it calls the new one."""
-    take_back = Pipeline.take_back
+    give_back = Client.give_back
 
-    def careless(self: Pipeline) -> Any:
-        lane = self.commands
-        again = [packet for number, sent in sorted(lane.sent.items()) if number > 0 for packet in sent.packets]
-        lane.sent, lane.waiting = {}, deque([*again, *lane.waiting])
-        return take_back(self)
+    def careless(self: Client) -> Any:
+        with self._lock:
+            lane = self._commands
+            lane.sent, lane.waiting = lane.unsent_from(0)
+            return give_back(self)
 
-    patch.setattr(Pipeline, "take_back", careless)
+    patch.setattr(Client, "give_back", careless)
 
 
 def sends_new_calls_first(patch: pytest.MonkeyPatch) -> None:

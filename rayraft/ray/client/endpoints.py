@@ -119,12 +119,12 @@ class RayEndpoints:
         return self._call(node, Kind.SUBMIT, request, done)
 
     def submit_traced(
-        self, node: NodeId, request: bytes, done: Done, told: Callable[[LeaderSteps], None]
+        self, node: NodeId, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]
     ) -> Pending | None:
         def cut_steps_off(answer: bytes | BaseException) -> None:
             if isinstance(answer, bytes):
                 steps, answer = cut_off(answer)
-                told(steps)
+                on_steps(steps)
             done(answer)
 
         link = self._callers[node].link  # nodes tell their steps only over a link
