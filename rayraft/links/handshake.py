@@ -12,16 +12,15 @@ import secrets
 import socket
 import struct
 import time
+from collections.abc import Generator
 from dataclasses import dataclass
 
 MAGIC = b"rayraft\x01"  # begins every hello, and names the version of the handshake itself
 KEY_BYTES = 32
 SILENT_SECONDS = 5  # a connection ends when the other machine has confirmed nothing for so long
 _HELLO = struct.Struct("<8s32sHHQ")
-_PROOF_BYTES = 32
-HELLO_BYTES = _HELLO.size
-WELCOME_BYTES = HELLO_BYTES + _PROOF_BYTES
-PROOF_BYTES = _PROOF_BYTES
+HELLO_BYTES, PROOF_BYTES = _HELLO.size, 32
+WELCOME_BYTES = HELLO_BYTES + PROOF_BYTES
 
 
 class LinkRefused(ConnectionError):
@@ -39,16 +38,12 @@ class Speaker:
 
 def prepare(sock: socket.socket) -> None:
     """Make a socket send small data at once, and notice in seconds that the other machine is cut off or gone."""
-    options = {
-        (socket.IPPROTO_TCP, socket.TCP_NODELAY): 1,
-        (socket.SOL_SOCKET, socket.SO_KEEPALIVE): 1,
-        (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE): SILENT_SECONDS,
-        (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL): SILENT_SECONDS,
-        (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT): SILENT_SECONDS * 1000,  # the default is minutes
-    }
     with contextlib.suppress(OSError):  # the connection has ended, which its user will notice
-        for (level, option), value in options.items():
-            sock.setsockopt(level, option, value)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_SECONDS)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENT_SECONDS)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_SECONDS * 1000)  # the default is minutes
 
 
 def new_key() -> bytes:
@@ -93,7 +88,10 @@ def connect(address: tuple[str, int], key: bytes, speaker: Speaker, timeout_s: f
         prepare(sock)
         hello = new_hello(speaker)
         sock.sendall(hello)
-        welcome = _receive(sock, WELCOME_BYTES, deadline)
+        welcome = b""
+        while len(welcome) < WELCOME_BYTES:
+            sock.settimeout(max(0.001, deadline - time.monotonic()))
+            welcome += _receive(sock, WELCOME_BYTES - len(welcome))
         other, shown = welcome[:HELLO_BYTES], welcome[HELLO_BYTES:]
         if not hmac.compare_digest(shown, proof(key, b"called", hello, other)):
             raise LinkRefused(f"the process at {address[0]}:{address[1]} has another key, so it is a new one")
@@ -106,57 +104,34 @@ def connect(address: tuple[str, int], key: bytes, speaker: Speaker, timeout_s: f
     return sock, version
 
 
-def _receive(sock: socket.socket, size: int, deadline: float) -> bytes:
+def accept(sock: socket.socket, key: bytes, speaker: Speaker) -> Generator[None, None, tuple[Speaker, int]]:
+    """Shake hands with a process that has connected. This never waits: it yields until more has arrived.
+
+    It keeps no more than a hello and a proof, and does not read the hello before the proof is right. Return the other
+    side and the version to speak. Raise LinkRefused or OSError.
+    """
+    hello = yield from _arrived(sock, HELLO_BYTES)
+    mine = new_hello(speaker)
+    if sock.send(mine + proof(key, b"called", hello, mine)) < WELCOME_BYTES:  # a new socket has room for more than that
+        raise LinkRefused("the other side does not read")
+    shown = yield from _arrived(sock, PROOF_BYTES)
+    if not hmac.compare_digest(shown, proof(key, b"caller", hello, mine)):
+        raise LinkRefused("a process without the key tried to connect")
+    return agree(speaker, hello)
+
+
+def _arrived(sock: socket.socket, size: int) -> Generator[None, None, bytes]:
+    """Read ``size`` bytes, and never more. Yield whenever there are none."""
     data = b""
     while len(data) < size:
-        sock.settimeout(max(0.001, deadline - time.monotonic()))
-        part = sock.recv(size - len(data))
-        if not part:
-            raise LinkRefused("the other side closed the connection during the handshake")
-        data += part
+        try:
+            data += _receive(sock, size - len(data))
+        except BlockingIOError:
+            yield
     return data
 
 
-class Greeting:
-    """The handshake on the side that accepts a connection. It never waits.
-
-    1. It keeps no more than a hello and a proof, and does not read the hello before the proof is right.
-    """
-
-    __slots__ = ("_data", "_key", "_mine", "_speaker", "sock")
-
-    def __init__(self, sock: socket.socket, key: bytes, speaker: Speaker) -> None:
-        self.sock, self._key, self._speaker = sock, key, speaker
-        self._data = b""
-        self._mine = b""
-
-    def advance(self) -> tuple[Speaker, int] | None:
-        """Read what has arrived. Return the other side and the version to speak, or None while the handshake goes on.
-
-        Raise LinkRefused or OSError.
-        """
-        if not self._mine:
-            if not self._read(HELLO_BYTES):
-                return None
-            self._mine = new_hello(self._speaker)
-            shown = proof(self._key, b"called", self._data, self._mine)
-            if self.sock.send(self._mine + shown) < WELCOME_BYTES:  # a new socket has room for more than that
-                raise LinkRefused("the other side does not read")
-        if not self._read(HELLO_BYTES + PROOF_BYTES):
-            return None
-        hello, shown = self._data[:HELLO_BYTES], self._data[HELLO_BYTES:]
-        if not hmac.compare_digest(shown, proof(self._key, b"caller", hello, self._mine)):
-            raise LinkRefused("a process without the key tried to connect")
-        return agree(self._speaker, hello)
-
-    def _read(self, size: int) -> bool:
-        """Read until there are ``size`` bytes, and never more. Return whether all of them are there."""
-        while len(self._data) < size:
-            try:
-                part = self.sock.recv(size - len(self._data))
-            except BlockingIOError:
-                return False
-            if not part:
-                raise LinkRefused("the other side closed the connection during the handshake")
-            self._data += part
-        return True
+def _receive(sock: socket.socket, size: int) -> bytes:
+    if part := sock.recv(size):
+        return part
+    raise LinkRefused("the other side closed the connection during the handshake")

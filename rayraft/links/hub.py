@@ -8,37 +8,35 @@ import os
 import select
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from rayraft.links.frames import BrokenFrame, Frame, FrameReader, FrameWriter, scratch
-from rayraft.links.handshake import Greeting, LinkRefused, Speaker, prepare
+from rayraft.links.handshake import LinkRefused, Speaker, accept, prepare
 
 log = logging.getLogger("rayraft")
 MAX_GREETINGS = 64  # handshakes at once; one more ends the oldest
 GREETING_SECONDS = 5.0  # that a handshake may take
 FULL_SECONDS = 1.0  # for which no connection is accepted after this process could open no more files
 BACKLOG = 256  # connections that the system keeps until they are accepted
-# While something arrives at least every `BUSY_SECONDS` on average, the thread polls for `LOOK_SECONDS` before sleeping.
+# While something arrives at least every `BUSY_SECONDS` on average, the thread polls for `SPIN_SECONDS` before sleeping.
 # A processor takes longer to wake up than most answers take, above all that of a virtual machine, which serves others
 # meanwhile.
-LOOK_SECONDS, BUSY_SECONDS, LONGEST_GAP = 0.0003, 0.002, 0.01
+SPIN_SECONDS, BUSY_SECONDS, LONGEST_GAP = 0.0003, 0.002, 0.01
 _WRITABLE = select.EPOLLOUT
 
 
 def listen(host: str, ports: range = range(1)) -> socket.socket:
     """Return a socket that listens on the first free one of ``ports``; 0 is any port. Raise OSError if none is free."""
     error: OSError = OSError(f"no ports to listen on: {ports}")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for port in ports:
         try:
-            return socket.create_server((host, port), backlog=BACKLOG, family=_family(host))
+            return socket.create_server((host, port), backlog=BACKLOG, family=family)
         except OSError as refused:
             error = refused
     raise error
-
-
-def _family(host: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
 class Connection:
@@ -67,17 +65,10 @@ class Connection:
             self._hub.watch_writing(self)
 
     def drop(self) -> None:
-        """End the connection. `Hub.poll` calls ``on_end``."""
-        self._hub.drop(self)
-
-    def flush(self) -> bool:
-        return self.writer.flush()
-
-    def fileno(self) -> int:
-        return self.sock.fileno()
-
-    def close(self) -> None:
-        self.sock.close()
+        """End the connection. The next `Hub.poll` calls ``on_end``."""
+        if not self.ended:
+            self.ended = True
+            self._hub.dropped.append(self)
 
 
 class Hub:
@@ -96,11 +87,11 @@ class Hub:
     ) -> None:
         self._on_open, self._on_frames, self._on_end = on_open, on_frames, on_end
         self._epoll = select.epoll()
-        self._found: dict[int, Connection | Greeting | Callable[[], None]] = {}  # what to serve, by file descriptor
+        self._handlers: dict[int, Connection | Callable[[], None]] = {}  # by file descriptor
         self._scratch = scratch()
         self._connections: set[Connection] = set()
-        self._dropped: list[Connection] = []  # to be ended by the next `poll`
-        self._greetings: dict[socket.socket, tuple[Greeting, float]] = {}  # handshakes and their deadlines
+        self.dropped: list[Connection] = []  # to be ended by the next `poll`
+        self._greetings: dict[socket.socket, float] = {}  # the deadlines of handshakes
         self._listener: socket.socket | None = None
         self._accepts_from = 0.0  # when to accept again after a pause; 0 without one
         self._key, self._speaker = b"", Speaker(0, 0)
@@ -117,12 +108,12 @@ class Hub:
         self._listener, self._key, self._speaker = listener, key, speaker
         self._register(listener, self._accept)
 
-    def _register(self, sock: socket.socket | Connection, served: Connection | Greeting | Callable[[], None]) -> None:
+    def _register(self, sock: socket.socket, handler: Connection | Callable[[], None]) -> None:
         self._epoll.register(sock.fileno(), select.EPOLLIN)
-        self._found[sock.fileno()] = served
+        self._handlers[sock.fileno()] = handler
 
-    def _unregister(self, sock: socket.socket | Connection) -> None:
-        del self._found[sock.fileno()]
+    def _unregister(self, sock: socket.socket) -> None:
+        del self._handlers[sock.fileno()]
         self._epoll.unregister(sock.fileno())
 
     @property
@@ -133,7 +124,7 @@ class Hub:
         """Take over a socket whose handshake is done."""
         connection = Connection(self, sock, node, version)
         self._connections.add(connection)
-        self._register(connection, connection)
+        self._register(sock, connection)
         self._on_open(connection)
 
     def wake(self) -> None:
@@ -153,39 +144,37 @@ class Hub:
 
         Without ``spins`` it sleeps at once, even if much has arrived lately.
         """
-        if self._dropped:
+        if self.dropped:
             timeout_s = 0.0
         if self._greetings or self._accepts_from:
             timeout_s = min(timeout_s, self._expire_handshakes())
-        look = self._epoll.poll
-        found = look(0)
+        poll = self._epoll.poll
+        found = poll(0)
         if not found and timeout_s > 0:
             if spins and self._gap < BUSY_SECONDS:
-                until = time.perf_counter() + min(timeout_s, LOOK_SECONDS)
+                until = time.perf_counter() + min(timeout_s, SPIN_SECONDS)
                 while not found and time.perf_counter() < until:
                     os.sched_yield()  # let processes with work go first
-                    found = look(0)
-            found = found or look(timeout_s)
+                    found = poll(0)
+            found = found or poll(timeout_s)
         now = time.perf_counter()
         self._gap += (min(now - self._came_at, LONGEST_GAP) - self._gap) / 8
         self._came_at = now
         for number, events in found:
-            served = self._found.get(number)
-            if type(served) is Connection:
-                self._serve(served, events)
-            elif type(served) is Greeting:
-                self._greet(served)
-            elif served is not None:  # None if it has ended since
-                served()  # type: ignore[operator]
-        while self._dropped:
-            self._end(self._dropped.pop())
+            handler = self._handlers.get(number)
+            if isinstance(handler, Connection):
+                self._serve(handler, events)
+            elif handler is not None:  # None if it has ended since
+                handler()
+        while self.dropped:
+            self._end(self.dropped.pop())
 
     def _serve(self, connection: Connection, events: int) -> None:
         if connection.ended:
             return
         try:
-            if events & _WRITABLE and connection.flush():
-                self._epoll.modify(connection.fileno(), select.EPOLLIN)
+            if events & _WRITABLE and connection.writer.flush():
+                self._epoll.modify(connection.sock, select.EPOLLIN)
             frames: list[Frame] = []
             if events & ~_WRITABLE:
                 reader, sock = connection.reader, connection.sock
@@ -204,20 +193,14 @@ class Hub:
 
     def watch_writing(self, connection: Connection) -> None:
         """Send the rest of a connection's bytes as soon as its socket accepts more."""
-        self._epoll.modify(connection.fileno(), select.EPOLLIN | select.EPOLLOUT)
-
-    def drop(self, connection: Connection) -> None:
-        """End a connection at the next `poll`."""
-        if not connection.ended:
-            connection.ended = True
-            self._dropped.append(connection)
+        self._epoll.modify(connection.sock, select.EPOLLIN | select.EPOLLOUT)
 
     def _end(self, connection: Connection) -> None:
         if connection in self._connections:
             self._connections.remove(connection)
             connection.ended = True
-            self._unregister(connection)
-            connection.close()
+            self._unregister(connection.sock)
+            connection.sock.close()
             self._on_end(connection)
 
     # --- new connections ----------------------------------------------------------------------------------------------
@@ -237,26 +220,21 @@ class Hub:
         prepare(sock)
         if len(self._greetings) >= MAX_GREETINGS:
             self._refuse(next(iter(self._greetings)))
-        greeting = Greeting(sock, self._key, self._speaker)
-        self._greetings[sock] = greeting, time.monotonic() + GREETING_SECONDS
-        self._register(sock, greeting)
+        self._greetings[sock] = time.monotonic() + GREETING_SECONDS
+        self._register(sock, partial(self._greet, sock, accept(sock, self._key, self._speaker)))
 
-    def _greet(self, greeting: Greeting) -> None:
-        sock = greeting.sock
+    def _greet(self, sock: socket.socket, handshake: Iterator[None]) -> None:
         try:
-            found = greeting.advance()
-        except LinkRefused as error:
-            log.debug("refused a connection: %s", error)
-            self._refuse(sock)
-            return
-        except OSError:
-            self._refuse(sock)
-            return
-        if found is not None:
+            next(handshake)
+        except StopIteration as end:
             del self._greetings[sock]
             self._unregister(sock)
-            speaker, version = found
+            speaker, version = end.value
             self.add(sock, speaker.node, version)
+        except OSError as error:
+            if isinstance(error, LinkRefused):
+                log.debug("refused a connection: %s", error)
+            self._refuse(sock)
 
     def _refuse(self, sock: socket.socket) -> None:
         del self._greetings[sock]
@@ -266,21 +244,19 @@ class Hub:
     def _expire_handshakes(self) -> float:
         """End handshakes that take too long, and accept again after a pause. Return the seconds to the next check."""
         now = time.monotonic()
-        for sock in [sock for sock, (_, until) in self._greetings.items() if until <= now]:
+        for sock in [sock for sock, until in self._greetings.items() if until <= now]:
             self._refuse(sock)
         if self._accepts_from and self._accepts_from <= now and self._listener is not None:
             self._accepts_from = 0.0
             self._register(self._listener, self._accept)
-        due = [until for _, until in self._greetings.values()]
-        if self._accepts_from:
-            due.append(self._accepts_from)
-        return max(0.0, min(due) - now) if due else float("inf")
+        due = [*self._greetings.values(), self._accepts_from or float("inf")]
+        return max(0.0, min(due) - now)
 
     def close(self) -> None:
         """End all connections without calling ``on_end``."""
         for connection in self._connections:
             connection.ended = True
-            connection.close()
+            connection.sock.close()
         for sock in (*self._greetings, self._bell, self._ear, *([self._listener] if self._listener else [])):
             sock.close()
         self._epoll.close()

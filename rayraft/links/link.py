@@ -10,9 +10,10 @@ import select
 import socket
 import threading
 import time
-import weakref
 from collections.abc import Callable
 from typing import TypeAlias
+
+from msgspec import Struct
 
 from rayraft.links.frames import FrameReader, FrameWriter, Kind, scratch
 
@@ -53,10 +54,10 @@ class Link:
         self._writing = threading.Lock()
         self._reading = threading.Lock()
         self._numbers = itertools.count(1)
-        self._calls: dict[int, LinkCall] = {}
+        self._calls: dict[int, Done] = {}  # under way, by number
         self._readable = select.poll()
         self._readable.register(self.fd, select.POLLIN)
-        self._thread = LinkThread.of_process()
+        self._thread = _link_thread()
         self.lost = False
         self._thread.add(self)
 
@@ -67,12 +68,12 @@ class Link:
 
         Return None if nothing was sent, because the connection has ended or the other side is stuck.
         """
-        call = LinkCall(self, next(self._numbers), done)
+        call = LinkCall(self, next(self._numbers))
         failure: BaseException | None = None
         with self._writing:
             if self.lost or self._writer.bytes > MAX_WAITING_BYTES:
                 return None
-            self._calls[call.number] = call
+            self._calls[call.number] = done
             try:
                 self._writer.put(kind, call.number, data)
                 if self._writer.bytes:
@@ -98,17 +99,14 @@ class Link:
 
     # --- answers ------------------------------------------------------------------------------------------------------
 
-    def read_for(self, call: LinkCall, deadline: float) -> None:
-        """Read answers in this thread until ``call`` has its own, unless another thread is reading."""
+    def read_for(self, number: int, deadline: float) -> None:
+        """Read answers in this thread until call ``number`` has its own, unless another thread is reading."""
         if not self._reading.acquire(blocking=False):
             return
         try:
             self._thread.watch(self, NOTHING)
-            while not call.answered and not self.lost:
-                left = deadline - time.monotonic()
-                if left <= 0:
-                    break
-                if self._readable.poll(left * 1000):
+            while number in self._calls and not self.lost and (seconds := deadline - time.monotonic()) > 0:
+                if self._readable.poll(seconds * 1000):
                     self._read()
         finally:
             self._thread.watch(self, BOTH if self._writer.bytes else READ)
@@ -125,9 +123,8 @@ class Link:
     def _read(self) -> None:
         try:
             for _, number, body in self._reader.read(self._sock, self._scratch):
-                call = self._calls.pop(number, None)
-                if call is not None:
-                    call.answer(body)
+                if (done := self._calls.pop(number, None)) is not None:
+                    _deliver(done, body)
         except BlockingIOError:
             return
         except EOFError:
@@ -152,8 +149,8 @@ class Link:
             with contextlib.suppress(OSError):
                 self._sock.shutdown(socket.SHUT_RDWR)  # ends the waiting of a thread that reads
             self._sock.close()
-        for call in calls.values():
-            call.answer(self._explain(error))
+        for done in calls.values():
+            _deliver(done, self._explain(error))
         self._on_end(error)
 
     def close_in_child(self) -> None:
@@ -162,25 +159,22 @@ class Link:
         self._sock.close()
 
 
-class LinkCall:
+def _deliver(done: Done, answer: bytes | BaseException) -> None:
+    try:
+        done(answer)
+    except Exception:  # this thread must go on reading the answers to other calls
+        log.exception("the answer to a call could not be processed")
+
+
+class LinkCall(Struct):
     """One call under way; a `rayraft.client.endpoints.Pending`."""
 
-    __slots__ = ("_done", "_link", "answered", "number")
-
-    def __init__(self, link: Link, number: int, done: Done) -> None:
-        self._link, self.number, self._done = link, number, done
-        self.answered = False
-
-    def answer(self, answer: bytes | BaseException) -> None:
-        self.answered = True
-        try:
-            self._done(answer)
-        except Exception:  # this thread must go on reading the answers to other calls
-            log.exception("the answer to a call could not be processed")
+    link: Link
+    number: int
 
     def wait(self, timeout_s: float = WAIT_SECONDS) -> None:
         """Receive the answer in this thread if it comes within ``timeout_s`` and `WAIT_SECONDS`."""
-        self._link.read_for(self, time.monotonic() + min(timeout_s, WAIT_SECONDS))
+        self.link.read_for(self.number, time.monotonic() + min(timeout_s, WAIT_SECONDS))
 
     def detach(self) -> None:
         """Do nothing: the `LinkThread` receives every answer that no caller reads."""
@@ -189,33 +183,18 @@ class LinkCall:
 class LinkThread:
     """The thread that reads all links of a process, except while a caller reads one."""
 
-    _of_process: LinkThread | None = None
-    _lock = threading.Lock()
-
     def __init__(self) -> None:
+        self.links: dict[int, Link] = {}  # by file descriptor
         self._epoll = select.epoll()
-        self._links: dict[int, Link] = {}
-        self._started = False
-
-    @classmethod
-    def of_process(cls) -> LinkThread:
-        with cls._lock:
-            if cls._of_process is None:
-                cls._of_process = cls()
-            return cls._of_process
+        threading.Thread(target=self._run, name="rayraft-links", daemon=True).start()
 
     def add(self, link: Link) -> None:
-        self._links[link.fd] = link
-        self._epoll.register(link.fd, select.EPOLLIN)
-        _links.add(link)
-        with self._lock:
-            if not self._started:
-                threading.Thread(target=self._run, name="rayraft-links", daemon=True).start()
-                self._started = True
+        self.links[link.fd] = link
+        self._epoll.register(link.fd, READ)
 
     def remove(self, link: Link) -> None:
         """Forget a link. Call this before its socket is closed, because the next socket may get the same number."""
-        self._links.pop(link.fd, None)
+        self.links.pop(link.fd, None)
         self._epoll.unregister(link.fd)
 
     def watch(self, link: Link, events: int) -> None:
@@ -230,7 +209,7 @@ class LinkThread:
     def _run(self) -> None:
         while True:
             for number, events in self._epoll.poll():
-                link = self._links.get(number)
+                link = self.links.get(number)
                 if link is None:
                     continue
                 if events & select.EPOLLOUT:
@@ -239,14 +218,23 @@ class LinkThread:
                     link.read()
 
 
-_links: weakref.WeakSet[Link] = weakref.WeakSet()
+_thread: LinkThread | None = None
+_starting = threading.Lock()
+
+
+def _link_thread() -> LinkThread:
+    global _thread
+    with _starting:
+        _thread = _thread or LinkThread()
+        return _thread
 
 
 def _close_links_in_child() -> None:
     """Close the links in a forked child, which does not have the thread, and where locks may be held for ever."""
-    LinkThread._of_process, LinkThread._lock = None, threading.Lock()
-    for link in list(_links):
+    global _thread, _starting
+    for link in _thread.links.values() if _thread else ():
         link.close_in_child()
+    _thread, _starting = None, threading.Lock()
 
 
 os.register_at_fork(after_in_child=_close_links_in_child)

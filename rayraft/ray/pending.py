@@ -6,6 +6,7 @@ of a whole call.
 
 from __future__ import annotations
 
+import functools
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
@@ -38,7 +39,7 @@ class PendingCall:
             on_end(error)
             return
         if is_ray_client():  # its thread must stay free: ``on_end`` may wait for something that comes through it
-            future.add_done_callback(lambda ended: _answers.hand_over(on_end, ended))
+            future.add_done_callback(lambda ended: _answers().put((on_end, ended)))
         else:
             future.add_done_callback(lambda ended: on_end(_outcome(ended)))
 
@@ -65,29 +66,21 @@ def is_ray_client() -> bool:
     return bool(ray.util.client.ray.is_connected())
 
 
-class AnswerThread:
-    """Takes answers for Ray Client, which brings all of them in one thread that must not wait."""
+@functools.cache
+def _answers() -> SimpleQueue[tuple[OnEnd, Any]]:
+    """Start a thread that takes answers for Ray Client, and return its queue.
 
-    def __init__(self) -> None:
-        self._ended: SimpleQueue[tuple[OnEnd, Any]] = SimpleQueue()
-        self._lock = threading.Lock()
-        self._thread: threading.Thread | None = None
+    An executor would refuse those that come while the process ends, which waits for them.
+    """
+    queue: SimpleQueue[tuple[OnEnd, Any]] = SimpleQueue()
 
-    def hand_over(self, on_end: OnEnd, ended: Any) -> None:
-        self._ended.put((on_end, ended))
-        with self._lock:
-            if self._thread is None:
-                thread = threading.Thread(target=self._run, name="rayraft-answers", daemon=True)
-                thread.start()
-                self._thread = thread
-
-    def _run(self) -> None:
+    def run() -> None:
         while True:
-            on_end, ended = self._ended.get()
+            on_end, ended = queue.get()
             on_end(_outcome(ended))
 
-
-_answers = AnswerThread()
+    threading.Thread(target=run, name="rayraft-answers", daemon=True).start()
+    return queue
 
 
 def _outcome(future: Any) -> Any:

@@ -31,7 +31,7 @@ def test_a_call_is_answered_in_the_thread_that_waits() -> None:
         link, threads = called.link(), list[threading.Thread]()
         call = link.call(Kind.SUBMIT, b"a", lambda _: threads.append(threading.current_thread()))
         assert call is not None
-        while not call.answered:
+        while not threads:
             call.wait()
         assert len(threads) == 1
 

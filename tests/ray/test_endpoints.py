@@ -141,9 +141,9 @@ def test_a_group_is_gone_when_neither_a_node_nor_a_supervisor_is_there(monkeypat
         return head.nodes
 
     def look() -> NoSuchGroup | None:
-        until(lambda: not found._looking.locked())
+        until(lambda: not found._refreshing.locked())
         found.refresh()
-        until(lambda: not found._looking.locked())
+        until(lambda: not found._refreshing.locked())
         return found.gone
 
     monkeypatch.setattr(endpoints, "find_nodes", find_nodes)
@@ -163,7 +163,7 @@ def test_a_lookup_that_finds_ray_shut_down_asks_nobody(monkeypatch: pytest.Monke
     found.refresh(10 * PATIENCE)
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     found.refresh()
-    until(lambda: not found._looking.locked())
+    until(lambda: not found._refreshing.locked())
     assert not head.asked.is_set()
 
 

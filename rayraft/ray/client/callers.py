@@ -1,4 +1,4 @@
-"""A client's calls to one node: over a link, or as remote calls until there is one."""
+"""Gets a client a link to one node, and makes remote calls until there is one."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def why_lost(error: LinkLost) -> BaseException:
 
 
 class Caller:
-    """Calls one node. Every call is answered once, with an exception where its outcome is not known."""
+    """Reaches one node. Every call is answered once, with an exception where its outcome is not known."""
 
     def __init__(self, handle: ActorHandle, on_link: Callable[[Link], None] = lambda _: None) -> None:
         self.handle = handle
@@ -41,14 +41,12 @@ class Caller:
         self._open_at, self._pause = 0.0, FIRST_PAUSE
         self._closed = False
 
-    def call(self, kind: Kind, data: bytes, done: Done) -> Pending | None:
-        """Send a call over the link, or else through Ray. Raises ClientClosed if Ray was shut down in this process.
+    def call_through_ray(self, kind: Kind, data: bytes, done: Done) -> Pending | None:
+        """Send a call that no link has taken. Raises ClientClosed if Ray was shut down in this process.
 
         If Ray is shut down while a thread waits in it, the whole process crashes. So only the main thread, which is the
         one that shuts Ray down, gets a remote call to wait for.
         """
-        if (link := self.link) is not None and (sent := link.call(kind, data, done)) is not None:
-            return sent
         self.open()
         if not ray_is_up():
             raise shut_down()

@@ -26,22 +26,6 @@ log = logging.getLogger("rayraft")
 REFRESH_SECONDS = 0.5  # between two lookups, however many calls fail
 
 
-class LeaderWait:
-    """A client's wait for news of the group. It may be sent in several ways; the first answer counts."""
-
-    __slots__ = ("_done", "_open", "known", "node")
-
-    def __init__(self, node: NodeId, known: bytes, done: Done, open_ones: list[LeaderWait]) -> None:
-        self.node, self.known, self._done, self._open = node, known, done, open_ones
-
-    def end(self, answer: bytes | BaseException) -> None:
-        try:
-            self._open.remove(self)
-        except ValueError:  # it was answered already, or given up
-            return
-        self._done(answer)
-
-
 class RayEndpoints:
     """Calls go straight to the actors' processes. Ray's head is only asked who they are, when members have changed.
 
@@ -50,34 +34,66 @@ class RayEndpoints:
 
     def __init__(self, group: str, handles: Mapping[NodeId, Any]) -> None:
         self._group = group
-        self._nodes = tuple(sorted(handles))
-        self._gone: NoSuchGroup | None = None
+        self.nodes: Sequence[NodeId] = tuple(sorted(handles))
+        self.gone: NoSuchGroup | None = None
+        self.submit, self.query = partial(self._call, Kind.SUBMIT), partial(self._call, Kind.QUERY)
         for handle in handles.values():
             ask_for_address(handle)
         self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
-        self._open_watches: list[LeaderWait] = []
-        self._looking = threading.Lock()
+        self._watches: dict[Done, tuple[NodeId, bytes]] = {}  # the open ones: whom they ask, and what
+        self._refreshing = threading.Lock()
         self._hurry = threading.Event()
         lifelines.lifelines.cover(group, handles)
         wait_at_every_end()
 
-    @property
-    def nodes(self) -> Sequence[NodeId]:
-        return self._nodes
+    def _call(self, kind: Kind, node: NodeId, data: bytes, done: Done) -> Pending | None:
+        try:
+            caller = self._callers[node]
+            if (link := caller.link) is not None and (sent := link.call(kind, data, done)) is not None:
+                return sent
+            return caller.call_through_ray(kind, data, done)
+        except Exception as error:  # Ray is shutting down, or is in a new session, where old watches get no answer
+            self.refresh()
+            for end_watch in list(self._watches):
+                end_watch(error)
+            done(error)
+            return None
 
-    @property
-    def gone(self) -> NoSuchGroup | None:
-        return self._gone
+    def submit_traced(
+        self, node: NodeId, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]
+    ) -> Pending | None:
+        def cut_steps_off(answer: bytes | BaseException) -> None:
+            if isinstance(answer, bytes):
+                steps, answer = cut_off(answer)
+                on_steps(steps)
+            done(answer)
+
+        link = self._callers[node].link  # nodes tell their steps only over a link
+        return (link and link.call(Kind.TRACED, request, cut_steps_off)) or self.submit(node, request, done)
+
+    def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
+        if call := self._call(Kind.POLL, node, poll, done):
+            call.detach()
+
+    def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
+        def end(answer: bytes | BaseException) -> None:
+            if self._watches.pop(end, None):  # it may be sent in several ways; the first answer counts
+                done(answer)
+
+        known = View(term, leader).encode()
+        self._watches[end] = node, known
+        if call := self._call(Kind.WATCH, node, known, end):
+            call.detach()
 
     def refresh(self, delay_s: float = 0.0) -> None:
         """Look up the group's nodes again, in another thread, because Ray's head may be slow or away."""
         if not delay_s:
             self._hurry.set()
-        if self._looking.acquire(blocking=False):
+        if self._refreshing.acquire(blocking=False):
             try:
                 threading.Thread(target=self._find_nodes, args=(delay_s,), name="rayraft-look", daemon=True).start()
             except BaseException as error:
-                self._looking.release()
+                self._refreshing.release()
                 if not isinstance(error, RuntimeError):  # no more threads, as at the end of a process: retried later
                     raise
 
@@ -94,14 +110,14 @@ class RayEndpoints:
                     self._callers[node].handle = handle  # of Ray's present session
                 else:
                     self._callers[node] = self._new_caller(node, handle)
-            self._nodes, self._gone = tuple(sorted(found)), None
+            self.nodes, self.gone = tuple(sorted(found)), None
             lifelines.lifelines.cover(self._group, found)
             wait_at_every_end()  # Ray may be in another session now
         except Exception as error:  # whoever misses a node asks again
             log.debug("the nodes of %r could not be looked up: %s", self._group, error)
         finally:
             time.sleep(REFRESH_SECONDS)
-            self._looking.release()
+            self._refreshing.release()
 
     def _find(self) -> Mapping[NodeId, Any]:
         """Return the group's nodes. Raises NoSuchGroup, and notes it if the group was shut down.
@@ -112,55 +128,17 @@ class RayEndpoints:
             return find_nodes(self._group)
         except NoSuchGroup as error:
             if find_supervisor(self._group) is None:
-                self._gone = NoSuchGroup(*error.args)  # without its traceback, for callers see it as the cause
+                self.gone = NoSuchGroup(*error.args)  # without its traceback, for callers see it as the cause
             raise
-
-    def submit(self, node: NodeId, request: bytes, done: Done) -> Pending | None:
-        return self._call(node, Kind.SUBMIT, request, done)
-
-    def submit_traced(
-        self, node: NodeId, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]
-    ) -> Pending | None:
-        def cut_steps_off(answer: bytes | BaseException) -> None:
-            if isinstance(answer, bytes):
-                steps, answer = cut_off(answer)
-                on_steps(steps)
-            done(answer)
-
-        link = self._callers[node].link  # nodes tell their steps only over a link
-        return (link and link.call(Kind.TRACED, request, cut_steps_off)) or self.submit(node, request, done)
-
-    def query(self, node: NodeId, queries: bytes, done: Done) -> Pending | None:
-        return self._call(node, Kind.QUERY, queries, done)
-
-    def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
-        watch = LeaderWait(node, View(term, leader).encode(), done, self._open_watches)
-        self._open_watches.append(watch)
-        if call := self._call(node, Kind.WATCH, watch.known, watch.end):
-            call.detach()
-
-    def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
-        if call := self._call(node, Kind.POLL, poll, done):
-            call.detach()
-
-    def _call(self, node: NodeId, kind: Kind, data: bytes, done: Done) -> Pending | None:
-        try:
-            return self._callers[node].call(kind, data, done)
-        except Exception as error:  # Ray is shutting down, or is in a new session, where old watches get no answer
-            self.refresh()
-            for watch in self._open_watches[:]:
-                watch.end(error)
-            done(error)
-            return None
 
     def _new_caller(self, node: NodeId, handle: Any) -> Caller:
         return Caller(handle, partial(self._watch_over, node))
 
     def _watch_over(self, node: NodeId, link: Link) -> None:
         """Repeat open watches on the new link to ``node``: it brings news sooner than a remote call does."""
-        for watch in self._open_watches[:]:
-            if watch.node == node:
-                link.call(Kind.WATCH, watch.known, watch.end)
+        for end, (asked, known) in self._watches.copy().items():
+            if asked == node:
+                link.call(Kind.WATCH, known, end)
 
     def close(self) -> None:
         for caller in list(self._callers.values()):

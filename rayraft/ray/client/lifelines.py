@@ -23,7 +23,7 @@ from rayraft.ray.context import ray_is_up
 from rayraft.ray.pending import PendingCall
 
 log = logging.getLogger("rayraft")
-LOOK_SECONDS = 1.0  # between two looks whether a lifeline is missing
+CHECK_SECONDS = 1.0  # between two checks whether a lifeline is missing
 SIGN_SECONDS = 10.0  # without one, after which a remote call shows that this process lives
 
 
@@ -62,7 +62,6 @@ class Lifelines:
 
     def __init__(self) -> None:
         self._groups: dict[str, dict[NodeId, Any]] = {}  # the handles of the nodes, by group
-        self._lines: dict[Any, Lifeline] = {}  # by handle
         self._hurry = threading.Event()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -81,21 +80,19 @@ class Lifelines:
                 self._thread.start()
 
     def _run(self) -> None:
+        lines: dict[Any, Lifeline] = {}  # by handle
         while True:
-            self._hurry.wait(LOOK_SECONDS)
+            self._hurry.wait(CHECK_SECONDS)
             self._hurry.clear()
             if not ray_is_up():
                 continue
             for handle in [handle for handles in list(self._groups.values()) for handle in handles.values()]:
                 try:
-                    self._line(handle).reconnect()
+                    if handle not in lines:
+                        lines[handle] = Lifeline(handle, self._hurry.set)
+                    lines[handle].reconnect()
                 except Exception as error:  # Ray is shutting down, or the node is gone for good
                     log.debug("no lifeline to %s: %s", handle, error)
-
-    def _line(self, handle: Any) -> Lifeline:
-        if (line := self._lines.get(handle)) is None:
-            line = self._lines[handle] = Lifeline(handle, self._hurry.set)
-        return line
 
 
 lifelines = Lifelines()
