@@ -242,13 +242,14 @@ class Handle:
     def __getattr__(self, name: str) -> Method:
         if name.startswith("_"):
             raise AttributeError(name)
-        is_command = _kind_of(self._group, name)
-        if is_command and self._trace is not None:
-            method: Method = TracedCommand(self, name, self._trace)
-        else:
-            method = Method(self, name, is_command=is_command)
-        self.__dict__[name] = method  # so that Python finds it without this function the next time
+        method = self.__dict__[name] = self._method(name)  # so that Python finds it without this function next time
         return method
+
+    def _method(self, name: str) -> Method:
+        is_command = _is_command(self._group, name)
+        if is_command and self._trace is not None:
+            return TracedCommand(self, name, self._trace)
+        return Method(self, name, is_command=is_command)
 
     def __setattr__(self, name: str, value: Any) -> None:
         if not (name.startswith("_") or callable(value)):  # tests may replace a method by a function of their own
@@ -305,7 +306,7 @@ def _with_owner(kwargs: dict[str, Any]) -> dict[str, Any]:
     return {**kwargs, "owned": this_process()} if kwargs.get("owned") is True else kwargs
 
 
-def _kind_of(group: Group, name: str) -> bool:
+def _is_command(group: Group, name: str) -> bool:
     """Return True for a command and False for a query. Raise AttributeError if ``name`` is neither."""
     if name in group.commands:
         return True
@@ -461,7 +462,7 @@ class Batch:
     def __getattr__(self, name: str) -> Callable[..., Result]:
         if name.startswith("_"):
             raise AttributeError(name)
-        if not _kind_of(self._group, name):
+        if not _is_command(self._group, name):
             raise BadCall(f"{name} is a query, and a batch takes only commands: call it on the handle, after the block")
 
         packet, timeout_s, encode = self._packet, self._timeout_s, _encoder(self._fence)

@@ -135,12 +135,8 @@ class ShardedHandle(Handle):
         for handle in self._router.ways.handles:
             handle.close()
 
-    def __getattr__(self, name: str) -> ShardedMethod:  # type: ignore[override]
-        if name.startswith("_"):
-            raise AttributeError(name)
-        method = ShardedMethod(self, name)
-        self.__dict__[name] = method
-        return method
+    def _method(self, name: str) -> ShardedMethod:  # type: ignore[override]
+        return ShardedMethod(self, name)
 
     def __repr__(self) -> str:
         groups = len(self._router.ways.handles)
@@ -177,7 +173,7 @@ def _rebuild(
 class ShardedMethod:
     """One command or query of a `ShardedHandle`."""
 
-    __slots__ = ("_handle", "_in_parts", "_key", "_known", "_name", "_route", "_router")
+    __slots__ = ("_handle", "_in_parts", "_key", "_methods", "_name", "_route", "_router")
 
     def __init__(self, handle: ShardedHandle, name: str) -> None:
         self._handle, self._name, self._router = handle, name, handle._router
@@ -185,8 +181,7 @@ class ShardedMethod:
         self._route = route = handle._spread.routes[name]
         self._key = route.parameters.index(route.key) if route.key else sys.maxsize  # the position of the key
         self._in_parts = handle._in_parts or name in handle._spread.queries
-        # Where calls go, and the methods of the groups that were called so. Threads must see both change together.
-        self._known: tuple[Ways, dict[int, Method]] = self._router.ways, {}
+        self._methods: dict[int, tuple[Ways, Method]] = {}  # of each group, and the ways for which it holds
 
     def _method(self, ways: Ways, number: int) -> Method:
         """Return the method of one group. Raise Elsewhere if the keys are on their way."""
@@ -199,28 +194,19 @@ class ShardedMethod:
                 raise
             raise Elsewhere from None  # the group has ended, and these ways were replaced
         method: Method = getattr(self._handle._handle(ways, number), self._name)
-        known = self._known
-        if ways is known[0]:
-            known[1][number] = method
+        self._methods[number] = ways, method
         return method
-
-    def _follow(self) -> tuple[Ways, dict[int, Method]]:
-        """Call the groups that have the keys now."""
-        known: tuple[Ways, dict[int, Method]] = self._router.ways, {}
-        self._known = known
-        return known
 
     def remote(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call and return its `Result` without waiting. A call to several groups has an `AllResults`."""
         if self._key >= len(args):
             return self._begin(args, kwargs)
         while True:
-            ways, methods = self._known
-            if ways is not self._router.ways:
-                ways, methods = self._follow()
+            ways = self._router.ways
             owner = ways.owners[slot_of(args[self._key])]
+            known = self._methods.get(owner)
             try:
-                method = methods.get(owner) or self._method(ways, owner)
+                method = known[1] if known and known[0] is ways else self._method(ways, owner)
                 if kwargs or type(method) is not Method:
                     return method.remote(*args, **kwargs)
                 send, encode, name, sealed, timeout_s, reads = method._bound  # the same, quicker
@@ -277,12 +263,12 @@ class ShardedMethod:
         if self._key >= len(args):
             return self._begin(args, kwargs, waits=True).result()
         while True:
-            ways, methods = self._known
-            if ways is not self._router.ways:
-                ways, methods = self._follow()
+            ways = self._router.ways
             owner = ways.owners[slot_of(args[self._key])]
+            known = self._methods.get(owner)
             try:
-                return (methods.get(owner) or self._method(ways, owner))(*args, **kwargs)
+                method = known[1] if known and known[0] is ways else self._method(ways, owner)
+                return method(*args, **kwargs)
             except Elsewhere:
                 self._router.wait_beyond(ways, self._handle._timeout_s)
 
@@ -353,9 +339,7 @@ class EveryGroup(AllResults):
             try:
                 results.append(method._method(ways, number).marked(mark, self._args, self._kwargs))
             except Elsewhere as error:
-                refused = Packet()
-                results.append(refused.add(b"refused", 0.0))
-                refused.fail(error)
+                results.append(Packet(done=True, error=error).add(b"refused", 0.0))
         return results
 
     def _joined(self, answers: list[Any]) -> Any:
@@ -411,12 +395,14 @@ class ShardedBatch:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Send the commands and wait until all are answered, unless the block raised an exception."""
-        if error is None and len(self._batches) > 1 and not self._handle._in_parts:
+        if error is not None:
+            return
+        if len(self._batches) > 1 and not self._handle._in_parts:
             raise not_one_step("a batch", len(self._batches))
         for number, batch in self._batches.items():
             batch._packet.whole = not self._handle._in_parts
             try:
-                if number == MOVING and error is None:
+                if number == MOVING:
                     raise Elsewhere
                 batch.__exit__(kind, error, trace)
             except Elsewhere:

@@ -9,30 +9,27 @@ import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.handle import Handle
 from rayraft.client.interrupts import wait_for
 from rayraft.client.reads import Reads
-from rayraft.client.results import Packet, Result
+from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout
-from rayraft.machine.calls import FENCED, decode_call, encode_call
+from rayraft.machine.calls import FENCED, Raised, decode_call, encode_call, freeze
 from rayraft.machine.moving import TABLE
 from rayraft.machine.routes import Route, slot_of
 from rayraft.machine.shards import EVERY, Elsewhere
-from rayraft.machine.table import MOVING, Table, decode_table
-from rayraft.spread.rejoining import Rejoined, Resent
+from rayraft.machine.table import MOVING, Table
+from rayraft.spread.resharding import stored
 
 log = logging.getLogger("rayraft")
 FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.2  # seconds between two looks at keys that are on their way
 AT_ONCE = 8  # new groups to which a program connects at the same time
 ANSWER_SECONDS = 5.0  # for the first group to say who has what
 Find: TypeAlias = Callable[[int], Handle]
-# A client whose group has refused keys, or a packet that no client has taken.
-Event: TypeAlias = "Client | tuple[Reads | None, Packet]"
 
 
 class Divisible(bytes):
@@ -97,50 +94,48 @@ class Router:
         owners = _first_owners(len(handles)) if table is None else table.owner_of_slots()
         self.ways = Ways(owners, tuple(handles))
         self._routes, self._find = routes, find
+        self._on_elsewhere = partial(_wake_router, weakref.ref(self), name, routes, find)
         self._asker: tuple[Client, KeepAlive] | None = None
-        # Protects what follows. It is never held while something else is waited for: clients call `wake` when locked.
-        self._news = threading.Condition()
-        self._events: list[Event] = []  # for the thread
-        self._told = self._done = 0  # how often it was woken, and how much of that it has dealt with
-        self._callers = 0  # who wait for it
-        self._works = False  # whether it runs
-        self._waiting: list[Refused] = []  # calls with keys on their way; only the thread uses this
+        # Only the thread uses these.
+        self._waiting: list[Refused] = []  # calls with keys on their way
         self._order = itertools.count(1)
+        # Protects what follows. It is never held while something else is waited for: clients call `wake` when locked.
+        self._changed = threading.Condition()
+        self._refusing: list[Client] = []  # whose groups have refused keys
+        self._unsent: list[tuple[Reads | None, Packet]] = []  # that no client has taken
+        self._wakes = self._served = 0  # how often the thread was woken, and how much of that it has dealt with
+        self._callers = 0  # who wait for it
+        self._running = False
         _routers.add(self)
 
     def client(self, handle: Handle) -> Client:
         """Return the client of a group. It tells this router if keys have moved."""
         client, _ = handle._access.client(handle._timeout_s)
-        if not (isinstance(client.on_elsewhere, Waker) and client.on_elsewhere.router() is self):
-            client.on_elsewhere = Waker(weakref.ref(self), self.name, self._routes, self._find)
+        client.on_elsewhere = self._on_elsewhere
         return client
 
-    def wake(self, *events: Event) -> int:
-        """Have the thread find out who has which keys, and send again what was refused.
+    def wake(self, *refusing: Client) -> None:
+        """Have the thread find out who has which keys, and send again what was refused."""
+        with self._changed:
+            self._refusing += refusing
+            self._wakes += 1
+            if not self._running:
+                self._running = True
+                threading.Thread(target=self._run, name="rayraft-router", daemon=True).start()
 
-        Return the number that ``_done`` reaches when that has happened.
-        """
-        with self._news:
-            self._events += events
-            self._told += 1
-            if not self._works:
-                self._works = True
-                threading.Thread(target=self._work, name="rayraft-router", daemon=True).start()
-            return self._told
-
-    def _wait(self, condition: Callable[[int], bool], timeout_s: float, *events: Event) -> bool:
-        """Call `wake`, and wait until the ``condition``, which gets its number, is met."""
-        with self._news:
+    def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        """Call `wake`, and wait until the ``condition`` is met."""
+        with self._changed:
             self._callers += 1  # first: the thread goes on as long as there are any
             try:
-                number = self.wake(*events)
-                return wait_for(partial(self._news.wait_for, lambda: condition(number)), timeout_s)
+                self.wake()
+                return wait_for(partial(self._changed.wait_for, condition), timeout_s)
             finally:
                 self._callers -= 1
 
     def wait_beyond(self, ways: Ways, timeout_s: float) -> None:
         """Wait until ``ways`` are replaced. Raise CommandTimeout."""
-        if not self._wait(lambda _: self.ways is not ways, timeout_s):
+        if not self._wait(lambda: self.ways is not ways, timeout_s):
             raise CommandTimeout(
                 f"the keys of this call were on their way between two groups for {timeout_s} s, and it was not "
                 "sent. If a resharding was interrupted, repeat it: it goes on",
@@ -150,8 +145,10 @@ class Router:
     def reroute(self, reads: Reads | None, packet: Packet) -> None:
         """Send a packet for which the client of its group has taken no more calls."""
         packet.close()
-        # No later call of this thread may go before it.
-        self._wait(lambda number: self._done >= number, packet.patience, (reads, packet))
+        with self._changed:
+            self._unsent.append((reads, packet))
+            before = self._wakes
+            self._wait(lambda: self._served > before, packet.patience)  # no later call of this thread may go before it
 
     def send(self, call: bytes, reads: Reads | None, timeout_s: float) -> Result:
         """Send a call as soon as it is known who has its keys."""
@@ -169,8 +166,8 @@ class Router:
             client = self.ways.handles[0]._access.client(ANSWER_SECONDS)[0].successor(keeps_links=True)
             asker = self._asker = client, client.hold()
         data = asker[0].query(encode_call(TABLE, (), {}), ANSWER_SECONDS, waits=True).result()
-        table = decode_table(data) if data else Table.first(len(self.ways.handles))
-        with self._news:
+        table = stored(data, len(self.ways.handles))
+        with self._changed:
             if table.version >= self.table.version:
                 self.table = table
         return table
@@ -190,14 +187,14 @@ class Router:
 
     # --- the thread that follows the keys -----------------------------------------------------------------------------
 
-    def _work(self) -> None:
+    def _run(self) -> None:
         settled, seen, pause = False, 0, FIRST_PAUSE
         while True:
-            with self._news:
-                if settled and seen == self._told:
-                    self._works = False
+            with self._changed:
+                if settled and seen == self._wakes:
+                    self._running = False
                     return
-                seen = self._told
+                seen = self._wakes
             version = self.table.version
             try:
                 settled = self._follow(self.ask())
@@ -206,7 +203,7 @@ class Router:
                 settled = True
             except Exception as error:  # a group does not serve now, or Ray's head is away
                 log.debug("the keys of %r could not be followed: %s", self.name, error)
-                settled = not (self._waiting or self._events or self._callers)
+                settled = not (self._waiting or self._refusing or self._unsent or self._callers)
             if not settled:
                 pause = min(2 * pause, LONGEST_PAUSE) if self.table.version == version else FIRST_PAUSE
                 time.sleep(pause)
@@ -220,18 +217,21 @@ class Router:
             for number, handle in enumerate(ways.handles)
             if number in lost or number >= groups or ((held := handle._access.held) and held.halted)
         ]
-        handles = [*ways.handles, *self._find_all(range(len(ways.handles), groups))]
+        handles = list(ways.handles)
+        if groups > len(handles):
+            with ThreadPoolExecutor(AT_ONCE, "rayraft-find") as pool:  # side by side, because calls wait for it
+                handles += pool.map(self._find, range(len(handles), groups))
         clients = [self.client(handles[number]) for number in losers]
-        told = self._take_back(clients)
+        served = self._take_back(clients)
         for number in losers:
             if number < groups:  # the others have ended, or will
                 handles[number] = renewed(handles[number])
         self._waiting = self._send_again(self._waiting, owners, handles)
-        with self._news:
+        with self._changed:
             if owners != ways.owners or losers or len(handles) != len(ways.handles):
                 self.ways = Ways(owners, tuple(handles[:groups]))
-            self._done = told
-            self._news.notify_all()
+            self._served = served
+            self._changed.notify_all()
         for handle in handles[groups:]:  # only now: who finds one closed looks for newer ways
             handle.close()
         return table.move is None and not self._waiting
@@ -239,36 +239,26 @@ class Router:
     def _take_back(self, losers: Sequence[Client]) -> int:
         """Put all calls that nobody has carried out into ``_waiting``, where they stay until they are sent.
 
-        Return up to where the events have been taken.
+        Return how many calls of `wake` that has dealt with.
         """
-        with self._news:
-            events, self._events, told = self._events, [], self._told
-        refusing = [event for event in events if isinstance(event, Client)]
+        with self._changed:
+            refusing, unsent, wakes = self._refusing, self._unsent, self._wakes
+            self._refusing, self._unsent = [], []
         for client in dict.fromkeys([*refusing, *losers]):
             for reads, packet in client.give_back():
                 self._waiting += self._opened(reads, packet, client)
-        for event in events:
-            if not isinstance(event, Client):
-                self._waiting += self._opened(*event)
-        return told
+        for reads, packet in unsent:
+            self._waiting += self._opened(reads, packet)
+        return wakes
 
     def _give_up(self, error: ClientClosed) -> None:
         """Fail all calls that wait here."""
-        with self._news:
-            packets = [event[1] for event in self._events if not isinstance(event, Client)]
-            self._events = [event for event in self._events if isinstance(event, Client)]
-            self._done = self._told
-            self._news.notify_all()
-        for packet in [*(one.packet for one in self._waiting), *packets]:
+        with self._changed:
+            packets = [one.packet for one in self._waiting] + [packet for _, packet in self._unsent]
+            self._waiting, self._unsent, self._served = [], [], self._wakes
+            self._changed.notify_all()
+        for packet in packets:
             packet.fail(error)
-        self._waiting = []
-
-    def _find_all(self, numbers: Sequence[int]) -> list[Handle]:
-        """Connect to new groups side by side, because calls wait for it."""
-        if not numbers:
-            return []
-        with ThreadPoolExecutor(AT_ONCE, "rayraft-find") as pool:
-            return list(pool.map(self._find, numbers))
 
     def _send_again(self, refused: list[Refused], owners: list[int], handles: Sequence[Handle]) -> list[Refused]:
         """Send calls to the groups that have their keys. Return those that must wait.
@@ -310,10 +300,8 @@ class Router:
             one.packet.fail(BadCall(f"the keys {what} have come to be in several groups. It has no effect"))
             return
         parts = route.parts(args, kwargs, owners)
-        packets = {
-            number: single(Divisible(encode_call(name, *given)), one.packet, number) for number, given in parts.items()
-        }
-        Rejoined(one.packet, [Resent([*packets.values()], lambda found: route.joined(name, found, args, kwargs))])
+        calls = {number: Divisible(encode_call(name, *given)) for number, given in parts.items()}
+        packets = split(one.packet, calls, lambda answers: route.joined(name, answers, args, kwargs))
         for number, packet in packets.items():
             clients[number].resend(packet, one.reads)
 
@@ -330,9 +318,8 @@ class Router:
             slots = [self._slots(call) for call in calls]
             together = None if None in slots else frozenset[int]().union(*filter(None, slots))
             return [Refused(reads, packet, together, client)]
-        packets = [single(call, packet, place) for place, call in enumerate(calls)]
-        Rejoined(packet, [Resent([each]) for each in packets])
-        return [Refused(reads, each, self._slots(call), client) for each, call in zip(packets, calls, strict=True)]
+        packets = split(packet, dict(enumerate(calls)))
+        return [Refused(reads, packets[place], self._slots(call), client) for place, call in enumerate(calls)]
 
     def _slots(self, call: bytes) -> frozenset[int] | None:
         name, args, kwargs = decode_call(call)
@@ -348,13 +335,31 @@ class Router:
             return frozenset()
 
 
-def single(call: bytes, of: Packet, place: int) -> Packet:
-    """Return a packet with one call, which has as much time as the others of its old packet, and its place."""
-    packet = Packet()
-    packet.order = (*of.order, place)
-    packet.add(call, of.patience)
-    packet.deadline = of.deadline
-    return packet
+def split(
+    whole: Packet, calls: Mapping[int, bytes], join: Callable[[list[Any]], Any] | None = None
+) -> dict[int, Packet]:
+    """Return a packet for each call, by its place, with the time of ``whole``. That ends when all of them have.
+
+    They are the calls of ``whole``; or the parts of its only call, whose answers ``join`` makes one.
+    """
+    packets, ended = dict[int, Packet](), itertools.count(1)
+
+    def result(*parts: Packet) -> Any:
+        """Return the result of one call as `rayraft.machine.calls.decode_results` would."""
+        try:
+            return parts[0].results()[0] if join is None else freeze(join([part.outcome(0) for part in parts]))
+        except BaseException as error:
+            return Raised.of(error)
+
+    def on_end() -> None:
+        if next(ended) == len(packets):
+            results = [*map(result, packets.values())] if join is None else [result(*packets.values())]
+            whole.complete(Reply(decoded=results))
+
+    for place, call in calls.items():
+        packets[place] = Packet(order=(*whole.order, place), deadline=whole.deadline, then=on_end)
+        packets[place].add(call, whole.patience)
+    return packets
 
 
 def renewed(handle: Handle) -> Handle:
@@ -362,21 +367,15 @@ def renewed(handle: Handle) -> Handle:
     return Handle(handle._access.anew(), handle._group, handle._timeout_s, handle._reads, handle._fence, handle._trace)
 
 
-@dataclass(frozen=True, slots=True)
-class Waker:
-    """Wakes the router of a client. If the program has dropped its handles, another router sends what is left."""
+def _wake_router(
+    router: weakref.ref[Router], name: str, routes: Mapping[str, Route], find: Find, refusing: Client
+) -> None:
+    """Wake the router of a client. If the program has dropped its handles, another router sends what is left."""
 
-    router: weakref.ref[Router]
-    name: str
-    routes: Mapping[str, Route]
-    find: Find
+    def replace() -> None:
+        Router(name, [find(0)], routes, find).wake(refusing)
 
-    def __call__(self, refusing: Client) -> None:
-        router = self.router()
-        if router is not None:
-            router.wake(refusing)
-        else:  # in another thread, because the client is locked now, and connecting takes a while
-            threading.Thread(target=self._replace, args=(refusing,), name="rayraft-router", daemon=True).start()
-
-    def _replace(self, refusing: Client) -> None:
-        Router(self.name, [self.find(0)], self.routes, self.find).wake(refusing)
+    if (alive := router()) is not None:
+        alive.wake(refusing)
+    else:  # in another thread, because the client is locked now, and connecting takes a while
+        threading.Thread(target=replace, name="rayraft-router", daemon=True).start()
