@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from rayraft.client.gathering import MAX_GATHERING, ROUNDS_OFF, Gathering
-from tests.client.support import PATIENCE, Call, Story
+from tests.client.support import PATIENCE, Call, Story, story
 from tests.client.test_client import results, story_in_session
 
 
@@ -77,6 +77,13 @@ def test_a_full_packet_waits_for_nobody() -> None:
         s.note("a")
         s.note("b")
         assert s.next().contents == ["a", "b"]
+
+
+def test_a_round_ends_also_while_nothing_can_be_sent() -> None:
+    """Otherwise its end would stay due, and the client's thread would never sleep."""
+    with story() as s, s.client._lock:  # which has no session
+        s.client._commands.gathering.begin(5, 5, 0.0)
+        assert s.client._send_due(1.0, 2.0) == 2.0
 
 
 def test_a_single_caller_is_not_waited_for() -> None:
