@@ -34,7 +34,6 @@ class Applying:
     def __init__(self, replica: Replica, deaths: Deaths) -> None:
         self._replica, self._log, self._machine = replica, replica.raft.log, replica.machine
         self._deaths = deaths
-        self._suspect = deaths.suspect
         self._honoured: set[Repair] = set()  # since the state was restored
         self.stuck: Stuck | None = None
 
@@ -43,8 +42,8 @@ class Applying:
         self._machine.restore(state)
         self._honoured.clear()
         self.stuck = None
-        if 0 < self._suspect <= index:
-            self._acquit()
+        if 0 < self._deaths.suspect <= index:
+            self._deaths.acquit()
 
     def apply(self, entry: Entry) -> Replies:
         """Take in the next committed entry, also on a node that is halted; return the replies to its requests."""
@@ -58,7 +57,7 @@ class Applying:
         index, notes = entry.index, self._deaths.notes
         notes.applying = index
         try:
-            usual = index != self._suspect and index < self._log.repairs.first
+            usual = index != notes.suspect and index < self._log.repairs.first
             outcome = self._machine.apply(entry) if usual else self._apply_with_care(entry)
         except Exception:  # the entry has not ended the process: this does not count as a death
             self._deaths.note_refused()
@@ -75,10 +74,10 @@ class Applying:
             if decode_repair(entry.data) not in self._honoured:
                 return HaltReason.OVERRULED
             return self._machine.apply(entry)
-        repairs = self.repairs_of(entry.index)
-        if entry.kind is not EntryKind.COMMAND or not entry.data or not (repairs or entry.index == self._suspect):
+        repairs, is_suspect = self.repairs_of(entry.index), entry.index == self._deaths.suspect
+        if entry.kind is not EntryKind.COMMAND or not entry.data or not (repairs or is_suspect):
             return self._machine.apply(entry)
-        if entry.index == self._suspect:
+        if is_suspect:
             self._deaths.repaired(len(repairs))
             if self._deaths.count >= MAX_DEATHS:
                 self.stuck = self._why_stuck(entry)
@@ -90,8 +89,8 @@ class Applying:
         replies = apply_call_by_call(self._machine, entry, skipped, self._deaths.begin_call)
         self._deaths.end_calls()
         self._honoured.update(repairs)
-        if entry.index == self._suspect:
-            self._acquit()
+        if is_suspect:
+            self._deaths.acquit()
         return replies
 
     def repairs_of(self, index: int) -> list[Repair]:
@@ -103,10 +102,6 @@ class Applying:
         place = self._deaths.place
         command = "a command (which one is not known)" if place is None else format_call(call_at(entry, place))
         return Stuck(entry.index, place, command, self._deaths.count, self._deaths.reached)
-
-    def _acquit(self) -> None:
-        self._deaths.acquit()
-        self._suspect = 0
 
     # --- going on -----------------------------------------------------------------------------------------------------
 

@@ -36,7 +36,7 @@ class Compaction:
         self._store, self._snapshots, self._snapshotter = store, replica.snapshots, snapshotter
         # The sizes of the last applied entries, which follow one another up to the last one.
         self._sizes = deque[int](maxlen=replica.config.snapshot_trailing)
-        self._due_after, self._bytes_since = self._in_turn()
+        self._due_after, self._bytes_since = self._staggered_start()
         # The index of the last attempt to save the state, or of the snapshot that it came from.
         self._tried_at = store.snapshot().index
         self._ordered = False
@@ -45,7 +45,7 @@ class Compaction:
         self.has_work = True  # whether `compact_if_due` may have something to do
         self.error = ""  # why the last snapshot could not be saved, or received from another node
 
-    def _in_turn(self) -> tuple[int, int]:
+    def _staggered_start(self) -> tuple[int, int]:
         """Return after how many entries the first snapshot is due, and how many bytes count as applied already.
 
         Each member begins at another point of the interval, so that they do not all save their states at one moment.

@@ -26,7 +26,7 @@ from typing import Final
 
 NICENESS = 5  # added to the parent's: a third of its share if both want a processor, so that the copy ends in time
 LONGEST_WAIT = 60.0  # s that a copy waits for others on the machine; one that hangs must not stop the rest
-LOOK_EVERY = 0.02  # s
+POLL_EVERY = 0.02  # s
 MAX_RESULT: Final = 4095  # bytes; a pipe takes them and `_DONE` at once, without a reader
 
 _DONE: Final = b"+"  # precedes the result; any other byte precedes the reason of a failure
@@ -185,6 +185,6 @@ def _wait_for_other_copies(node: int) -> None:
             with contextlib.suppress(BlockingIOError):
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 return
-            time.sleep(LOOK_EVERY)
+            time.sleep(POLL_EVERY)
             if os.getppid() != node:
                 raise Orphaned

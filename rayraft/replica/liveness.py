@@ -23,8 +23,6 @@ class Liveness:
     4. One that was given up is not trusted before the calls for its end are made. Then it begins anew.
     """
 
-    __slots__ = ("_before", "_rests", "_seen", "_signs", "_since", "_term", "news", "over", "sign_every", "silence")
-
     def __init__(self, silence: float) -> None:
         self.silence = silence
         self.sign_every = silence / SIGNS  # seconds between the signs of a process that waits for news
@@ -34,15 +32,16 @@ class Liveness:
         self._signs: dict[str, tuple[float, bool]] = {}
         self._term = 0
         self._since = 0.0  # when this node began to lead
-        self._before = self._seen = 0.0
-        self._rests = 0.0
+        self._before = 0.0  # the time of the last `tick`
+        self._stalled = 0.0  # for how long this node has stood still in all
+        self._seen = 0.0  # the time without that, by which signs are dated
 
     def tick(self, term: int, now: float) -> None:
         """Note that this node leads in ``term`` and works. Call this often."""
         if now - self._before > STILL * self.silence:
-            self._rests += now - self._before - STILL * self.silence
+            self._stalled += now - self._before - STILL * self.silence
         self._before = now
-        self._seen = now - self._rests
+        self._seen = now - self._stalled
         if term != self._term:
             self._term, self._since = term, self._seen
             self.over = {process: ended for process, ended in self.over.items() if ended}

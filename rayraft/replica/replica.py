@@ -57,7 +57,6 @@ from rayraft.storage.protocol import LogStore, SnapshotStore
 class Transport(Protocol):
     def send(self, messages: list[AnyMessage]) -> None:
         """Try to deliver ``messages``. They may be lost, repeated and reordered, but this must not block."""
-        ...
 
 
 class Replica:

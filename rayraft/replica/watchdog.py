@@ -18,14 +18,14 @@ class Watchdog:
     2. Only turns of the present leadership count: as a follower the node may have had other work.
     """
 
-    __slots__ = ("_rests_until", "_strikes", "_window", "slow", "slow_turns")
+    __slots__ = ("_backoff_until", "_strikes", "_window", "slow", "slow_turns")
 
     def __init__(self, *, slow: float, window: float, strikes: int = 3) -> None:
         self.slow = slow
         self._window = window
         self._strikes = strikes
         self.slow_turns: deque[float] = deque()
-        self._rests_until = 0.0
+        self._backoff_until = 0.0
 
     def leads(self, now: float, *, handed_over: bool) -> None:
         """Note that the node begins to lead, perhaps because the leader before has handed over to it."""
@@ -42,9 +42,9 @@ class Watchdog:
         turns = self.slow_turns
         while turns and turns[0] < now - self._window:
             turns.popleft()
-        return len(turns) >= self._strikes and now >= self._rests_until
+        return len(turns) >= self._strikes and now >= self._backoff_until
 
     def handed_over(self, now: float) -> None:
         """Note that this node has handed over, or has tried to."""
         self.slow_turns.clear()
-        self._rests_until = now + REST * self._window
+        self._backoff_until = now + REST * self._window

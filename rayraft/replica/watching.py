@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -43,11 +44,11 @@ class Watching:
         self._replica, self._machine, self._services = replica, replica.machine, replica.machine.services
         self._home = home
         self.waiting: dict[WaitingPoll, None] = {}  # in the order of arrival; as long as there is one, call `publish`
-        self._told = 0  # the number of the last event that the polls were told of
+        self._published = 0  # the number of the last event that the polls were told of
         self._last_move = 0  # of keys, between groups
         self._shorter: dict[WaitingPoll, None] = {}  # those by which processes show themselves
-        self._exact: dict[str, dict[WaitingPoll, None]] = {}  # by topic
-        self._prefixes: dict[int, dict[str, dict[WaitingPoll, None]]] = {}  # by length, then by prefix
+        # The polls by the length of their prefix, then by the prefix. Exact topics are prefixes of the length None.
+        self._by_prefix: dict[int | None, dict[str, dict[WaitingPoll, None]]] = {None: {}}
         self._newest = Newest()
         self.next_end = FOREVER  # when the next poll is to be answered even if there is no event
 
@@ -116,37 +117,30 @@ class Watching:
                 if not services.shard.has_topics_of(watcher.poll):
                     self._remove(watcher)
                     watcher.answer(reply(Status.ELSEWHERE))
-        if services.feed.last == self._told:
+        if services.feed.last == self._published:
             return
-        feed, told = services.feed, self._told
-        self._told = feed.last
-        if told < feed.first - 1:  # more has come at once than is kept
+        feed, published = services.feed, self._published
+        self._published = feed.last
+        if published < feed.first - 1:  # more has come at once than is kept
             for watcher in [*self.waiting]:
                 self._remove(watcher)
                 watcher.answer(self._anew(feed, watcher.poll))
             return
         hits: dict[WaitingPoll, list[Numbered]] = {}
-        for event in feed.since(told):
-            for watchers in self._who_wants(event[1]):
-                for watcher in watchers:
+        for event in feed.since(published):
+            for length, prefixes in self._by_prefix.items():
+                for watcher in prefixes.get(event[1][:length], ()):
                     hits.setdefault(watcher, []).append(event)
         for watcher, events in hits.items():
             self._remove(watcher)
             watcher.answer(self._news(feed, watcher.poll, events))
-
-    def _who_wants(self, topic: str) -> Iterator[dict[WaitingPoll, None]]:
-        if (exact := self._exact.get(topic)) is not None:
-            yield exact
-        for length, prefixes in self._prefixes.items():
-            if (watchers := prefixes.get(topic[:length])) is not None:
-                yield watchers
 
     def expire_polls(self, now: float) -> None:
         """Answer the polls that have waited for long."""
         for waiting in (self._shorter, self.waiting):
             while waiting and (watcher := next(iter(waiting))).until <= now:
                 self._remove(watcher)
-                watcher.answer(self._encode_news(watcher.poll, self._told, []))
+                watcher.answer(self._encode_news(watcher.poll, self._published, []))
 
     def forget(self, link: object) -> None:
         """Drop the polls that came over a connection which has ended."""
@@ -158,36 +152,33 @@ class Watching:
             self._remove(watcher)
             watcher.answer(data)
 
-    def _topics_like(self, poll: Poll) -> dict[str, dict[WaitingPoll, None]]:
-        return self._exact if poll.exact else self._prefixes.setdefault(len(poll.topic), {})
-
     def _add(self, watcher: WaitingPoll) -> None:
         if not self.waiting and self._services is not None:
-            self._told, self._last_move = self._services.feed.last, self._services.shard.last
+            self._published, self._last_move = self._services.feed.last, self._services.shard.last
         self.waiting[watcher] = None
         if process_of(watcher.poll):
             self._shorter[watcher] = None
-        self._topics_like(watcher.poll).setdefault(watcher.poll.topic, {})[watcher] = None
+        self._by_prefix.setdefault(_length(watcher.poll), {}).setdefault(watcher.poll.topic, {})[watcher] = None
         self.next_end = min(self.next_end, watcher.until)
 
     def _remove(self, watcher: WaitingPoll) -> None:
-        poll, topics = watcher.poll, self._topics_like(watcher.poll)
-        del self.waiting[watcher], topics[poll.topic][watcher]
+        topic, length = watcher.poll.topic, _length(watcher.poll)
+        prefixes = self._by_prefix[length]
+        del self.waiting[watcher], prefixes[topic][watcher]
         self._shorter.pop(watcher, None)
-        if not topics[poll.topic]:
-            del topics[poll.topic]
-        if not topics and not poll.exact:
-            del self._prefixes[len(poll.topic)]
+        if not prefixes[topic]:
+            del prefixes[topic]
+        if not prefixes and length is not None:
+            del self._by_prefix[length]
         if watcher.until <= self.next_end:
             first = [next(iter(waiting)).until for waiting in (self.waiting, self._shorter) if waiting]
             self.next_end = min(first, default=FOREVER)
 
     def check(self) -> None:
-        placed = [watcher for watchers in self._exact.values() for watcher in watchers]
-        placed += [one for place in self._prefixes.values() for watchers in place.values() for one in watchers]
-        assert sorted(map(id, placed)) == sorted(map(id, self.waiting)), "1: each waits in one place"
-        assert all(self._exact.values()), "3: no topic without a poll"
-        assert all(place and all(place.values()) for place in self._prefixes.values()), "3: no prefix without a poll"
+        groups = [watchers for prefixes in self._by_prefix.values() for watchers in prefixes.values()]
+        assert sorted(map(id, chain(*groups))) == sorted(map(id, self.waiting)), "1: each waits in one place"
+        assert all(groups), "3: no topic without a poll"
+        assert all(prefixes or length is None for length, prefixes in self._by_prefix.items()), "3: nor a length"
 
 
 def process_of(poll: Poll) -> str:
@@ -195,10 +186,13 @@ def process_of(poll: Poll) -> str:
     return poll.topic[1:] if poll.topic.startswith("@") else ""
 
 
+def _length(poll: Poll) -> int | None:
+    return None if poll.exact else len(poll.topic)
+
+
 def _wanted(poll: Poll, events: Iterable[Numbered]) -> Iterator[Numbered]:
-    if poll.exact:
-        return (event for event in events if event[1] == poll.topic)
-    return (event for event in events if event[1].startswith(poll.topic))
+    length = _length(poll)
+    return (event for event in events if event[1][:length] == poll.topic)
 
 
 class Newest:

@@ -17,7 +17,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.replica.digester import Digester, ForkDigester
-from rayraft.replica.forked import LOOK_EVERY
+from rayraft.replica.forked import POLL_EVERY
 from tests.storage.helpers import join_threads, open_files
 
 
@@ -134,7 +134,7 @@ def test_one_child_at_a_time_works_on_a_machine(
     with locked(tmp_path) as lock:
         forking.begin(7, lambda: b"seven")
         assert forking._child is not None
-        assert select.select([forking._child.pipe], [], [], 10 * LOOK_EVERY)[0] == []
+        assert select.select([forking._child.pipe], [], [], 10 * POLL_EVERY)[0] == []
         fcntl.flock(lock, fcntl.LOCK_UN)  # the child has inherited the file
     assert outcome(forking) == (7, b"seven")
 
