@@ -12,7 +12,7 @@ from hypothesis import Phase, given, settings
 from rayraft.lab.history import History, Kind, Limits, Operation, Verdict, check, checker, formats, models
 from rayraft.lab.history.checker import _Configuration, _Search
 from rayraft.lab.history.models import KeyValueEntry
-from rayraft.lab.history.recording import Recording
+from rayraft.lab.history.operations import Recording
 from tests.history import test_checker
 from tests.history.anomalies import PAIRS
 from tests.history.support import brute_force, histories
@@ -105,7 +105,6 @@ def unknown_operations_precede_their_invocation(patch: Patch) -> None:
 
 def unknown_reads_count(patch: Patch) -> None:
     patch.setattr(Operation, "is_open", property(lambda self: self.returned is None and self.kind is not Kind.READ))
-    patch.setattr(checker, "_by_return", lambda found: found[0] or 0.0)
 
 
 def writes_do_not_wait_for_each_other(patch: Patch) -> None:

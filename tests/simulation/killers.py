@@ -6,7 +6,6 @@ import enum
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 from rayraft.lab.history import Kind
 from rayraft.lab.simulation.clients import Client
@@ -25,7 +24,7 @@ from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_
 from rayraft.replica.status import Stuck
 
 ADDRESS: NodeId = -2_000
-LOOK_EVERY = 0.3
+POLL_EVERY = 0.3
 FATAL = "fatal"  # the keys of crashing commands begin with this
 
 
@@ -42,7 +41,7 @@ def with_killers(plan: Plan, killing: Killing) -> Plan:
     If a node can survive such a command, no node may leave or lose its disk for good: it may be the only one that has
     applied and answered a command that crashes all others.
     """
-    plan = replace(plan, rings=False)
+    plan = replace(plan, rings=False, counts_deaths=True)
     if killing is Killing.ALL:
         return plan
     calm = (Operation.TRANSFER, Operation.PREFER)
@@ -84,25 +83,22 @@ class Killer(Client):
 class Deadly(Simulation):
     """A run with fatal commands, and an operator who acts only when all members are stuck."""
 
-    counts_deaths = True
-
     def __init__(self, plan: Plan, killing: Killing) -> None:
         self._killing, self._luck = killing, dict[NodeId, random.Random]()
         super().__init__(with_killers(plan, killing))
         self._skipped: set[Repair] = set()
-        self._look()
+        self._poll()
 
     def new_client(self, number: int) -> Client:
         return Killer(self.world, self.record, number)
 
     def new_machine(self, node: Node) -> WatchedMachine:
         luck = self._luck.setdefault(node.id, stream(self.plan.seed, f"luck of node {node.id}"))
-        return WatchedMachine(node, FragileMachine(self._killing, luck, lambda: node.now() >= self.plan.seconds))
+        return WatchedMachine(node, FragileMachine(self._killing, luck, lambda: node.world.now >= self.plan.seconds))
 
-    def _look(self) -> None:
-        self.scheduler.after(LOOK_EVERY, self._look)
-        members = [self.world.nodes[member] for member in self.invariants.configuration.members()]
-        nodes = [node for node in members if not node.witness and not node.spoilt]
+    def _poll(self) -> None:
+        self.scheduler.after(POLL_EVERY, self._poll)
+        nodes = [node for node in self.world.members if not node.witness]
         found = [node.replica.stuck for node in nodes if node.replica is not None and node.replica.stuck is not None]
         if found and len(found) == len(nodes):
             self._decide(nodes, found)
@@ -126,13 +122,12 @@ class Deadly(Simulation):
             self._order(node, TryAgain(own.index))
 
     def _order(self, node: Node, order: Order) -> None:
-        self.story.fault(self.scheduler.now, f"surgeon: {type(order).__name__}", "{}, at node {}", order, node.id)
-        call = ClientCall(encode_order(order), Ask.ORDER, self._answered)
-        self.world.network.send((ADDRESS, node.id), self.scheduler.now, node.deliver, call)
+        self.world.story.fault(f"surgeon: {type(order).__name__}", "{}, at node {}", order, node.id)
+        self.world.send(ADDRESS, node.id, ClientCall(encode_order(order), Ask.ORDER, self._answered))
 
     def _answered(self, data: bytes, at: float) -> None:
-        self.story.faults[f"surgeon: {Status(data[0]).name.lower()}"] += 1
+        self.world.story.counts[f"surgeon: {Status(data[0]).name.lower()}"] += 1
 
 
-def simulate(seed: int, killing: Killing, **options: Any) -> Report:
-    return Deadly(draw_plan(seed, None, options.get("seconds", 20.0)), killing).run()
+def simulate(seed: int, killing: Killing, seconds: float = 20.0) -> Report:
+    return Deadly(draw_plan(seed, None, seconds), killing).run()

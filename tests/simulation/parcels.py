@@ -13,7 +13,6 @@ from rayraft.lab.simulation.plan import Plan, draw_plan, stream
 from rayraft.lab.simulation.record import Call
 from rayraft.lab.simulation.run import Report, Simulation
 from rayraft.machine.calls import encode_call
-from rayraft.machine.protocol import StateMachine
 from rayraft.raft.types import Entry
 
 MODULES = ("numbers_2", "shapes")
@@ -33,9 +32,9 @@ def lacking(plan: Plan, share: float, node: Node) -> Lacks:
     known: dict[tuple[str, int], bool] = {}
 
     def lacks(module: str) -> bool:
-        if node.now() >= plan.seconds:
+        if node.world.now >= plan.seconds:
             return False
-        at = module, int(node.now() / SLICE)
+        at = module, int(node.world.now / SLICE)
         if at not in known:
             known[at] = stream(plan.seed, f"node {node.id} {at}").random() < share
         return known[at]
@@ -62,8 +61,8 @@ def _open(module: str, value: Any) -> Any:
 class PoorMachine(WatchedMachine):
     """Opens arguments with the modules of its node."""
 
-    def __init__(self, node: Node, machine: StateMachine, lacks: Lacks) -> None:
-        super().__init__(node, machine)
+    def __init__(self, node: Node, lacks: Lacks) -> None:
+        super().__init__(node)
         self._lacks = lacks
 
     def carry_out(self, entry: Entry) -> Replies:
@@ -100,7 +99,7 @@ class Poor(Simulation):
 
     def new_machine(self, node: Node) -> WatchedMachine:
         lacks = self._lacks.setdefault(node.id, lacking(self.plan, self._share, node))
-        return PoorMachine(node, super().new_machine(node).machine, lacks)
+        return PoorMachine(node, lacks)
 
 
 def simulate(seed: int, share: float, seconds: float = 20.0) -> Report:

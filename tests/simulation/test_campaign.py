@@ -19,10 +19,10 @@ def invoke(*arguments: str) -> Any:
 
 
 def test_worker_processes_find_what_one_process_finds() -> None:
-    alone = {outcome.seed: outcome.result for outcome in run_seeds(range(6), SHORT, jobs=1)}
-    shared = {outcome.seed: outcome.result for outcome in run_seeds(range(6), SHORT, jobs=2)}
+    alone = [outcome.result for outcome in run_seeds(range(6), SHORT, jobs=1)]
+    shared = [outcome.result for outcome in run_seeds(range(6), SHORT, jobs=2)]
     assert alone == shared
-    assert len(alone) == 6
+    assert [result.seed for result in alone] == [*range(6)]
 
 
 def test_totals_are_sums() -> None:

@@ -7,23 +7,15 @@ from collections.abc import Callable
 import pytest
 
 from rayraft.lab.history import Recording, Report
-from rayraft.lab.simulation import SimulationFailed, simulate
+from rayraft.lab.simulation import simulate
 from rayraft.lab.simulation.invariants import Invariants
 from rayraft.lab.simulation.record import OPERATIONS_PER_KEY, Record
 from rayraft.machine.sessions import SessionTable
 from rayraft.replica.reading import Reading
 from tests.simulation.mutations import MUTATIONS
+from tests.simulation.support import first_failure
 
 LIMIT = 30  # seeds
-
-
-def first_failure(limit: int = LIMIT) -> SimulationFailed | None:
-    for seed in range(limit):
-        try:
-            simulate(seed, seconds=15.0)
-        except SimulationFailed as failure:
-            return failure
-    return None
 
 
 def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,8 +28,7 @@ def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(Reading, "begin", answer_at_once)
     monkeypatch.setattr(Invariants, "read_answered", lambda self, *given: None)
-    failure = first_failure()
-    assert failure is not None
+    failure = first_failure(simulate, range(LIMIT), seconds=15.0)
     assert failure.violation.name == "linearizable history"
     assert "cannot be placed; expected was" in str(failure.violation)
 
@@ -48,11 +39,10 @@ def test_a_command_applied_twice_is_found_by_the_clients_alone(monkeypatch: pyte
     for blind in ("command_answered", "read_answered", "_same_as_model"):
         monkeypatch.setattr(Invariants, blind, lambda *_: None)
     monkeypatch.setattr(SessionTable, "check", lambda self: None)
-    monkeypatch.setattr("rayraft.lab.simulation.run.Simulation.compare_states", lambda self: None)
+    monkeypatch.setattr("rayraft.lab.simulation.world.World.compare_states", lambda self: None)
     MUTATIONS["retry_applied_twice"](monkeypatch)
     assert SessionTable.answer.__name__ == "<lambda>"  # the bug is in place
-    failure = first_failure()
-    assert failure is not None
+    failure = first_failure(simulate, range(LIMIT), seconds=15.0)
     assert failure.violation.name == "linearizable history"
 
 
@@ -75,7 +65,7 @@ def test_the_histories_are_worth_something_and_small(monkeypatch: pytest.MonkeyP
     found = reports(monkeypatch, range(10))
     kinds = set()
     for record, report in found:
-        history = record._recording.history()
+        history = record.history()
         assert all(not one.is_open for one in history.operations)  # a run ends when all is answered
         assert max(map(len, history.by_key().values()), default=0) <= OPERATIONS_PER_KEY
         assert report.steps < 100 * max(report.operations, 100)
@@ -92,6 +82,5 @@ def test_a_history_that_is_not_linearizable_fails_the_run(monkeypatch: pytest.Mo
         end(self, ticket, 0 if output == 10 else output)
 
     monkeypatch.setattr(Recording, "end", forgetful)
-    failure = first_failure(10)
-    assert failure is not None
+    failure = first_failure(simulate, range(10), seconds=15.0)
     assert failure.violation.name == "linearizable history"

@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 import pytest
 
-from rayraft.lab.simulation import SimulationFailed
 from rayraft.machine.calls import Raised
 from rayraft.replica import stepwise
 from rayraft.replica.applying import Applying
 from tests.simulation.killers import Killing, simulate
+from tests.simulation.support import first_failure
 
 SEEDS = 12
 MANY = 1_000
@@ -60,10 +60,4 @@ def skip_the_whole_request(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("plant", [forget_repairs, say_that_it_is_done, skip_the_whole_request])
 def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-
-    def hunt() -> None:
-        for seed in range(40):
-            simulate(seed, Killing.ALL, seconds=10.0)
-
-    with pytest.raises(SimulationFailed):
-        hunt()
+    first_failure(simulate, range(40), killing=Killing.ALL, seconds=10.0)

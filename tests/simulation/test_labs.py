@@ -54,7 +54,7 @@ class Calm(Simulation):
 
         self.world.network.send = counting  # type: ignore[method-assign]
         self.client = Client(self.world, self.record, 1)
-        self.client.stop()
+        self.client.stopped = True
         self.wait(lambda: self.leader is not None and self.client.idle)
 
     @property
@@ -63,8 +63,7 @@ class Calm(Simulation):
 
     @property
     def leader(self) -> int | None:
-        leads = [(node.raft.term, node.id) for node in self.world.nodes.values() if node.raft and node.leads]
-        return max(leads)[1] if leads else None
+        return max(self.world.leaders, key=lambda raft: raft.term).id if self.world.leaders else None
 
     def rest(self, seconds: float) -> None:
         self.scheduler.run_until(self.scheduler.now + seconds)
@@ -82,9 +81,7 @@ class Calm(Simulation):
 
     def cut_off(self, *nodes: int) -> Callable[[], None]:
         """Cut nodes off from the others, and return what connects them again."""
-        network, others = self.world.network, [node for node in self.world.nodes if node not in nodes]
-        cut = network.cut(split(nodes, others))
-        return lambda: network.mend(cut)
+        return self.world.network.cut(split(nodes, [node for node in self.world.nodes if node not in nodes]))
 
     def kill(self, *nodes: int) -> None:
         """End these processes. They start again on what their disks have kept."""
@@ -100,7 +97,7 @@ class Calm(Simulation):
         """Have a command answered, and applied by all nodes."""
         self.work(1)
         self.wait(self.settled)
-        self.compare_states()
+        self.world.compare_states()
 
 
 # --- chosen faults ----------------------------------------------------------------------------------------------------

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import pytest
 
-from rayraft.lab.simulation import SimulationFailed, simulate
+from rayraft.lab.simulation import simulate
 from tests.simulation.museum import LIMIT, Catch, hunt, hunt_all, limit_of, listed_with_story, page, recorded, spaced
 from tests.simulation.mutations import MUTATIONS
 from tests.simulation.stories import STORIES, TOLD
+from tests.simulation.support import first_failure
 
 AGAIN = 60  # seeds to try if the recorded one does not find the bug any more
 CAUGHT = (AssertionError, LookupError, pytest.fail.Exception)
@@ -71,17 +72,9 @@ def test_a_planted_bug_is_caught(bug: str, catches: dict[str, Catch]) -> None:
 def test_a_failure_tells_its_story(monkeypatch: pytest.MonkeyPatch) -> None:
     """It tells the seed, the invariant, the step that broke it, and what was done to the group."""
     MUTATIONS["answer_before_the_sync"](monkeypatch)
-    failure = next(failure for failure in map(failure_of, range(LIMIT)) if failure is not None)
+    failure = first_failure(simulate, range(LIMIT))
     text = str(failure)
     assert f"seed {failure.seed}" in text
     assert failure.violation.name == "durable before ack"
     assert f"step {failure.violation.step}" in text
     assert "starts" in text
-
-
-def failure_of(seed: int) -> SimulationFailed | None:
-    try:
-        simulate(seed)
-    except SimulationFailed as failure:
-        return failure
-    return None

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 import pytest
 
-from rayraft.lab.simulation import SimulationFailed
 from rayraft.machine.calls import open_call
 from rayraft.machine.objects import ObjectMachine
 from tests.simulation.parcels import simulate
+from tests.simulation.support import first_failure
 
 SEEDS = 12
 
@@ -33,15 +30,7 @@ def go_on_as_if_it_had_failed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ObjectMachine, "_open", lambda self, item: open_call(item, self._loaded.names))
 
 
-def find(plant: Callable[[Any], None], patch: pytest.MonkeyPatch) -> str:
-    plant(patch)
-    for seed in range(40):
-        try:
-            simulate(seed, 0.4, seconds=10.0)
-        except SimulationFailed as failure:
-            return failure.violation.name
-    return ""
-
-
 def test_a_node_that_goes_on_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert find(go_on_as_if_it_had_failed, monkeypatch) in ("state machine safety", "exactly once")
+    go_on_as_if_it_had_failed(monkeypatch)
+    failure = first_failure(simulate, range(40), share=0.4, seconds=10.0)
+    assert failure.violation.name in ("state machine safety", "exactly once")

@@ -7,17 +7,22 @@ from collections.abc import Callable
 
 import pytest
 
-from rayraft.lab.simulation import SimulationFailed
-from rayraft.lab.simulation.spread import simulate_spread
+from rayraft.lab.simulation import Report, SimulationFailed
+from rayraft.lab.simulation.campaign import Setting
 from rayraft.machine import moving
 from rayraft.machine.requests import Status, reply
 from rayraft.machine.services import Services
 from rayraft.machine.sessions import SessionTable
 from rayraft.machine.shards import Index, Shard
+from tests.simulation.support import first_failure
 
 SEEDS = 12
 MANY = 2_000
 HUNTED = 40
+
+
+def simulate_spread(seed: int) -> Report:
+    return Setting(seconds=15.0, spread=True).prepare(seed).run()
 
 
 def test_the_invariants_hold() -> None:
@@ -41,6 +46,16 @@ def test_many_seeds() -> None:
 
 def test_a_seed_replays_its_run() -> None:
     assert simulate_spread(5) == simulate_spread(5)
+
+
+def test_a_failure_tells_the_story_of_its_own_group() -> None:
+    run = Setting(seconds=5.0, spread=True).prepare(0)
+    world = run.worlds[2]
+    world.nodes[1].spoilt = "its disk is said to be damaged"
+    world.nodes[1].kill("crash")
+    with pytest.raises(SimulationFailed, match="starts, although its disk is said to be damaged") as caught:
+        run.run()
+    assert world.story.text().splitlines()[-1] in str(caught.value)
 
 
 # --- planted bugs -----------------------------------------------------------------------------------------------------
@@ -83,7 +98,7 @@ def two_movers_do_not_notice_each_other(patch: pytest.MonkeyPatch) -> None:
 # The invariants that each breaks. Which one is noticed first depends on the run.
 PLANTED = {
     keys_that_have_come_stay_behind: {"exactly once", "one owner"},
-    a_move_is_made_twice: {"one history"},
+    a_move_is_made_twice: {"linearizable history"},
     a_group_takes_any_key: {"exactly once", "one owner", "state machine safety"},
     a_session_goes_on: {"exactly once"},
     two_movers_do_not_notice_each_other: {"liveness"},
@@ -94,10 +109,4 @@ PLANTED = {
 @pytest.mark.parametrize("plant", PLANTED)
 def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
-    for seed in range(HUNTED):
-        try:
-            simulate_spread(seed)
-        except SimulationFailed as failure:
-            assert failure.violation.name in PLANTED[plant]  # noqa: PT017
-            return
-    pytest.fail(f"{HUNTED} seeds do not find it")
+    assert first_failure(simulate_spread, range(HUNTED)).violation.name in PLANTED[plant]

@@ -1,4 +1,4 @@
-"""Processes that lock, queue and watch, and die or fall asleep: the invariants of `Floor` must hold among them."""
+"""Processes that lock, queue and watch, and die or fall asleep: the invariants of `Referee` must hold among them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.lab.simulation import SimulationFailed, simulate
+from rayraft.lab.simulation import simulate
 from rayraft.lab.simulation.plan import Fault
 from rayraft.lab.simulation.workers import Worker
 from rayraft.machine.coordination.coordinator import Coordinator
@@ -20,6 +20,7 @@ from rayraft.machine.marks import command
 from rayraft.machine.services import Services
 from rayraft.replica.due import DueCalls
 from rayraft.replica.watching import Newest, Watching
+from tests.simulation.support import first_failure
 
 SEEDS = 24
 MANY = 3_000
@@ -166,10 +167,4 @@ PLANTED = {
 def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     invariant, known = PLANTED[plant]
-    for seed in (known, *range(HUNTED)):
-        try:
-            simulate(seed, workers=True)
-        except SimulationFailed as failure:
-            assert failure.violation.name in invariant  # noqa: PT017
-            return
-    pytest.fail(f"{HUNTED} seeds do not find it")
+    assert first_failure(simulate, (known, *range(HUNTED)), workers=True).violation.name in invariant

@@ -61,9 +61,9 @@ def simulate(
     if spread and (workers or nodes or story):
         raise typer.BadParameter("it goes with neither --workers nor --nodes nor --story", param_hint="--spread")
     setting = campaign.Setting(nodes, seconds, workers, spread)
-    if story and seed is None:
-        raise typer.BadParameter("it shows one run, so choose that with --seed", param_hint="--story")
-    if story and seed is not None:
+    if story:
+        if seed is None:
+            raise typer.BadParameter("it shows one run, so choose that with --seed", param_hint="--story")
         raise typer.Exit(campaign.print_story(seed, setting))
     chosen = range(first, first + seeds) if seed is None else range(seed, seed + 1)
     totals = campaign.run_with_progress(chosen, setting, jobs, make_console(), err)

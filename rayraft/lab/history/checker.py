@@ -23,14 +23,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import accumulate, islice
+from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple
 
 from rayraft.lab.history.models import Model, State
 from rayraft.lab.history.operations import History, Operation, show
 from rayraft.lab.history.zones import decide
 
-TOLD_OF_PREFIX: Final = 8  # operations that an explanation shows, from the end of the longest prefix
-TOLD_OF_VIOLATIONS: Final = 3
+SHOWN_PREFIX: Final = 8  # operations that an explanation shows, from the end of the longest prefix
+SHOWN_VIOLATIONS: Final = 3
 POSSIBLE: Final = 6  # expected outputs that an explanation shows ...
 POSSIBLE_FROM: Final = 100_000  # ... searched for in this many configurations
 
@@ -62,7 +63,7 @@ class Violation:
 
     def __str__(self) -> str:
         first, *others = self.stuck
-        last = self.prefix[-TOLD_OF_PREFIX:]
+        last = self.prefix[-SHOWN_PREFIX:]
         lines = [
             f"key {self.key!r}: {first}",
             f"  cannot be placed; expected was {' or '.join(map(show, self.possible))}",
@@ -97,7 +98,7 @@ class Report:
 
     def explain(self) -> str:
         """Say what is wrong, for a reader; empty if nothing is."""
-        lines = [str(violation) for violation in self.violations[:TOLD_OF_VIOLATIONS]]
+        lines = [str(violation) for violation in self.violations[:SHOWN_VIOLATIONS]]
         if len(self.violations) > len(lines):
             lines.append(f"and {len(self.violations) - len(lines)} more keys whose operations have no order")
         lines += (f"key {key!r}: undecided, because the search reached its limits" for key in self.undecided)
@@ -141,7 +142,7 @@ class _Search:
     def __init__(self, operations: list[Operation], model: Model, limits: Limits) -> None:
         self._apply = model.apply
         self._limits = limits
-        self._closed = sorted((one for one in operations if not one.is_open), key=_by_invocation)
+        self._closed = sorted((one for one in operations if not one.is_open), key=attrgetter("invoked"))
         self._unknown = _groups(one for one in operations if one.is_open and not one.only_reads)
         self._seen: dict[tuple[int, int, State], list[int]] = {}
         self._kept = 0
@@ -186,18 +187,18 @@ class _Search:
         found: list[tuple[float, _Configuration]] = []
         urgent: Operation | None = None
         bound = float("inf")
-        for place, operation in self._candidates(here):
+        for position, operation in self._candidates(here):
             assert operation.returned is not None
             if operation.returned < bound:
                 bound, urgent = operation.returned, operation
             self.steps += 1
             state, output = self._apply(here.state, operation)
             if output == operation.output:
-                step = _with(here, place, state, operation)
+                step = _with(here, position, state, operation)
                 if operation.only_reads:
                     return [step]
                 found.append((operation.returned, step))
-        found.sort(key=_by_return)
+        found.sort(key=itemgetter(0))
         further = [configuration for _, configuration in found]
         further.extend(self._with_unknown(here, bound))
         if urgent is not None and not any(one.by is urgent for one in further):
@@ -206,7 +207,7 @@ class _Search:
         return further
 
     def _candidates(self, here: _Configuration) -> Iterator[tuple[int, Operation]]:
-        """Yield the operations that may come next, each with its place above ``low``.
+        """Yield the operations that may come next, each with its position above ``low``.
 
         They are not done, and were invoked before any other of these returned.
         """
@@ -238,15 +239,14 @@ class _Search:
         stuck = sorted((operation for _, operation in self._candidates(end)), key=lambda one: one.returned or 0.0)
         prefix: list[Operation] = []
         here: _Configuration | None = end
-        while here is not None:
-            if here.by is not None:
-                prefix.append(here.by)
+        while here is not None and here.by is not None:
+            prefix.append(here.by)
             here = here.parent
         possible = self._possible(stuck[0], end)
         return Violation(key, tuple(prefix[::-1]), end.state, tuple(stuck), possible, len(self._closed) - end.depth)
 
     def _possible(self, operation: Operation, end: _Configuration) -> tuple[Any, ...]:
-        """Return what an operation could have returned, after ``end`` and wherever else the search came to it."""
+        """Return what an operation could have returned, after ``end`` and at the other points that were tried."""
         found = [self._apply(end.state, operation)[1]]
         for low, done, state in islice(self._seen, POSSIBLE_FROM):
             if len(found) == POSSIBLE:
@@ -259,24 +259,16 @@ class _Search:
         return tuple(found)
 
 
-def _with(here: _Configuration, place: int, state: State, operation: Operation) -> _Configuration:
-    done = here.done | 1 << place
+def _with(here: _Configuration, position: int, state: State, operation: Operation) -> _Configuration:
+    done = here.done | 1 << position
     leading = (~done & (done + 1)).bit_length() - 1  # how many ones it has at its low end
     return _Configuration(here.low + leading, done >> leading, here.used, state, here, operation)
 
 
 def _groups(operations: Iterable[Operation]) -> list[tuple[int, list[Operation]]]:
-    """Group equal operations, in the order of invocation, each group with the place of its first one in the bitset."""
+    """Group equal operations, in the order of invocation, each with the position of its first one in the bitset."""
     groups: dict[tuple[Any, Any], list[Operation]] = defaultdict(list)
-    for operation in sorted(operations, key=_by_invocation):
+    for operation in sorted(operations, key=attrgetter("invoked")):
         groups[operation.kind, operation.input].append(operation)
-    places = accumulate(map(len, groups.values()), initial=0)
-    return list(zip(places, groups.values(), strict=False))
-
-
-def _by_invocation(operation: Operation) -> float:
-    return operation.invoked
-
-
-def _by_return(found: tuple[float, _Configuration]) -> float:
-    return found[0]
+    positions = accumulate(map(len, groups.values()), initial=0)
+    return list(zip(positions, groups.values(), strict=False))

@@ -20,11 +20,10 @@ rayraft's own format is JSON, one operation a line after a header that names the
 
 from __future__ import annotations
 
-import codecs
 import io
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from json import detect_encoding
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -32,22 +31,12 @@ import msgspec
 
 from rayraft.errors import BadHistory
 from rayraft.lab.history.models import MODELS, Model, Register, Text
-from rayraft.lab.history.operations import History, Kind, Operation
-from rayraft.lab.history.recording import Recording
+from rayraft.lab.history.operations import History, Kind, Operation, Recording
 
 VERSION: Final = 1
-# Longest first: the mark of UTF-32 begins with that of UTF-16.
-_MARKS: Final = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-    codecs.BOM_UTF8: "utf-8-sig",
-}
 
 
-@dataclass(frozen=True, slots=True)
-class Recorded:
+class Recorded(NamedTuple):
     """A history, and the model that it belongs to."""
 
     model: Model
@@ -57,25 +46,12 @@ class Recorded:
 def read(path: Path) -> Recorded:
     """Read a file, also one saved by Windows (with a byte-order mark, or in UTF-16). Raises BadHistory or OSError."""
     content = path.read_bytes()  # once: it may be a pipe
-    encoding = _encoding_of(content)
+    encoding = detect_encoding(content)  # it needs only that every format begins with an ASCII character
     try:
         text = io.TextIOWrapper(io.BytesIO(content), encoding).read()
     except UnicodeDecodeError as error:
         raise BadHistory(f"{path.name} is not text in {encoding.upper()} ({error}): save it as UTF-8") from error
     return parse(text, path.name)
-
-
-def _encoding_of(content: bytes) -> str:
-    """Return UTF-8 unless the first bytes say otherwise; every format begins with an ASCII character."""
-    for mark, encoding in _MARKS.items():
-        if content.startswith(mark):
-            return encoding
-    match tuple(content[:2]):
-        case [0, _]:
-            return "utf-16-be"
-        case [_, 0]:
-            return "utf-16-le"
-    return "utf-8"
 
 
 def parse(text: str, name: str = "history") -> Recorded:
@@ -85,7 +61,7 @@ def parse(text: str, name: str = "history") -> Recorded:
     if not lines:
         raise BadHistory(f"{name} is empty")
     number, first = lines[0]
-    reader = next((reader for begin, reader in _READERS.items() if re.match(begin, first)), None)
+    readers = {_LOG: _read_log, r"\{\s*:": _read_maps, r'\{\s*"': _read_own}  # by how the first line begins
 
     def through() -> Iterator[str]:
         nonlocal number  # of the line that the reader has come to
@@ -94,9 +70,10 @@ def parse(text: str, name: str = "history") -> Recorded:
             yield line
 
     try:
-        if reader is None:
-            raise ValueError("unknown format. Use a register log of Jepsen, EDN maps or rayraft's own JSON")
-        return reader(through())
+        for begin, reader in readers.items():
+            if re.match(begin, first):
+                return reader(through())
+        raise ValueError("unknown format. Use a register log of Jepsen, EDN maps or rayraft's own JSON")
     except ValueError as error:  # the errors of msgspec are such errors too
         raise BadHistory(f"{name}, line {number}: {error}", line=number) from error
 
@@ -106,8 +83,6 @@ def parse(text: str, name: str = "history") -> Recorded:
 
 class _Keyword(str):
     """A ``:name``, without its colon."""
-
-    __slots__ = ()
 
 
 class _Event(NamedTuple):
@@ -122,8 +97,7 @@ class _Event(NamedTuple):
 
 _LOG: Final = r"INFO\s+jepsen\.util\s+-\s+"
 _TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*"|[\[\]"]|[^\s,\[\]"]+')
-_KINDS: Final = {"read": Kind.READ, "get": Kind.READ, "write": Kind.WRITE, "put": Kind.WRITE, "cas": Kind.CAS,
-                 "append": Kind.APPEND}  # fmt: skip
+_KINDS: Final = {kind.value: kind for kind in Kind} | {"get": Kind.READ, "put": Kind.WRITE}
 
 
 def _read_log(lines: Iterator[str]) -> Recorded:
@@ -258,7 +232,3 @@ def _frozen(value: Any) -> Any:
     if isinstance(value, dict):
         raise ValueError("a value cannot be a map")
     return tuple(map(_frozen, value)) if isinstance(value, list) else value
-
-
-# By how the first line begins.
-_READERS: Final = {_LOG: _read_log, r"\{\s*:": _read_maps, r'\{\s*"': _read_own}

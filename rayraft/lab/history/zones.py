@@ -33,22 +33,19 @@ def decide(operations: Sequence[Operation], initial: State) -> bool | None:
     reads, clusters = list[Operation](), {initial: _Cluster(-float("inf"), -float("inf"), -float("inf"))}
     for one in operations:
         if one.kind is Kind.READ:
-            reads.append(one)
+            if not one.is_open:
+                reads.append(one)
         elif one.kind is not Kind.WRITE or one.output is not None or one.input in clusters:
             return None
         else:
             clusters[one.input] = _Cluster(one.invoked, _end(one), one.invoked)
-    seen = {initial} | {one.input for one in operations if one.kind is Kind.WRITE and not one.is_open}
     for one in reads:
-        if one.is_open:
-            continue
         cluster = clusters.get(one.output)
         if cluster is None or _end(one) < cluster.written:
             return False
         cluster.returned, cluster.invoked = min(cluster.returned, _end(one)), max(cluster.invoked, one.invoked)
-        seen.add(one.output)
-    # A write without an answer that nobody saw need not have happened.
-    return _fit([cluster for value, cluster in clusters.items() if value in seen])
+    # A write without an answer that nobody saw has a backward zone without an end, which lies inside no other.
+    return _fit(list(clusters.values()))
 
 
 def _fit(clusters: list[_Cluster]) -> bool:

@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 from itertools import repeat
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.table import Table
 
 from rayraft.lab.simulation.plan import draw_plan, with_workers
-from rayraft.lab.simulation.run import Report, Simulation, SimulationFailed, simulate
-from rayraft.lab.simulation.spread import simulate_spread
+from rayraft.lab.simulation.run import Report, Run, Simulation, SimulationFailed
+from rayraft.lab.simulation.spread import Spread
 
 MAX_STORIES = 3
 # The figures of a run that are added up, and what they are called.
@@ -42,6 +42,12 @@ class Setting:
     workers: bool = False
     spread: bool = False  # several groups, and keys that move between them
 
+    def prepare(self, seed: int) -> Run:
+        if self.spread:
+            return Spread(draw_plan(seed, 3, self.seconds))
+        plan = draw_plan(seed, self.nodes, self.seconds)
+        return Simulation(with_workers(plan) if self.workers else plan)
+
     def command(self, seed: int) -> str:
         """Return the command line that repeats the run of one seed."""
         nodes = f" --nodes {self.nodes}" if self.nodes is not None else ""
@@ -61,7 +67,6 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    seed: int
     result: Report | Failure
     cpu_seconds: float
 
@@ -94,13 +99,10 @@ class Totals:
 def run_seed(seed: int, setting: Setting) -> Outcome:
     begun = time.process_time()
     try:
-        if setting.spread:
-            result: Report | Failure = simulate_spread(seed, seconds=setting.seconds)
-        else:
-            result = simulate(seed, nodes=setting.nodes, seconds=setting.seconds, workers=setting.workers)
+        result: Report | Failure = setting.prepare(seed).run()
     except SimulationFailed as failed:
         result = Failure(seed, failed.violation.name, str(failed))
-    return Outcome(seed, result, time.process_time() - begun)
+    return Outcome(result, time.process_time() - begun)
 
 
 def run_seeds(seeds: Sequence[int], setting: Setting, *, jobs: int | None = None) -> Iterator[Outcome]:
@@ -118,16 +120,16 @@ def run_seeds(seeds: Sequence[int], setting: Setting, *, jobs: int | None = None
 
 def print_story(seed: int, setting: Setting) -> int:
     """Run one seed and print its story. Return the exit code: 0 if all invariants held."""
-    plan = draw_plan(seed, setting.nodes, setting.seconds)
-    simulation = Simulation(with_workers(plan) if setting.workers else plan)
+    simulation = setting.prepare(seed)
+    story = simulation.worlds[0].story
     print(simulation.plan.describe())
     try:
         found = simulation.run()
     except SimulationFailed as failure:
-        print(f"{simulation.story}\n=> {failure.violation}")
+        print(f"{story.text()}\n=> {failure.violation}")
         return 1
     print(
-        f"{simulation.story}\n=> all invariants held: {found.acknowledged} commands acknowledged, {found.reads} reads,"
+        f"{story.text()}\n=> all invariants held: {found.acknowledged} commands acknowledged, {found.reads} reads,"
         f" {found.terms} leaders, agreement {found.recovery:.2f} s after healing; digest {found.digest}"
     )
     return 0
@@ -136,13 +138,7 @@ def print_story(seed: int, setting: Setting) -> int:
 def run_with_progress(seeds: Sequence[int], setting: Setting, jobs: int | None, out: Console, err: Console) -> Totals:
     """Run the seeds. Show the progress on ``err``, and the results on ``out``."""
     totals = Totals()
-    columns = (
-        TextColumn("seeds"),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TimeRemainingColumn(),
-        TextColumn("{task.fields[note]}"),
-    )
+    columns = "seeds", BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), "{task.fields[note]}"
     with (
         contextlib.suppress(KeyboardInterrupt),  # Ctrl-C ends the campaign and prints the totals so far
         Progress(*columns, console=err, disable=not err.is_terminal) as progress,
@@ -151,16 +147,15 @@ def run_with_progress(seeds: Sequence[int], setting: Setting, jobs: int | None, 
         for outcome in run_seeds(seeds, setting, jobs=jobs):
             totals.add(outcome)
             if isinstance(outcome.result, Failure) and len(totals.failures) <= MAX_STORIES:
-                _print_failure(outcome.result, setting, out)
+                _print_plain(out, f"{outcome.result.story}\nreplay it: {setting.command(outcome.result.seed)}\n")
             note = f"{totals.speed:.0f} simulated s per core-second, {len(totals.failures)} failed"
             progress.update(task, advance=1, note=note)
     _print_totals(totals, out)
     return totals
 
 
-def _print_failure(failure: Failure, setting: Setting, out: Console) -> None:
-    out.print(failure.story, markup=False, highlight=False, soft_wrap=True)
-    out.print(f"replay it: {setting.command(failure.seed)}\n", markup=False, highlight=False, soft_wrap=True)
+def _print_plain(out: Console, text: str) -> None:
+    out.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
 def _print_totals(totals: Totals, out: Console) -> None:
@@ -177,4 +172,4 @@ def _print_totals(totals: Totals, out: Console) -> None:
     out.print(table)
     if totals.failures:
         seeds = ", ".join(f"{failure.seed} ({failure.invariant})" for failure in totals.failures)
-        out.print(f"failed seeds: {seeds}", markup=False, highlight=False, soft_wrap=True)
+        _print_plain(out, f"failed seeds: {seeds}")

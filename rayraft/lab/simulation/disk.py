@@ -5,21 +5,13 @@ from __future__ import annotations
 import io
 import random
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, BinaryIO
 
 from rayraft.errors import DamagedLog, DiskFailed
-from rayraft.lab.simulation.effects import (
-    COMPACT,
-    DISCARD,
-    INSTALL,
-    RECEIVE,
-    RESTORE,
-    SAVE,
-    SYNC,
-    TRUNCATE,
-    WRITE,
-    Effects,
-)
+from rayraft.lab.simulation import effects
+from rayraft.lab.simulation.network import Scheduler
+from rayraft.raft.membership import decode_configuration
 from rayraft.raft.types import Configuration, Entry, HardState, NodeId, SnapshotMeta
 from rayraft.replica.snapshotter import SnapshotNotSaved
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore, Undo
@@ -33,30 +25,32 @@ ALL = 1 << 62
 GUARD_AGE = 30  # writes
 
 
-class Trouble:
-    """The state of one disk: how slow it is, whether the next sync fails, and until when it is full."""
+class Drive:
+    """How slow one disk is, whether its next sync fails, and until when it is full. Its ``effects`` take the time."""
 
-    __slots__ = ("_rng", "effects", "fails", "full_until", "latency", "slow_until")
-
-    def __init__(self, effects: Effects, rng: random.Random, latency: float) -> None:
-        self.effects = effects
+    def __init__(self, scheduler: Scheduler, of_process: effects.Effects, rng: random.Random, latency: float) -> None:
+        self.effects = of_process
         self.latency = latency
         self.fails = False
-        self.full_until = 0.0
-        self.slow_until = 0.0
-        self._rng = rng
+        self.full_until = self.slow_until = 0.0
+        self._scheduler, self._rng = scheduler, rng
 
-    def write(self, now: float) -> None:
+    def heal(self) -> None:
+        self.fails = False
+        self.full_until = self.slow_until = 0.0
+        self.latency = min(self.latency, 0.01)
+
+    def write(self) -> None:
         """Take the time of one write, or raise DiskFailed."""
-        if now < self.slow_until:
+        if self._scheduler.now < self.slow_until:
             self.effects.elapsed += self._rng.uniform(0.0, 1.0) ** 3
-        if now < self.full_until:
+        if self._scheduler.now < self.full_until:
             raise DiskFailed("the simulated disk is full")
 
-    def sync(self, now: float) -> None:
+    def sync(self) -> None:
         """Take the time of one sync, or raise DiskFailed."""
-        latency = self._rng.uniform(0.1, 1.0) if now < self.slow_until else self.latency * self._rng.uniform(0.5, 2.0)
-        self.effects.elapsed += latency
+        slow = self._scheduler.now < self.slow_until
+        self.effects.elapsed += self._rng.uniform(0.1, 1.0) if slow else self.latency * self._rng.uniform(0.5, 2.0)
         if self.fails:
             self.fails = False
             raise DiskFailed("the simulated disk failed a sync")
@@ -69,9 +63,7 @@ class SimulatedLog(MemoryLogStore):
     and the guard has an older mark. The rules of the real disk (`rayraft.storage.tail`) say what is kept then.
     """
 
-    def __init__(
-        self, node: NodeId, initial: Configuration, trouble: Trouble, watch: Invariants, now: Callable[[], float]
-    ) -> None:
+    def __init__(self, node: NodeId, initial: Configuration, drive: Drive, invariants: Invariants) -> None:
         super().__init__(initial)
         self.node = node
         self.durable = HardState()
@@ -80,17 +72,16 @@ class SimulatedLog(MemoryLogStore):
         self._synced = 0  # how many writes were synced by now
         self._past: list[Undo] = []  # how to undo the last of these
         self._damage: tuple[bytes, bytes] | None = None
-        self._trouble = trouble
-        self._effects = trouble.effects
-        self._watch = watch
-        self._now = now
+        self._drive = drive
+        self._effects = drive.effects
+        self._invariants = invariants
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         cut = max(0, self.last_index() + 1 - entries[0].index) if entries else 0
-        effect = TRUNCATE if cut else WRITE
+        effect = effects.TRUNCATE if cut else effects.WRITE
         self._effects.point(effect)
-        self._trouble.write(self._now())
-        self._watch.writing(self, entries)
+        self._drive.write()
+        self._invariants.writing(self, entries)
         super().write(hard_state, entries)
         self.truncated += cut
         if entries:
@@ -98,32 +89,32 @@ class SimulatedLog(MemoryLogStore):
         self._effects.point(effect)
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
-        self._effects.point(SYNC)
-        self._trouble.sync(self._now())
+        self._effects.point(effects.SYNC)
+        self._drive.sync()
         self._synced += self.unsynced
         self._past = [*self._past, *self._undo][-GUARD_AGE:]
         super().sync()
         self._settled()
-        self._effects.point(SYNC)
+        self._effects.point(effects.SYNC)
         if then is not None:
             then()
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
-        self._effects.point(COMPACT)
-        self._trouble.write(self._now())
-        self._watch.kept(self, snapshot)
+        self._effects.point(effects.COMPACT)
+        self._drive.write()
+        self._invariants.compacting(self, snapshot)
         super().compact(snapshot, first_index)
         self._past = []
-        self._effects.point(COMPACT)
+        self._effects.point(effects.COMPACT)
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState) -> None:
-        self._effects.point(INSTALL)
-        self._trouble.write(self._now())
-        self._watch.kept(self, snapshot)
+        self._effects.point(effects.INSTALL)
+        self._drive.write()
+        self._invariants.compacting(self, snapshot)
         super().install(snapshot, hard_state)
         self._past = []
         self._settled()
-        self._effects.point(INSTALL)
+        self._effects.point(effects.INSTALL)
 
     def crash(self, keep: int = 0, rng: random.Random | None = None) -> None:
         """Lose power. The first lost write may be on the disk in part, and its checksum must show that."""
@@ -135,7 +126,7 @@ class SimulatedLog(MemoryLogStore):
             except BadRecord:
                 pass
             else:
-                raise self._watch.fail("damage", f"node {self.node} accepts a record that was written only in part")
+                raise self._invariants.fail("damage", f"node {self.node} accepts a record that was written in part")
         kept = self._find_end(self._synced + keep)
         undone, self._undo, self._past = self._past, [*self._past, *self._undo], []
         super().crash(kept - self._synced + len(undone))
@@ -151,8 +142,7 @@ class SimulatedLog(MemoryLogStore):
 
     def flip_bit(self, rng: random.Random) -> None:
         """Damage the hard state or an entry, in the bytes that a real disk holds."""
-        key, record = HARD_STATE, self.hard_state()
-        stored = pack(key, record)
+        key, stored = HARD_STATE, pack(HARD_STATE, self.hard_state())
         if self._entries and rng.random() < 0.7:
             entry = rng.choice(self._entries)
             key = entry_key(entry.index)
@@ -169,7 +159,12 @@ class SimulatedLog(MemoryLogStore):
 
     def _settled(self) -> None:
         self.durable, self.dirty_from = self.hard_state(), ALL
-        self._watch.synced(self)
+        self._invariants.synced(self)
+
+    def configurations(self) -> list[Configuration]:
+        """Return the configuration of the snapshot and all later ones, in order."""
+        entries = [self.entries(index, index + 1, 0)[0] for index in self.configuration_indexes()]
+        return [self.snapshot().configuration, *(decode_configuration(entry.data) for entry in entries)]
 
     def holds(self, index: int, term: int) -> bool:
         """Return whether the entry of ``term`` at ``index``, or a snapshot in its place, is synced."""
@@ -184,45 +179,44 @@ class SimulatedSnapshots(MemorySnapshotStore):
     Reads return at most ``chunk_bytes``, so that a transfer takes many messages.
     """
 
-    def __init__(self, trouble: Trouble, chunk_bytes: int, now: Callable[[], float]) -> None:
+    def __init__(self, drive: Drive, chunk_bytes: int) -> None:
         super().__init__()
         self.loaded = SnapshotMeta()
         self._chunk_bytes = chunk_bytes
-        self._trouble = trouble
-        self._effects = trouble.effects
-        self._now = now
+        self._drive = drive
+        self._effects = drive.effects
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
-        self._effects.point(SAVE)
-        self._trouble.write(self._now())
-        self._trouble.sync(self._now())
+        self._effects.point(effects.SAVE)
+        self._drive.write()
+        self._drive.sync()
         size = super().save(meta, write)
-        self._effects.point(SAVE)
+        self._effects.point(effects.SAVE)
         return size
 
     def read(self, meta: SnapshotMeta, offset: int, length: int) -> bytes:
         return super().read(meta, offset, min(length, self._chunk_bytes))
 
     def load(self, meta: SnapshotMeta) -> BinaryIO:
-        self._effects.point(RESTORE)
+        self._effects.point(effects.RESTORE)
         self.loaded = meta
         return super().load(meta)
 
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
-        self._effects.point(RECEIVE)
-        self._trouble.write(self._now())
+        self._effects.point(effects.RECEIVE)
+        self._drive.write()
         return super().receive(meta, offset, data, total)
 
     def finish(self, meta: SnapshotMeta) -> None:
-        self._effects.point(RECEIVE)
-        self._trouble.sync(self._now())
+        self._effects.point(effects.RECEIVE)
+        self._drive.sync()
         super().finish(meta)
-        self._effects.point(RECEIVE)
+        self._effects.point(effects.RECEIVE)
 
     def discard_except(self, keep: SnapshotMeta) -> None:
-        self._effects.point(DISCARD)
+        self._effects.point(effects.DISCARD)
         super().discard_except(keep)
-        self._effects.point(DISCARD)
+        self._effects.point(effects.DISCARD)
 
     def flip_bit(self, meta: SnapshotMeta, rng: random.Random) -> bool:
         """Damage a saved snapshot. Return False if there is none."""
@@ -240,15 +234,15 @@ def flipped(data: bytes, rng: random.Random) -> bytes:
     return bytes(damaged)
 
 
+@dataclass
 class DelayedSnapshotter:
     """Copies the state at once and saves it some time later, as a forked process would."""
 
-    def __init__(self, store: SimulatedSnapshots, delay: float, now: Callable[[], float]) -> None:
-        self._store = store
-        self._delay = delay
-        self._now = now
-        self._job: tuple[float, SnapshotMeta, bytes] | None = None
-        self._prepared_at: float | None = None
+    store: SimulatedSnapshots
+    delay: float
+    scheduler: Scheduler
+    _job: tuple[float, SnapshotMeta, bytes] | None = None
+    _prepared_at: float | None = None
 
     @property
     def busy(self) -> bool:
@@ -257,25 +251,21 @@ class DelayedSnapshotter:
     def prepare(self) -> bool:
         """Return whether the preparation is over. It takes as long as the saving."""
         if self._prepared_at is None:
-            self._prepared_at = self._now() + self._delay
-        return self._now() >= self._prepared_at
+            self._prepared_at = self.scheduler.now + self.delay
+        return self.scheduler.now >= self._prepared_at
 
     def begin(self, meta: SnapshotMeta, save: Callable[[BinaryIO], None]) -> None:
         stream = io.BytesIO()
         save(stream)
         self._prepared_at = None
-        self._job = (self._now() + self._delay, meta, stream.getvalue())
+        self._job = (self.scheduler.now + self.delay, meta, stream.getvalue())
 
     def poll(self) -> SnapshotMeta | None:
-        if self._job is None or self._job[0] > self._now():
+        if self._job is None or self._job[0] > self.scheduler.now:
             return None
         (_, meta, content), self._job = self._job, None
-
-        def write(stream: BinaryIO) -> None:
-            stream.write(content)
-
         try:
-            self._store.save(meta, write)
+            self.store.save(meta, lambda stream: stream.writelines([content]))
         except DiskFailed as error:
             raise SnapshotNotSaved(str(error)) from error
         return meta

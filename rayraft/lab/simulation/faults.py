@@ -1,20 +1,24 @@
-"""Injects faults at random times, of the kinds and at the rate in the plan, and heals everything at the end."""
+"""Injects faults at random times, of the kinds and at the rate in the plan."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from rayraft.lab.simulation.effects import Effect
-from rayraft.lab.simulation.members import in_sight, outlives
+from rayraft.lab.simulation.members import may_lose_disk
 from rayraft.lab.simulation.network import Link, bridge, one_way, ring, split
-from rayraft.lab.simulation.node import Node, World
+from rayraft.lab.simulation.node import Node
 from rayraft.lab.simulation.plan import Cut, Fault, stream
 from rayraft.raft.types import NodeId
 
+if TYPE_CHECKING:
+    from rayraft.lab.simulation.world import World
+
 
 class Faults:
-    """Injects one fault after another until `heal`, in storms with calm between them. Most of them hit leaders.
+    """Injects one fault after another until the world heals, in storms with calm between them. Most hit leaders.
 
     The method of its name does what a kind of fault does to a node, for about so many seconds.
     At most a minority of the nodes loses its disk for good, because no consensus survives more.
@@ -23,13 +27,10 @@ class Faults:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = stream(world.plan.seed, "faults")
-        self._over = False
         self._storm_until = 0.0
-        if world.plan.faults:
-            self._next()
 
-    def _next(self) -> None:
-        plan, now = self._world.plan, self._world.scheduler.now
+    def schedule(self) -> None:
+        plan, now = self._world.plan, self._world.now
         delay = self._rng.expovariate(1 / plan.fault_interval)
         if now + delay > self._storm_until:
             delay += plan.lull * self._rng.uniform(0.5, 1.5)
@@ -37,40 +38,21 @@ class Faults:
         self._world.scheduler.after(delay, self._strike)
 
     def _strike(self) -> None:
-        if self._over:
+        if self._world.healed:
             return
         rng, timeout = self._rng, self._world.plan.election_timeout
         seconds = timeout * rng.choice((0.05, 0.3, 1.0, 3.0)) * rng.uniform(0.5, 1.5)
         strike: Callable[[Node, float], None] = getattr(self, f"_{rng.choice(self._world.plan.faults).name.lower()}")
         strike(self._victim(), seconds)
-        self._next()
-
-    def heal(self) -> None:
-        """Inject no more faults, repair what is broken, and start the nodes that are down."""
-        self._over = True
-        self._world.network.heal()
-        now = self._world.scheduler.now
-        self._world.invariants.pass_time()
-        for node in self._world.nodes.values():
-            node.effects.calm()
-            node.restart_after = 0.0
-            node.trouble.fails = False
-            node.trouble.slow_until = node.trouble.full_until = 0.0
-            node.trouble.latency = min(node.trouble.latency, 0.01)
-            node.clock.set_rate(now, 1.0)
-            node.misplaced = None
-            if not node.spoilt and not node.left:
-                node.resume()
-                node.start()
-        self._world.story.headline(now, "everything heals")
+        self.schedule()
 
     def _victim(self) -> Node:
         nodes = self._world.usable
         leaders = [node for node in nodes if node.leads]
         return self._rng.choice(leaders if leaders and self._rng.random() < 0.6 else nodes)
 
-    def _tell(self, fault: Fault, text: str, *args: object) -> None:
-        self._world.story.fault(self._world.scheduler.now, fault.value, text, *args)
+    def _log(self, fault: Fault, text: str, *args: object) -> None:
+        self._world.story.fault(fault.value, text, *args)
 
     # --- processes ----------------------------------------------------------------------------------------------------
 
@@ -99,28 +81,28 @@ class Faults:
 
     def _pause(self, node: Node, seconds: float) -> None:
         seconds *= self._rng.choice((1, 4))
-        self._tell(Fault.PAUSE, "node {} for {:.2f} s", node.id, seconds)
+        self._log(Fault.PAUSE, "node {} for {:.2f} s", node.id, seconds)
         node.pause(seconds)
 
     def _stall(self, node: Node, seconds: float) -> None:
-        self._tell(Fault.STALL, "node {} for {:.2f} s", node.id, seconds)
+        self._log(Fault.STALL, "node {} for {:.2f} s", node.id, seconds)
         node.effects.stall_after(self._rng.randint(1, 20), seconds)
 
     def _alarm(self, node: Node, _: float) -> None:
-        self._tell(Fault.ALARM, "of node {}", node.id)
+        self._log(Fault.ALARM, "of node {}", node.id)
         for other in self._world.nodes.values():
             if other is not node and self._rng.random() < 0.7:
                 other.alarm(node.id)
 
     def _clock(self, node: Node, _: float) -> None:
         rate = self._rng.uniform(*self._world.plan.clock_rates)
-        self._tell(Fault.CLOCK, "node {} at rate {:.2f}", node.id, rate)
-        self._world.invariants.pass_time()
-        node.clock.set_rate(self._world.scheduler.now, rate)
+        self._log(Fault.CLOCK, "node {} at rate {:.2f}", node.id, rate)
+        self._world.invariants.log_time.advance()
+        node.clock.set_rate(self._world.now, rate)
 
     def _wall_clock(self, node: Node, seconds: float) -> None:
         jump = self._rng.choice((-1, 1)) * seconds * self._rng.choice((1, 10))
-        self._tell(Fault.WALL_CLOCK, "of node {} jumps by {:.2f} s", node.id, jump)
+        self._log(Fault.WALL_CLOCK, "of node {} jumps by {:.2f} s", node.id, jump)
         node.wall_skew += jump
 
     # --- network ------------------------------------------------------------------------------------------------------
@@ -129,10 +111,9 @@ class Faults:
         cut = self._rng.choice(self._world.plan.cuts)
         links = self._links_of(cut, node.id)
         seconds *= self._rng.choice((1, 4, 8))
-        self._world.story.faults[f"partition: {cut.value}"] += 1
-        self._tell(Fault.PARTITION, "{}, around node {}, for {:.2f} s", cut.value, node.id, seconds)
-        network = self._world.network
-        self._world.scheduler.after(seconds, partial(network.mend, network.cut(links)))
+        self._world.story.counts[f"partition: {cut.value}"] += 1
+        self._log(Fault.PARTITION, "{}, around node {}, for {:.2f} s", cut.value, node.id, seconds)
+        self._world.scheduler.after(seconds, self._world.network.cut(links))
 
     def _links_of(self, cut: Cut, victim: NodeId) -> set[Link]:
         rng, nodes = self._rng, self._world.nodes
@@ -143,7 +124,7 @@ class Faults:
         if cut is Cut.ALONE:
             return split([victim], others)
         if cut is Cut.PRIMARIES:
-            leaders = [node.id for node in nodes.values() if node.leads]
+            leaders = [raft.id for raft in self._world.leaders]
             return set().union(*(split([leader], [node for node in nodes if node != leader]) for leader in leaders))
         if cut is Cut.HALVES:
             return split(group, rest)
@@ -156,9 +137,9 @@ class Faults:
         return bridge([victim, *others]) if cut is Cut.BRIDGE else ring([victim, *others])
 
     def _clog(self, node: Node, seconds: float) -> None:
-        network, until = self._world.network, self._world.scheduler.now + seconds * self._rng.choice((1, 3, 8))
+        network, until = self._world.network, self._world.now + seconds * self._rng.choice((1, 3, 8))
         inward, outward = self._rng.choice(((True, True), (True, False), (False, True)))
-        self._tell(Fault.CLOG, "node {} until {:.2f} s, inward {}, outward {}", node.id, until, inward, outward)
+        self._log(Fault.CLOG, "node {} until {:.2f} s, inward {}, outward {}", node.id, until, inward, outward)
         share = self._rng.choice((0.4, 1.0))
         for other in self._world.nodes:
             if self._rng.random() > share:
@@ -171,46 +152,34 @@ class Faults:
     # --- disks --------------------------------------------------------------------------------------------------------
 
     def _slow_disk(self, node: Node, seconds: float) -> None:
-        self._tell(Fault.SLOW_DISK, "node {} for {:.2f} s", node.id, seconds)
-        node.trouble.slow_until = self._world.scheduler.now + seconds
+        self._log(Fault.SLOW_DISK, "node {} for {:.2f} s", node.id, seconds)
+        node.drive.slow_until = self._world.now + seconds
 
     def _full_disk(self, node: Node, seconds: float) -> None:
-        self._tell(Fault.FULL_DISK, "of node {} for {:.2f} s", node.id, seconds)
+        self._log(Fault.FULL_DISK, "of node {} for {:.2f} s", node.id, seconds)
         node.restart_after = seconds * self._rng.uniform(0.3, 1.5)
-        node.trouble.full_until = self._world.scheduler.now + seconds
+        node.drive.full_until = self._world.now + seconds
 
     def _damage(self, node: Node, seconds: float) -> None:
-        if self._may_spoil(node):
+        if self._rng.random() < 0.2 and may_lose_disk(self._world.nodes, node):
             node.restart_after = seconds
-            self._tell(Fault.DAMAGE, "a bit flips on the disk of node {}", node.id)
-            node.damage_disk()
+            self._log(Fault.DAMAGE, "a bit flips on the disk of node {}", node.id)
+            node.spoil("a bit on its disk has flipped", node.flip_bit)
 
     def _lost_disk(self, node: Node, seconds: float) -> None:
-        if self._may_spoil(node):
+        if self._rng.random() < 0.2 and may_lose_disk(self._world.nodes, node):
             node.restart_after = seconds
-            self._tell(Fault.LOST_DISK, "node {} gets an empty one", node.id)
-            node.lose_disk()
+            self._log(Fault.LOST_DISK, "node {} gets an empty one", node.id)
+            node.spoil("its disk was replaced by an empty one", node.wipe_disk)
 
     def _wrong_disk(self, node: Node, seconds: float) -> None:
         other = self._rng.choice(list(self._world.nodes.values()))
         if other is not node:
-            self._tell(Fault.WRONG_DISK, "node {} is started from the disk of node {}", node.id, other.id)
+            self._log(Fault.WRONG_DISK, "node {} is started from the disk of node {}", node.id, other.id)
             node.restart_after = seconds
             node.misplaced = other.identity
             node.kill(Fault.CRASH.value)
 
-    def _may_spoil(self, node: Node) -> bool:
-        """Return whether ``node`` may lose its disk for good: each possible configuration must keep a majority."""
-        if self._rng.random() >= 0.2:
-            return False
-        nodes = self._world.nodes
-        known = list(in_sight(nodes))
-        node.spoilt = "in thought"
-        try:
-            return all(outlives(nodes, configuration) for configuration in known)
-        finally:
-            node.spoilt = ""
-
     def _disk_failure(self, node: Node, seconds: float) -> None:
         node.restart_after = seconds
-        node.trouble.fails = True
+        node.drive.fails = True

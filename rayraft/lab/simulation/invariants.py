@@ -38,18 +38,17 @@ lost disk                a node runs and sends only from the disk on which it wa
 
 from __future__ import annotations
 
-import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from rayraft.lab.simulation.disk import SimulatedLog
+from rayraft.lab.simulation.logtime import LogTime
 from rayraft.lab.simulation.members import is_quorum, overlap
 from rayraft.lab.simulation.model import Model, Replies
-from rayraft.lab.simulation.network import Scheduler
 from rayraft.machine.calls import decode_call, decode_results, unwrap
-from rayraft.machine.requests import Consistency, RequestKey, decode_batch, query_packet, unpack
+from rayraft.machine.requests import Consistency, query_header, query_packet, request_header, unpack
 from rayraft.raft.membership import decode_configuration
 from rayraft.raft.raft import Raft
 from rayraft.raft.repairs import Repair, decode_repair
@@ -71,31 +70,21 @@ from rayraft.raft.types import (
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.node import Node, WatchedMachine
+    from rayraft.lab.simulation.world import World
 
-UNKNOWN = math.inf, 0  # no command yet
 _OF_LEADERS = (AppendEntries, Heartbeat, InstallSnapshot)
 
 
 class InvariantViolated(AssertionError):
     """An invariant was broken. ``name`` is one of the names at the top of this file.
 
-    ``step`` and ``time`` count the events and the seconds of the simulation.
+    ``step`` and ``time`` count the events and the seconds of the simulation. ``story`` is that of the group.
     """
 
-    def __init__(self, name: str, message: str, step: int, time: float) -> None:
-        super().__init__(f"{name}: {message} (step {step}, {time:.4f} s)")
-        self.name = name
-        self.step = step
-        self.time = time
-
-
-class Heard(NamedTuple):
-    """The log's time in the last heartbeat that a node has got."""
-
-    term: int
-    time: int
-    at: float  # by the node's clock
-    ahead: float  # of ``Invariants._passed``
+    def __init__(self, name: str, message: str, world: World) -> None:
+        self.name, self.story = name, world.story
+        self.step, self.time = world.scheduler.events, world.scheduler.now
+        super().__init__(f"{name}: {message} (step {self.step}, {self.time:.4f} s)")
 
 
 @dataclass(slots=True)
@@ -110,7 +99,6 @@ class Memory:
     applied: int = 0
     led: int = 0  # the last term in which it led
     leading: int = 0  # the term in which it led at the end of its last turn, or 0
-    heard: Heard | None = None
     match: dict[NodeId, int] = field(default_factory=dict)  # the entries of the leader that each other node has
     promised_term: int = 0  # the highest synced term: a later process must not go below it
 
@@ -118,38 +106,29 @@ class Memory:
 class Invariants:
     """Observes all nodes. Every method raises InvariantViolated if something is wrong."""
 
-    def __init__(self, scheduler: Scheduler, model: Model | None = None) -> None:
-        self.model = model or Model()
-        self.log: list[Entry] = []  # the entries that at least one node has applied, in order
+    def __init__(self, world: World, founders: Configuration, model: Model) -> None:
+        self.model = model
+        self.fail = world.fail
         self.leaders: dict[int, NodeId] = {}
-        self.subjects: dict[NodeId, Node] = {}
-        self._scheduler = scheduler
-        self._configurations: list[tuple[int, Configuration]] = []  # the committed ones, with their indexes
+        self._world = world
+        self._nodes = world.nodes
+        self._memory: dict[NodeId, Memory] = {}
+        self._configurations = [(0, founders)]  # the committed ones, with their indexes
         self._campaigns: dict[int, set[NodeId]] = {0: set()}  # the candidates of each term
-        self._spread = {0}  # terms that a node has accepted from a candidate that was allowed to begin them
-        self._committed_at: list[float] = []  # when each entry was committed
+        self._accepted = {0}  # terms that a node has accepted from a candidate that was allowed to begin them
         self._votes: dict[tuple[NodeId, int], NodeId] = {}
-        self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}
+        self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}  # by index and term, with the term before
         self._committed: list[int] = []  # the term of each committed entry
         self._committed_in: list[int] = []  # the term in which it was committed
-        self._replies: list[Replies] = []
+        self._committed_at: list[float] = []  # and when
+        self._applied: list[tuple[Entry, Replies]] = []  # what at least one node has applied, in order
         self._digests: dict[int, bytes] = {}
-        self._memory: dict[NodeId, Memory] = {}
-        self._clocks: dict[NodeId, float] = {}  # what each node's clock showed last
-        self._passed = 0.0  # seconds since the start, by whatever clock went fastest at each moment
-        # For each entry: how far the log's time was ahead of ``_passed`` at the last command, and the term of that.
-        self._ahead: dict[tuple[int, int], tuple[float, int]] = {}
+        self.log_time = LogTime(world, self._committed)
 
-    def watch(self, subject: Node) -> None:
-        self.subjects[subject.id] = subject
-        self.pass_time()
-        configuration = subject.store.snapshot().configuration
-        self._memory[subject.id] = Memory(subject.store, configuration, configuration)
-        if not self._configurations:
-            self._configurations.append((0, configuration))
-
-    def fail(self, name: str, message: str) -> InvariantViolated:
-        return InvariantViolated(name, message, self._scheduler.events, self._scheduler.now)
+    def watch(self, node: Node) -> None:
+        self.log_time.advance()
+        configuration = node.store.snapshot().configuration
+        self._memory[node.id] = Memory(node.store, configuration, configuration)
 
     @property
     def configuration(self) -> Configuration:
@@ -166,23 +145,22 @@ class Invariants:
     def writing(self, log: SimulatedLog, entries: Sequence[Entry]) -> None:
         if not entries:
             return
-        first = entries[0].index
-        raft = self.subjects[log.node].raft
+        first, node = entries[0].index, self._nodes[log.node]
+        raft = node.raft
         if raft is not None and raft.is_leader and first <= log.last_index():
             raise self.fail("leader append-only", f"leader {log.node} writes at {first}, and its log has that index")
-        if first <= len(self._committed) and first <= log.last_index():
-            self._cut(log, first)
-        witness = self.subjects[log.node].witness
+        if first <= min(self.committed, log.last_index()) and log.term(first) == self._committed[first - 1]:
+            self._in_every_quorum(first, self.configuration, without=log.node)  # that node drops a committed entry
+        if node.witness:
+            for entry in entries:
+                self._at_witness(log.node, entry)
+            return
         before = log.term(first - 1)
         for entry in entries:
-            if witness:
-                self._at_witness(log.node, entry)
-                before = entry.term
-                continue
             if entry.kind is EntryKind.CONFIGURATION and raft is not None and raft.is_leader:
                 self._changing(raft, entry)
             if (entry.index, entry.term) not in self._entries:
-                self._check_time(log.node, entry, before)
+                self.log_time.writing(node, entry, before)
             known = self._entries.setdefault((entry.index, entry.term), (entry, before))
             if known[1] != before or (known[0] is not entry and known[0] != entry):
                 raise self.fail("log matching", f"node {log.node} writes {entry} after term {before}, not {known}")
@@ -213,22 +191,17 @@ class Invariants:
         if not overlap(known.at(before), decode_configuration(entry.data)):
             raise self.fail("configurations", f"no overlap: leader {raft.id} goes from {known.at(before)} to {entry}")
 
-    def _cut(self, log: SimulatedLog, first: int) -> None:
-        """Check the other nodes when one is about to drop a committed entry: every quorum must still have it."""
-        if log.term(first) == self._committed[first - 1]:
-            self._in_every_quorum(first, self.configuration, without=log.node)
-
     def _in_every_quorum(self, index: int, configuration: Configuration, without: NodeId = NO_NODE) -> None:
         term = self._committed[index - 1]
         lacking = [
-            node
-            for node, subject in self.subjects.items()
-            if not subject.spoilt and (node == without or not subject.store.holds(index, term))
+            node.id
+            for node in self._nodes.values()
+            if not node.spoilt and (node.id == without or not node.store.holds(index, term))
         ]
         if is_quorum(configuration, lacking):
             raise self.fail("leader completeness", f"a quorum of {lacking} lacks entry {index}, which is committed")
 
-    def kept(self, log: SimulatedLog, snapshot: SnapshotMeta) -> None:
+    def compacting(self, log: SimulatedLog, snapshot: SnapshotMeta) -> None:
         """Check a snapshot that replaces entries: it must have the configuration at its index."""
         expected = next(one for index, one in reversed(self._configurations) if index <= snapshot.index)
         if snapshot.configuration != expected:
@@ -253,39 +226,30 @@ class Invariants:
         durable, src, term = log.durable, log.node, message.term
         if log is not self._memory[src].disk:
             raise self.fail("lost disk", f"{message} is sent from another disk than that of node {src}")
-        pre_vote = False
-        kind = type(message)
-        if kind in _OF_LEADERS:
+        if type(message) in _OF_LEADERS:
             if self.leaders.get(term) != src:
                 self._leading(src, term)
         elif isinstance(message, AppendResponse):
-            if message.success:
-                self._acknowledging(log, message)
-        elif isinstance(message, RequestVote):
-            pre_vote = message.pre_vote
-            if not pre_vote:
+            if message.success and message.index >= (dirty := min(log.dirty_from, log.last_index() + 1)):
+                raise self.fail("durable before ack", f"{message} is sent, and only entries below {dirty} are synced")
+        elif isinstance(message, (RequestVote, VoteResponse)):
+            if message.pre_vote:
+                return
+            if isinstance(message, RequestVote):
                 self._campaigns.setdefault(term, set()).add(src)
-                self._vote(src, term, src)
-                if durable.term == term and durable.vote != src:
-                    raise self.fail("durable before ack", f"candidate {src} of term {term} has synced only {durable}")
-        elif isinstance(message, VoteResponse):
-            pre_vote = message.pre_vote
-            if message.granted and not pre_vote:
-                self._vote(src, term, message.dst)
-                if durable.term == term and durable.vote != message.dst:
-                    raise self.fail("durable before ack", f"{message} is sent, and only {durable} is synced")
-        if not pre_vote and durable.term < term:
+                self._sending_vote(log, message, src)
+            elif message.granted:
+                self._sending_vote(log, message, message.dst)
+        if durable.term < term:
             raise self.fail("durable before ack", f"{message} is sent, and only term {durable.term} is synced")
 
-    def _acknowledging(self, log: SimulatedLog, message: AppendResponse) -> None:
-        if message.index >= log.dirty_from or message.index > log.last_index():
-            raise self.fail(
-                "durable before ack",
-                f"{message} is sent, and only entries below {min(log.dirty_from, log.last_index() + 1)} are synced",
-            )
+    def _sending_vote(self, log: SimulatedLog, message: AnyMessage, vote: NodeId) -> None:
+        self._vote(log.node, message.term, vote)
+        if log.durable.term == message.term and log.durable.vote != vote:
+            raise self.fail("durable before ack", f"{message} is sent, and only {log.durable} is synced")
 
     def _leading(self, node: NodeId, term: int) -> None:
-        if self.subjects[node].witness:
+        if self._nodes[node].witness:
             raise self.fail("witness", f"witness {node} leads in term {term}")
         known = self.leaders.setdefault(term, node)
         if known != node:
@@ -293,12 +257,9 @@ class Invariants:
 
     # --- one node after each turn -------------------------------------------------------------------------------------
 
-    def started(self, node: NodeId) -> None:
+    def started(self, raft: Raft, stored: SimulatedLog) -> None:
         """Check a process that has started from its disk."""
-        subject, memory = self.subjects[node], self._memory[node]
-        raft = subject.raft
-        assert raft is not None
-        stored = subject.store
+        node, memory = raft.id, self._memory[raft.id]
         if stored is not memory.disk:
             raise self.fail("lost disk", f"node {node} starts from another disk than the one on which it was founded")
         if raft.term < memory.promised_term:
@@ -313,13 +274,12 @@ class Invariants:
         memory.match.clear()
         self._in_force(raft, memory)
 
-    def turned(self, node: NodeId, *, whole: bool = True) -> bool:
+    def turned(self, raft: Raft, *, whole: bool) -> bool:
         """Check a node after a turn, and return whether it has begun to lead.
 
         ``whole`` is False if the process ended during the turn.
         """
-        raft, memory = self.subjects[node].raft, self._memory[node]
-        assert raft is not None
+        node, memory = raft.id, self._memory[raft.id]
         term, log, leads = raft.term, raft.log, raft.is_leader
         if term < memory.term or log.commit < memory.commit:
             raise self.fail(
@@ -327,42 +287,39 @@ class Invariants:
                 f"node {node} went from term {memory.term}, commit {memory.commit} to {term}, {log.commit}",
             )
         if term > memory.term:
-            self._new_term(node, raft, memory)
+            self._new_term(raft, memory)
             memory.match.clear()
         memory.term = term
-        configuration = raft.configuration
-        if configuration is not memory.configuration and whole:
+        if raft.configuration is not memory.configuration and whole:
             self._in_force(raft, memory)
         news = leads and memory.led != term
         if leads:
-            self._leads(node, raft, memory, news=news, whole=whole)
+            self._match_grows(raft, memory)
+            if news:
+                memory.led = term
+                self._elected(raft)
+            if raft.config.max_clock_drift is not None:
+                self._lease(raft, news=news, whole=whole)
         if log.commit > memory.commit:
-            self.committing(node)
+            self._committing(raft)
         memory.settled = log.configurations.at(log.commit)
         memory.leading = term if leads else 0
         return news
 
-    def _leads(self, node: NodeId, raft: Raft, memory: Memory, *, news: bool, whole: bool) -> None:
-        self._match_grows(raft, memory)
-        if news:
-            memory.led = raft.term
-            self._leading(node, raft.term)
-            if node not in raft.configuration.all_voters() | raft.log.configurations.at(raft.log.commit).all_voters():
-                raise self.fail("configurations", f"node {node} leads in term {raft.term}, and is not a voter")
-            self._complete(raft, bisect_left(self._committed_in, raft.term))
-        if raft.config.max_clock_drift is not None:
-            self._lease(node, raft, news=news, whole=whole)
+    def _elected(self, raft: Raft) -> None:
+        self._leading(raft.id, raft.term)
+        if raft.id not in raft.configuration.all_voters() | raft.log.configurations.at(raft.log.commit).all_voters():
+            raise self.fail("configurations", f"node {raft.id} leads in term {raft.term}, and is not a voter")
+        self._complete(raft, bisect_left(self._committed_in, raft.term))
 
-    def _lease(self, node: NodeId, raft: Raft, *, news: bool, whole: bool) -> None:
-        superseded = whole and raft.term < max(self.leaders)  # a process that ended in a turn may not know the time
+    def _lease(self, raft: Raft, *, news: bool, whole: bool) -> None:
+        node, newest = raft.id, max(self.leaders)
+        superseded = whole and raft.term < newest  # a process that ended in a turn may not know the time
         if superseded and raft.leading is not None and raft.leading.holds_lease(raft.now):
-            newest = max(self.leaders)
             raise self.fail("lease", f"leader {node} of term {raft.term} may serve, and term {newest} has a leader")
-        if news:
-            for other, subject in self.subjects.items():
-                old = subject.raft
-                if old is not None and old.term < raft.term and holds_lease(old, subject.clock_now()):
-                    raise self.fail("lease", f"node {node} leads in term {raft.term}, and {other} serves in {old.term}")
+        for old in self._world.leaders if news else ():
+            if old.term < raft.term and holds_lease(old, self._nodes[old.id].clock_now()):
+                raise self.fail("lease", f"node {node} leads in term {raft.term}, and {old.id} serves in {old.term}")
 
     def _match_grows(self, raft: Raft, memory: Memory) -> None:
         known = memory.match
@@ -372,26 +329,22 @@ class Invariants:
                 raise self.fail("monotonic", f"leader {raft.id} forgets that node {other} has entry {before}")
             known[other] = match
 
-    def _new_term(self, node: NodeId, raft: Raft, memory: Memory) -> None:
-        term = raft.term
+    def _new_term(self, raft: Raft, memory: Memory) -> None:
+        node, term = raft.id, raft.term
         if raft.vote == node:
             self._campaigns.setdefault(term, set()).add(node)
             return
         candidates = self._campaigns.get(term)
         if candidates is None:
             raise self.fail("terms", f"node {node} is in term {term}, which had no candidate")
-        if term not in self._spread:
+        if term not in self._accepted:
             if all(is_outcast(candidate, memory.settled) for candidate in candidates):
                 raise self.fail("removed nodes", f"node {node} accepts term {term} from {candidates}, who were removed")
-            self._spread.add(term)
+            self._accepted.add(term)
 
     def _in_force(self, raft: Raft, memory: Memory) -> None:
         """Check the configuration that a node uses from now on: it must be the newest one on its disk."""
-        store = self.subjects[raft.id].store
-        indexes = store.configuration_indexes()
-        newest = store.snapshot().configuration
-        if indexes:
-            newest = decode_configuration(store.entries(indexes[-1], indexes[-1] + 1, 0)[0].data)
+        newest = self._nodes[raft.id].store.configurations()[-1]
         if raft.configuration != newest:
             raise self.fail("configurations", f"node {raft.id} uses {raft.configuration}, and its disk has {newest}")
         memory.configuration = raft.configuration
@@ -404,10 +357,9 @@ class Invariants:
                 f"leader {raft.id} of term {raft.term} lacks entry {upto} of term {self._committed[upto - 1]}",
             )
 
-    def committing(self, node: NodeId) -> None:
+    def _committing(self, raft: Raft) -> None:
         """Check a node whose commit index has risen."""
-        raft, memory = self.subjects[node].raft, self._memory[node]
-        assert raft is not None
+        node, memory = raft.id, self._memory[raft.id]
         index, known = raft.log.commit, len(self._committed)
         memory.commit = index
         term = raft.log.term(index)
@@ -427,22 +379,22 @@ class Invariants:
                 raise self.fail("snapshot", f"node {node} has a snapshot of {i}, which no node has committed")
             self._committed.append(of_entry)
             self._committed_in.append(term)
-            self._committed_at.append(self._scheduler.now)
+            self._committed_at.append(self._world.now)
             entry = self._entries[i, of_entry][0]
             if entry.kind is EntryKind.CONFIGURATION:
                 self._configurations.append((i, decode_configuration(entry.data)))
             elif entry.kind is EntryKind.REPAIR:
                 self._repaired(node, decode_repair(entry.data))
         self._in_every_quorum(index, configuration)
-        for other in self.subjects.values():
-            if other.raft is not None and other.raft.is_leader and other.raft.term > term:
-                self._complete(other.raft, index)
+        for leader in self._world.leaders:
+            if leader.term > term:
+                self._complete(leader, index)
 
     def _repaired(self, node: NodeId, repair: Repair) -> None:
         if repair.skipped is None:
             return
         skipped = self.model.skipped.setdefault(repair.index, set())
-        if repair.skipped not in skipped and repair.index <= len(self.log):
+        if repair.skipped not in skipped and repair.index <= len(self._applied):
             raise self.fail("repairs", f"node {node} commits {repair}, and another node has applied that entry")
         skipped.add(repair.skipped)
 
@@ -462,107 +414,44 @@ class Invariants:
     # --- the machine --------------------------------------------------------------------------------------------------
 
     def applying(self, node: NodeId, entry: Entry) -> None:
-        memory, raft = self._memory[node], self.subjects[node].raft
+        memory, raft = self._memory[node], self._nodes[node].raft
         assert raft is not None
         if raft.log.commit > memory.commit:
-            self.committing(node)
+            self._committing(raft)
         index = entry.index
-        if self.subjects[node].witness:
+        if self._nodes[node].witness:
             if entry.data and entry.kind is EntryKind.COMMAND:
                 raise self.fail("witness", f"witness {node} applies {entry}")
             memory.applied = max(memory.applied, memory.disk.snapshot().index)
         if index != memory.applied + 1:
             raise self.fail("state machine safety", f"node {node} applies {index} after {memory.applied}")
-        if index > len(self._committed) or self._committed[index - 1] != entry.term:
+        if index > self.committed or self._committed[index - 1] != entry.term:
             raise self.fail("state machine safety", f"node {node} applies {entry}, which is not committed")
-        if index <= len(self.log):
-            known = self.log[index - 1]
-            if known is not entry and known != entry and not self.subjects[node].witness:
+        if index <= len(self._applied):
+            known, _ = self._applied[index - 1]
+            if known is not entry and known != entry and not self._nodes[node].witness:
                 raise self.fail("state machine safety", f"node {node} applies {entry}, and another one {known}")
 
     def applied(self, node: NodeId, entry: Entry, replies: Replies) -> None:
         index = self._memory[node].applied = entry.index
-        if self.subjects[node].witness:
+        if self._nodes[node].witness:
             if replies:
                 raise self.fail("witness", f"witness {node} answers {replies}")
             return
-        if index <= len(self.log):
-            known = self._replies[index - 1]
-            if known != replies and not self.model.are_same(known, replies):
+        if index <= len(self._applied):
+            _, known = self._applied[index - 1]
+            if not self.model.are_same(known, replies):
                 raise self.fail("state machine safety", f"node {node} gives other replies at {index}: {replies}")
             return
-        self.log.append(entry)
-        self._replies.append(replies)
-        wrong = self.model.apply(entry, replies)
-        if wrong:
+        self._applied.append((entry, replies))
+        if wrong := self.model.apply(entry, replies):
             raise self.fail("exactly once", f"node {node} at {index}: {wrong}")
-
-    # --- the log's time -----------------------------------------------------------------------------------------------
-
-    def heard(self, node: NodeId, heartbeat: Heartbeat) -> None:
-        """Check and note the time that a leader has told a node which has entries of it."""
-        subject = self.subjects[node]
-        raft = subject.raft
-        if raft is None or not heartbeat.time or not heartbeat.term == raft.term == raft.log.last_term():
-            return
-        self.pass_time()
-        ahead = heartbeat.time / 1000 - self._passed
-        known, last_term = self._ahead.get((heartbeat.commit, raft.log.term(heartbeat.commit) or 0), UNKNOWN)
-        if last_term == heartbeat.term:
-            self._not_ahead(ahead, known, f"by {heartbeat}")
-        at = subject.clock_now() + subject.turn_so_far()
-        self._memory[node].heard = Heard(heartbeat.term, heartbeat.time, at, ahead)
-
-    def pass_time(self) -> None:
-        """Count the time up to now. Call this also before a clock changes its rate."""
-        clocks = {node: subject.clock_now() for node, subject in self.subjects.items()}
-        self._passed += max((clocks[node] - known for node, known in self._clocks.items()), default=0.0)
-        self._clocks = clocks
-
-    def _check_time(self, node: NodeId, entry: Entry, before: int) -> None:
-        """Check the time of an entry that was never written before."""
-        known, last_term = self._ahead.get((entry.index - 1, before), UNKNOWN)
-        if entry.kind is EntryKind.COMMAND:
-            subject = self.subjects[node]
-            raft = subject.raft
-            if raft is not None and raft.is_leader and entry.term == raft.term:
-                self.pass_time()
-                time = decode_batch(entry.data).time
-                ahead = time / 1000 - self._passed
-                if last_term < entry.term:
-                    known = self._goes_on(subject, entry, time, known, last_term)
-                self._not_ahead(ahead - subject.turn_so_far(), known, f"by entry {entry.index} of term {entry.term}")
-                known = min(known, ahead) if last_term == entry.term else ahead
-            else:  # its leader has sent it and died before it was written there
-                known = math.inf
-            last_term = entry.term
-        self._ahead[entry.index, entry.term] = known, last_term
-
-    def _not_ahead(self, ahead: float, known: float, when: str) -> None:
-        if ahead > known + 0.002:
-            raise self.fail("log time", f"{when}, {ahead - known:.3f} s more have passed in the log than by any clock")
-
-    def _goes_on(self, subject: Node, entry: Entry, time: int, known: float, last_term: int) -> float:
-        """Check the first time that a leader writes, and return how far it may be ahead.
-
-        ``last_term`` is that of the command before it.
-        """
-        heard, raft = self._memory[subject.id].heard, subject.raft
-        assert raft is not None
-        if heard is None or last_term > heard.term:
-            return known
-        if raft.log.last_index_of_term(heard.term, entry.index - 1) is None:  # unless it was cut off
-            return max(known, heard.ahead) if heard.term in self._committed else known
-        behind = heard.time + (subject.clock_now() - heard.at) * 1000 - time
-        if behind > 2:
-            raise self.fail("log time", f"leader {subject.id} begins {behind:.0f} ms behind the last heartbeat")
-        return max(known, heard.ahead)
 
     def saved(self, node: NodeId, machine: WatchedMachine) -> None:
         index, digest = self._memory[node].applied, machine.digest()
-        if index > len(self._committed):
+        if index > self.committed:
             raise self.fail("snapshot", f"node {node} saves a snapshot of {index}, which is not committed")
-        if self.subjects[node].witness:
+        if self._nodes[node].witness:
             if machine.state():
                 raise self.fail("witness", f"witness {node} has the state {machine.state()}")
             return
@@ -582,9 +471,9 @@ class Invariants:
 
     def restored(self, node: NodeId, snapshot: SnapshotMeta, machine: WatchedMachine) -> None:
         memory, digest = self._memory[node], machine.digest()
-        if snapshot.index > len(self._committed):
+        if snapshot.index > self.committed:
             raise self.fail("snapshot", f"node {node} restores {snapshot}, which is not committed")
-        if self.subjects[node].witness:
+        if self._nodes[node].witness:
             memory.applied = snapshot.index
             return
         self._same_as_model(node, snapshot.index, machine)
@@ -597,17 +486,19 @@ class Invariants:
     def stopped(self, node: NodeId) -> None:
         """Note that the process has ended, and with it the state of its machine."""
         self._memory[node].applied = 0
-        self._memory[node].heard = None
+        self.log_time.forget(node)
 
     # --- clients ------------------------------------------------------------------------------------------------------
 
-    def committed_by(self, time: float) -> int:
-        """Return the highest index that any node had committed by then."""
-        return bisect_right(self._committed_at, time)
-
-    def read_answered(self, node: NodeId, how: Consistency, least: int, queries: bytes, answer: bytes) -> None:
-        """Check the answer to a packet of queries. The state must include the index ``least``."""
-        name = "stale reads" if how is Consistency.STALE else "linearizable reads"
+    def read_answered(self, node: NodeId, committed: int, queries: bytes, answer: bytes) -> None:
+        """Check the answer to a packet of queries. When they came, entries up to ``committed`` were committed."""
+        how, max_age = query_header(queries)
+        name, least = "linearizable reads", committed
+        if how is Consistency.STALE:
+            # If all clocks keep within the promised bound, the node's own measures the age; otherwise any may.
+            judges = [node] if self._world.plan.drift is not None else self._nodes
+            oldest = self._world.now - max_age / min(self._nodes[judge].clock.slowest for judge in judges)
+            name, least = "stale reads", bisect_right(self._committed_at, oldest)
         applied = self._memory[node].applied
         if applied < least:
             raise self.fail(name, f"node {node} answers ({how.name}) from index {applied}, and must include {least}")
@@ -617,10 +508,10 @@ class Invariants:
         if given != expected:
             raise self.fail(name, f"node {node} answers {given} at {applied}, not {expected}")
 
-    def command_answered(self, node: NodeId, key: RequestKey, answer: bytes) -> None:
-        """Check the successful answer to a numbered request."""
-        first = self.model.first_reply.get(key)
-        if first != answer and not (first and self.model.are_same([(key, first)], [(key, answer)])):
+    def command_answered(self, node: NodeId, request: bytes, answer: bytes) -> None:
+        """Check the successful answer to a request, unless that opens a session."""
+        key = request_header(request).key
+        if key[0] and not self.model.is_first_reply(key, answer):
             raise self.fail("exactly once", f"node {node} answers {key} with {answer!r}, not with the first reply")
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from functools import lru_cache
 from itertools import combinations
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from rayraft.raft.membership import ChangeRefused, decode_configuration, enter_joint, leave_joint, needs_joint, simple
+from rayraft.raft.membership import ChangeRefused, enter_joint, leave_joint, needs_joint, simple
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica.administration import ChangeMembers, Order
 
@@ -37,33 +37,22 @@ def is_wise(nodes: Mapping[NodeId, Node], current: Configuration, order: bytes) 
             after = [joint, leave_joint(joint)]
     except ChangeRefused:
         return True
+    intact = {node.id for node in nodes.values() if not node.spoilt}
     return all(
-        outlives(nodes, one) and len(one.witnesses) <= 1 and len(one.all_voters()) <= MAX_VOTERS + 2 for one in after
+        is_quorum(one, intact) and len(one.witnesses) <= 1 and len(one.all_voters()) <= MAX_VOTERS + 2 for one in after
     )
 
 
-def outlives(nodes: Mapping[NodeId, Node], configuration: Configuration) -> bool:
-    """Return whether only a minority has lost its disk, in each half of a joint configuration.
+def may_lose_disk(nodes: Mapping[NodeId, Node], victim: Node) -> bool:
+    """Return whether the other disks are a quorum of every configuration that a node uses now or may use later.
 
-    No consensus survives more.
+    No consensus survives the loss of more.
     """
-    return all(
-        2 * sum(bool(nodes[voter].spoilt) for voter in half) < len(half)
-        for half in (configuration.voters, configuration.outgoing)
-        if half
-    )
-
-
-def in_sight(nodes: Mapping[NodeId, Node]) -> Iterator[Configuration]:
-    """Yield every configuration that a node uses now or may use later."""
-    for node in nodes.values():
-        if node.left or node.spoilt:
-            continue
-        yield node.store.snapshot().configuration
-        for index in node.store.configuration_indexes():
-            yield decode_configuration(node.store.entries(index, index + 1, 0)[0].data)
-        if node.raft is not None:
-            yield node.raft.configuration
+    others = {node.id for node in nodes.values() if not node.spoilt and node is not victim}
+    usable = [node for node in nodes.values() if node.usable]
+    stored = [one for node in usable for one in node.store.configurations()]
+    in_use = [node.raft.configuration for node in usable if node.raft is not None]
+    return all(is_quorum(one, others) for one in (*stored, *in_use))
 
 
 # --- quorums, found by trying every set of nodes, so that no code is shared with `rayraft.raft.quorum` ----------------

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from dataclasses import dataclass
 from typing import Any, TypeAlias
 
+from rayraft.lab.simulation.plan import Plan
 from rayraft.machine.calls import Raised, decode_call, decode_results
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.feed import Numbered
@@ -23,17 +24,16 @@ from rayraft.machine.requests import (
     request_commands,
     request_header,
 )
+from rayraft.machine.state import object_state
 from rayraft.raft.types import Entry, EntryKind
 
 HOUR = 3_600_000  # ms
 KEPT_EVENTS = 4  # of the feed: few, so that watches fall behind
-
-Replies: TypeAlias = list[tuple[RequestKey, bytes]]
-
-
 SKIPPED = "skipped by an operator"
 RUNG = "rung"  # the key under which `Ringing` counts
 RING_SECONDS = 0.3
+
+Replies: TypeAlias = list[tuple[RequestKey, bytes]]
 
 
 class Notebook(KeyValue):
@@ -59,10 +59,26 @@ class Ringing(Notebook):
         self._set(RUNG, (count + 1, item))
 
 
-def be_shard(machine: ObjectMachine, shard: tuple[int, int]) -> None:
-    """Let a new group have its part of a spread object. A part beyond the first ones is empty."""
-    number, of = shard
-    machine.services.shard.found(number, of, empty=number >= of)
+def machine_of(plan: Plan) -> ObjectMachine:
+    """Return the state machine with which a group begins. Of a spread object, a part beyond the first ones is empty."""
+    machine = ObjectMachine(Coordinator if plan.works else Ringing if plan.rings else Notebook)
+    if plan.shard is not None:
+        number, of = plan.shard
+        machine.services.shard.found(number, of, empty=number >= of)
+    return machine
+
+
+def state_of(machine: ObjectMachine) -> dict[str, Any]:
+    """Return the state of the user's object in a form to compare."""
+    return {"digest": machine.digest()} if isinstance(machine._object, Coordinator) else object_state(machine._object)
+
+
+@dataclass(slots=True)
+class Session:
+    lifetime: int
+    used: int  # when it was last used, in the log's time
+    applied: int = 0
+    confirmed: int = 0
 
 
 class Model:
@@ -85,16 +101,14 @@ class Model:
         self.history: list[tuple[dict[str, Any], dict[int, int]]] = [({}, {})]  # state and sessions after each index
         self.first_reply: dict[RequestKey, bytes] = {}
         self.skipped: dict[int, set[tuple[int, int]]] = {}  # by index: (request, call)
-        self._applied: dict[int, int] = {}
+        self.sessions: dict[int, Session] = {}  # those that live
         self.time = 0  # the newest time in the log
-        self._used: dict[int, int] = {}  # when each session was last used, in the log's time
-        self._lifetime: dict[int, int] = {}
-        self._confirmed: dict[int, int] = defaultdict(int)
 
     def apply(self, entry: Entry, replies: Replies) -> str:
         """Apply the next entry, and compare with a node's replies. Return what is wrong, or an empty string."""
         wrong = self._entry(entry, replies)
-        self.history.append((dict(self.state), dict(self._applied)))  # no value in them is ever changed in place
+        applied = {number: session.applied for number, session in self.sessions.items()}
+        self.history.append((dict(self.state), applied))  # no value in the state is ever changed in place
         return wrong
 
     def _entry(self, entry: Entry, replies: Replies) -> str:
@@ -102,65 +116,59 @@ class Model:
             return "a reply to an entry without commands" if replies else ""
         batch = decode_batch(entry.data)
         requests = batch.requests
-        self._pass_time(batch.time)
+        self.time = max(self.time, batch.time)
+        # Sessions expire by the log's time (thesis §6.3).
+        self.sessions = {number: one for number, one in self.sessions.items() if one.used + one.lifetime >= self.time}
         if len(requests) != len(replies):
             return f"{len(replies)} replies to {len(requests)} requests"
         skipped = self.skipped.get(entry.index, set())
-        for place, (request, (key, answer)) in enumerate(zip(requests, replies, strict=True)):
-            wrong = self._request(request, key, answer, {call for at, call in skipped if at == place})
+        for position, (request, (key, answer)) in enumerate(zip(requests, replies, strict=True)):
+            wrong = self._request(request, key, answer, {call for at, call in skipped if at == position})
             if wrong:
                 return f"{key}: {wrong}"
         return ""
 
-    def _pass_time(self, time: int) -> None:
-        """Forget the sessions that were unused for longer than their time to live, in the log's time (thesis §6.3)."""
-        self.time = max(self.time, time)
-        for session in [one for one, used in self._used.items() if used + self._lifetime[one] < self.time]:
-            del self._used[session], self._applied[session]
-
-    def lives(self, session: int) -> bool:
-        return session in self._applied
-
     def _request(self, request: bytes, key: RequestKey, answer: bytes, skipped: set[int]) -> str:
-        session, number, answered = header = request_header(request)
+        owner, number, answered = header = request_header(request)
         if header.key != key:
             return f"the reply is for {key}"
         status, body = Status(answer[0]), answer[1:]
-        if session == TIMERS:
+        if owner == TIMERS:
             return self._ring(request_commands(request))
-        if session == NEW_SESSION:
+        if owner == NEW_SESSION:
             opened = int.from_bytes(body, "little")
-            if status is not Status.OK or opened in self._applied:
+            if status is not Status.OK or opened in self.sessions:
                 return f"no new session: {status.name} {opened}"
-            self._applied[opened] = 0
-            self._used[opened], self._lifetime[opened] = self.time, answered or HOUR
+            self.sessions[opened] = Session(answered or HOUR, self.time)
             return ""
-        if session not in self._applied:
+        if (session := self.sessions.get(owner)) is None:
             return "" if status is Status.SESSION_EXPIRED else f"{status.name} to a session that is not open"
         if number == LAST:
-            del self._used[session], self._applied[session]
+            del self.sessions[owner]
             self.first_reply[key] = answer
             return "" if status is Status.OK else f"{status.name} to the end of a session"
-        if number <= self._applied[session]:
-            return self._repeated(header.key, answer)
-        if self._refuses(session, request):
+        if number <= session.applied:
+            if self.is_first_reply(key, answer) or (number <= session.confirmed and status is not Status.OK):
+                return ""  # what the client has confirmed may be refused
+            return f"the repeated request gets {answer!r}, and the first reply was {self.first_reply[key]!r}"
+        if self._refuses(owner, request):
             return "" if status is Status.ELSEWHERE else f"{status.name} to keys that another group has"
-        if number > self._applied[session] + 1:
+        if number > session.applied + 1:
             return "" if status is Status.OUT_OF_ORDER else f"{status.name} to a number out of order"
-        self._applied[session] = number
-        self._used[session] = self.time
-        self._confirmed[session] = max(self._confirmed[session], answered)
+        session.applied, session.used, session.confirmed = number, self.time, max(session.confirmed, answered)
         self.first_reply[key] = answer
         calls = request_commands(request)
         expected = [SKIPPED if number in skipped else self._run(data) for number, data in enumerate(calls)]
         if status is not Status.OK:
             return f"{status.name} {body!r} instead of {expected}"
-        results = [_told(result) for result in decode_results(body)]
+        results = [_comparable(result) for result in decode_results(body)]
         return "" if results == expected else f"{results} instead of {expected}"
 
     def are_same(self, replies: Replies, others: Replies) -> bool:
-        """Return whether replies with other bytes say the same."""
-        return False
+        return replies == others
+
+    def is_first_reply(self, key: RequestKey, answer: bytes) -> bool:
+        return key in self.first_reply and self.are_same([(key, self.first_reply[key])], [(key, answer)])
 
     def _refuses(self, session: int, request: bytes) -> bool:
         """Return whether the keys of a request, or of an earlier one of its session, are in another group."""
@@ -177,16 +185,6 @@ class Model:
             count, _ = self.state.get(RUNG, (0, 0))
             self.state[RUNG] = (count + 1, item)
         return ""
-
-    def _repeated(self, key: RequestKey, answer: bytes) -> str:
-        """Check the answer to a repeated request: the first reply, or a refusal if the client has confirmed that."""
-        session, number = key
-        first = self.first_reply[key]
-        if answer == first or self.are_same([(key, first)], [(key, answer)]):
-            return ""
-        if number <= self._confirmed[session] and answer[0] != Status.OK:
-            return ""
-        return f"the repeated request gets {answer!r}, and the first reply was {self.first_reply[key]!r}"
 
     def _run(self, data: bytes) -> Any:
         method, args, _ = decode_call(data)
@@ -212,7 +210,7 @@ class Model:
         return None
 
 
-def _told(result: Any) -> Any:
+def _comparable(result: Any) -> Any:
     """Return a result in a form to compare: for an error, its text, or SKIPPED if the command was skipped."""
     if type(result) is not Raised:
         return result
@@ -221,40 +219,28 @@ def _told(result: Any) -> Any:
 
 
 class Shadow(Model):
-    """The model for runs with workers: an object beside the nodes, and all that it ever announced.
+    """The model for workers and spread objects: a real machine beside the nodes, and all that it ever announced.
 
-    It knows the sessions as `Model` does. What the coordinator answers is not computed a second time, but that of the
-    nodes must be the same, and what comes of it is checked by `rayraft.lab.simulation.workers.Floor`.
+    It knows the sessions as `Model` does. What the object answers is not computed a second time, but that of the
+    nodes must be the same, and what comes of it is checked by the clients (`rayraft.lab.simulation.workers.Referee`).
     """
 
-    def __init__(self, cls: type = Coordinator) -> None:
+    def __init__(self, plan: Plan) -> None:
         super().__init__()
-        self._machine = ObjectMachine(cls)
+        self.machine = machine_of(plan)
         self.events: list[Numbered] = []  # all of them
-        self.state = self._state()
-
-    def _state(self) -> dict[str, Any]:
-        return {"digest": self._machine.digest()}
-
-    @property
-    def coordinator(self) -> Coordinator:
-        found: Coordinator = self._machine._object
-        return found
-
-    @property
-    def services(self) -> Any:
-        return self._machine.services
+        self.state = state_of(self.machine)
 
     def _entry(self, entry: Entry, replies: Replies) -> str:
         wrong = super()._entry(entry, replies)
-        self.events += self._machine.services.feed.since(len(self.events))
-        self.state = self._state()
+        self.events += self.machine.services.feed.since(len(self.events))
+        self.state = state_of(self.machine)
         return wrong
 
     def _ring(self, calls: list[bytes]) -> str:
-        self._machine.apply(pack(calls))
+        self.machine.apply(pack(calls))
         return ""
 
     def _run(self, data: bytes) -> Any:
-        [result] = decode_results(self._machine.apply(pack([data])))
-        return _told(result)
+        [result] = decode_results(self.machine.apply(pack([data])))
+        return _comparable(result)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from heapq import heappop, heappush
@@ -85,10 +86,8 @@ class Network:
         self._median = plan.delay
         self._scheduler = scheduler
         self._rng = rng
-        self._cuts: dict[int, frozenset[Link]] = {}
-        self._blocked: frozenset[Link] = frozenset()
+        self._blocked: Counter[Link] = Counter()  # by how many cuts
         self._clogged: dict[Link, float] = {}
-        self._last_cut = 0
 
     def send(self, link: Link, at: float, deliver: Callable[[Any], None], item: Any) -> None:
         """Call ``deliver(item)`` a little after ``at``: once, twice or never."""
@@ -105,16 +104,15 @@ class Network:
             late = rng.uniform(0.0, self._echo) if self._echo and rng.random() < 0.5 else 0.0
             self._scheduler.at(earliest + late + self._delays[int(rng.random() * DELAYS)], action)
 
-    def cut(self, links: Iterable[Link]) -> int:
-        """Block ``links`` until `mend` is called with the number that this returns."""
-        self._last_cut += 1
-        self._cuts[self._last_cut] = frozenset(links)
-        self._blocked = frozenset().union(*self._cuts.values())
-        return self._last_cut
+    def cut(self, links: Iterable[Link]) -> Action:
+        """Block ``links``, and return what mends them."""
+        cut = Counter(links)
+        self._blocked += cut
 
-    def mend(self, cut: int) -> None:
-        self._cuts.pop(cut, None)
-        self._blocked = frozenset().union(*self._cuts.values())
+        def mend() -> None:
+            self._blocked -= cut
+
+        return mend
 
     def clog(self, link: Link, until: float) -> None:
         """Hold back what is sent on ``link`` until that time."""
@@ -122,9 +120,8 @@ class Network:
 
     def heal(self) -> None:
         """Deliver everything from now on, once and soon."""
-        self._cuts.clear()
         self._clogged.clear()
-        self._blocked = frozenset()
+        self._blocked.clear()
         self.loss = self.duplicates = self._echo = 0.0
         self._delays = draw_delays(self._rng, min(self._median, 0.01), 0.2)
 

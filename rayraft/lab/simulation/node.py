@@ -3,66 +3,39 @@
 from __future__ import annotations
 
 import enum
+import math
 import random
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 from rayraft.errors import ClassNotLoadable, DiskFailed, LostDisk, StorageError
-from rayraft.lab.simulation.disk import DelayedSnapshotter, SimulatedLog, SimulatedSnapshots, Trouble
+from rayraft.lab.simulation.disk import DelayedSnapshotter, Drive, SimulatedLog, SimulatedSnapshots
 from rayraft.lab.simulation.effects import ANSWER, APPLY, RESTORE, SEND, Crash, Effects
-from rayraft.lab.simulation.invariants import Invariants, InvariantViolated
+from rayraft.lab.simulation.invariants import InvariantViolated
 from rayraft.lab.simulation.members import is_wise
-from rayraft.lab.simulation.model import Replies
-from rayraft.lab.simulation.network import Clock, Network, Scheduler
-from rayraft.lab.simulation.plan import Fault, Plan, stream
-from rayraft.lab.simulation.record import Story
+from rayraft.lab.simulation.model import KEPT_EVENTS, Replies, machine_of, state_of
+from rayraft.lab.simulation.network import Clock
+from rayraft.lab.simulation.plan import Fault, stream
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.protocol import StateMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Consistency, Status, query_header, reply, request_header
-from rayraft.machine.state import object_state
+from rayraft.machine.requests import Status, reply
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import AnyMessage, Configuration, Entry, Heartbeat, NodeId
 from rayraft.replica import Replica
 from rayraft.storage.deaths import DeathNotes, Deaths
 from rayraft.storage.identity import Identity, check_identity
 
+if TYPE_CHECKING:
+    from rayraft.lab.simulation.world import World
+
 GROUP = "simulated"
 NOON = 1_000.0  # the time of day at the start, in seconds: late enough that no jump leads to before the epoch
 CHECK_EVERY = 16  # turns between two checks of the whole log in memory
 RESTART = 0.2  # seconds until a process that lacks something is started again
 SPIN_TURNS, SPIN_SECONDS = 4096, 0.05  # a node that takes so many turns in so little time wakes itself for nothing
-
-
-@dataclass(slots=True)
-class World:
-    """The surroundings that all nodes share."""
-
-    plan: Plan
-    scheduler: Scheduler
-    network: Network
-    invariants: Invariants
-    story: Story
-    nodes: dict[NodeId, Node]
-    luck: random.Random  # of what nodes hear about clients
-    new_machine: Callable[[Node], WatchedMachine]
-    counts_deaths: bool
-
-    @property
-    def usable(self) -> list[Node]:
-        """The nodes that have neither lost their disk nor left the group."""
-        return [node for node in self.nodes.values() if not node.spoilt and not node.left]
-
-    def join(self, *, witness: bool) -> Node:
-        """Start a new node with an empty disk and a new id. It is not a member yet."""
-        node = Node(self, max(self.nodes) + 1, Configuration(), witness=witness)
-        self.nodes[node.id] = node
-        self.invariants.watch(node)
-        node.start()
-        return node
 
 
 class Ask(enum.Enum):
@@ -86,7 +59,10 @@ class WatchedMachine(ReplicatedMachine):
 
     __slots__ = ("_node",)
 
-    def __init__(self, node: Node, machine: StateMachine) -> None:
+    def __init__(self, node: Node, machine: ObjectMachine | None = None) -> None:
+        machine = machine or machine_of(node.world.plan)
+        if node.world.plan.works:
+            machine.services.feed.max_events = KEPT_EVENTS
         super().__init__(machine)
         self._node = node
 
@@ -115,10 +91,7 @@ class WatchedMachine(ReplicatedMachine):
     def state(self) -> dict[str, Any]:
         """Return the state of the user's object, for a comparison with the model."""
         assert isinstance(self.machine, ObjectMachine)
-        if self._node.world.plan.works:
-            return {} if self._node.witness else {"digest": self.machine.digest()}
-        state: dict[str, Any] = object_state(self.machine._object)
-        return state
+        return {} if self._node.witness and self._node.world.plan.works else state_of(self.machine)
 
 
 class Node:
@@ -144,11 +117,11 @@ class Node:
         )
         self.misplaced: Identity | None = None  # another node's disk, which the next process finds instead of its own
         self._at_end: Callable[[], None] | None = None  # damages the disk when the process has ended
-        self.left = False  # it was removed from the group and has stopped for good
+        self.removed = False  # from the group, and it has stopped for good
         self.spoilt = ""  # what happened to the disk, if no process may run from it again
         self.effects = Effects()
         self.rng = stream(plan.seed, f"node {node}")
-        self.trouble = Trouble(self.effects, self.rng, plan.sync_latency)
+        self.drive = Drive(world.scheduler, self.effects, self.rng, plan.sync_latency)
         self.clock = Clock(self.rng.uniform(0, 1000), plan.draw_rate(self.rng))
         self.wall_skew = self.rng.uniform(-0.5, 0.5)
         self._empty_disk(founders)
@@ -159,19 +132,15 @@ class Node:
         self.restart_after = 0.0
         self._inbox: list[AnyMessage | ClientCall] = []
         self._free_at = 0.0
-        self._wake_at = 0.0
+        self._wake_at = math.inf
         self._turns = 0
         self._spin_watched = 0.0
         self._pardons = 0
 
     def _empty_disk(self, founders: Configuration) -> None:
-        world = self.world
-        self.store = SimulatedLog(self.id, founders, self.trouble, world.invariants, self.now)
-        self.snapshots = SimulatedSnapshots(self.trouble, world.plan.chunk_bytes, self.now)
+        self.store = SimulatedLog(self.id, founders, self.drive, self.world.invariants)
+        self.snapshots = SimulatedSnapshots(self.drive, self.world.plan.chunk_bytes)
         self.deaths = DeathNotes()
-
-    def now(self) -> float:
-        return self.world.scheduler.now
 
     def clock_now(self) -> float:
         return self.clock.read(self.world.scheduler.now)
@@ -185,6 +154,11 @@ class Node:
         return self.replica is not None
 
     @property
+    def usable(self) -> bool:
+        """Whether it has neither lost its disk nor left the group."""
+        return not self.spoilt and not self.removed
+
+    @property
     def raft(self) -> Raft | None:
         return None if self.replica is None else self.replica.raft
 
@@ -195,13 +169,13 @@ class Node:
     # --- life and death -----------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        if self.replica is not None or self.left:
+        if self.replica is not None or self.removed:
             return
-        world, now = self.world, self.now()
+        world = self.world
         self.life += 1
         self._inbox.clear()
         self.effects.elapsed = 0.0
-        snapshotter = DelayedSnapshotter(self.snapshots, world.plan.snapshot_delay, self.now)
+        snapshotter = DelayedSnapshotter(self.snapshots, world.plan.snapshot_delay, world.scheduler)
         self.machine = world.new_machine(self)
         try:
             self._open_disk()
@@ -213,13 +187,13 @@ class Node:
                 self.machine,
                 self,
                 rng=random.Random(self.rng.getrandbits(64)),
-                now=self.clock.read(now),
-                wall_clock=lambda: NOON + self.now() + self.wall_skew,
+                now=self.clock_now(),
+                wall_clock=lambda: NOON + world.now + self.wall_skew,
                 clock=lambda: self.clock.read(world.scheduler.now + self.effects.elapsed),
-                deaths=Deaths(self.deaths) if world.counts_deaths else None,
+                deaths=Deaths(self.deaths) if world.plan.counts_deaths else None,
             )
         except Crash:
-            self._end("crash in a turn", "node {} dies as it starts")
+            self._end("crash in a turn", "dies as it starts")
             return
         except InvariantViolated:
             raise
@@ -228,12 +202,12 @@ class Node:
             return
         except Exception as error:
             raise self._unexpected(error) from error
-        world.invariants.started(self.id)
+        world.invariants.started(self.replica.raft, self.store)
         if self.spoilt:
             name = "lost disk" if self.identity is None else "damage"
-            raise world.invariants.fail(name, f"node {self.id} starts, although {self.spoilt}")
-        self._free_at = self._wake_at = 0.0
-        world.story.headline(now, "node {} starts: {}", self.id, self.store.hard_state())
+            raise world.fail(name, f"node {self.id} starts, although {self.spoilt}")
+        self._free_at, self._wake_at = 0.0, math.inf
+        world.story.headline("node {} starts: {}", self.id, self.store.hard_state())
         self._plan_wake()
 
     def _open_disk(self) -> None:
@@ -244,66 +218,56 @@ class Node:
             raise LostDisk(f"node {self.id} is known to its group, but its disk is empty")
         check_identity(found, directory="disk", group=GROUP, cluster_id=GROUP, node_id=self.id)
         if misplaced is not None:
-            raise self.world.invariants.fail("lost disk", f"node {self.id} starts from the disk of {misplaced.node_id}")
+            raise self.world.fail("lost disk", f"node {self.id} starts from the disk of {misplaced.node_id}")
         self.store.open()
         self.store.check()
 
     def _refuse(self, error: StorageError) -> None:
         """Do not start, because the disk is wrong: a node that has forgotten its votes is worse than no node."""
         world, self.replica = self.world, None
-        world.story.headline(self.now(), "node {} refuses to start: {}", self.id, error)
+        world.story.headline("node {} refuses to start: {}", self.id, error)
         world.invariants.stopped(self.id)
         if not self.spoilt:
             world.scheduler.after(self.restart_after + 0.01, self.start)
 
-    def lose_disk(self) -> None:
-        """End the process and replace its disk by an empty one."""
-
-        def replace() -> None:
-            self._empty_disk(Configuration())
-            self.identity = None
-
-        self._spoil("its disk was replaced by an empty one", replace)
-
-    def damage_disk(self) -> None:
-        """End the process and flip a bit on its disk."""
-
-        def flip() -> None:
-            snapshot = self.store.snapshot()
-            in_snapshot = snapshot.index and self.rng.random() < 0.5 and self.snapshots.flip_bit(snapshot, self.rng)
-            if not in_snapshot:
-                self.store.flip_bit(self.rng)
-
-        self._spoil("a bit on its disk has flipped", flip)
-
-    def _spoil(self, what: str, act: Callable[[], None]) -> None:
+    def spoil(self, what: str, harm: Callable[[], None]) -> None:
+        """End the process, and ``harm`` its disk for good."""
         self.spoilt = what
         if self.replica is None:
-            act()
+            harm()
         else:
-            self._at_end = act
+            self._at_end = harm
             self.kill(Fault.CRASH.value)
+
+    def wipe_disk(self) -> None:
+        self._empty_disk(Configuration())
+        self.identity = None
+
+    def flip_bit(self) -> None:
+        snapshot = self.store.snapshot()
+        in_snapshot = snapshot.index and self.rng.random() < 0.5 and self.snapshots.flip_bit(snapshot, self.rng)
+        if not in_snapshot:
+            self.store.flip_bit(self.rng)
 
     def kill(self, kind: str) -> None:
         """End the process, as soon as the work on the disk that is under way is done."""
         if self.replica is None:
             return
-        if self._free_at > self.now():
+        if self._free_at > self.world.now:
             doomed = self.life, self._pardons
             self.world.scheduler.at(
                 self._free_at, lambda: self.kill(kind) if (self.life, self._pardons) == doomed else None
             )
-            return
-        self._end(kind, "node {} dies")
+        else:
+            self._end(kind)
 
-    def _end(self, kind: str, text: str) -> None:
-        world = self.world
-        kept = self.rng.randint(0, self.store.unsynced)
-        world.story.fault(self.now(), kind, text + ", {} of {} unsynced writes reached its disk", self.id, kept,
-                          self.store.unsynced)  # fmt: skip
+    def _end(self, kind: str, how: str = "dies") -> None:
+        world, unsynced = self.world, self.store.unsynced
+        kept = self.rng.randint(0, unsynced)
+        world.story.fault(kind, "node {} {}, {} of {} unsynced writes reached its disk", self.id, how, kept, unsynced)
         self.replica = None
         self.effects.calm()
-        self.trouble.fails = False
+        self.drive.fails = False
         self.store.crash(kept, self.rng)
         self.snapshots.crash()
         if self._at_end is not None:
@@ -314,14 +278,20 @@ class Node:
 
     def pause(self, seconds: float) -> None:
         """Stand still for at least ``seconds`` from now on."""
-        self._free_at = max(self._free_at, self.now() + seconds)
+        self._free_at = max(self._free_at, self.world.now + seconds)
         self._plan_wake()
 
-    def resume(self) -> None:
-        """End a pause, and cancel a `kill` that waits for its end."""
-        self._pardons += 1
-        self._free_at = min(self._free_at, self.now())
-        self._plan_wake()
+    def heal(self) -> None:
+        """End all faults, also a pause and a `kill` that waits for its end, and start if no process runs."""
+        self.effects.calm()
+        self.drive.heal()
+        self.clock.set_rate(self.world.now, 1.0)
+        self.restart_after, self.misplaced = 0.0, None
+        if self.usable:
+            self._pardons += 1
+            self._free_at = min(self._free_at, self.world.now)
+            self._plan_wake()
+            self.start()
 
     def alarm(self, other: NodeId) -> None:
         """Hear from the surroundings that the process of ``other`` has ended, which may be wrong."""
@@ -355,19 +325,19 @@ class Node:
         due = now + self.world.plan.wake_latency
         if due <= now >= self._free_at:
             self._turn()
-        elif due < self._wake_at or not self._wake_at:
+        elif due < self._wake_at:
             self._wake(max(due, self._free_at))
 
     def _wake(self, at: float) -> None:
         """Plan a turn at ``at``, unless an earlier one is planned."""
-        if not self._wake_at or at < self._wake_at:
+        if at < self._wake_at:
             self._wake_at = at
             self.world.scheduler.at(at, partial(self._woken, self.life, at))
 
     def _woken(self, life: int, at: float) -> None:
         if life != self.life or self.replica is None or at != self._wake_at:
             return
-        self._wake_at = 0.0
+        self._wake_at = math.inf
         now = self.world.scheduler.now
         if self._free_at > now:
             self._wake(self._free_at)
@@ -380,7 +350,7 @@ class Node:
         if self.replica is None:
             return
         due = self._free_at if self._inbox else self.clock.when(self.replica.next_deadline)
-        if due < self._wake_at or not self._wake_at:
+        if due < self._wake_at:
             self._wake(max(due, self._free_at, self.world.scheduler.now + 1e-6))
 
     def _turn(self) -> None:
@@ -390,7 +360,7 @@ class Node:
         effects.elapsed = 0.0
         ended = ""
         try:
-            self._take_in(replica)
+            self._drain_inbox(replica)
             replica.turn(self.clock.read(now))
         except Crash:
             ended = "crash in a turn"
@@ -402,57 +372,56 @@ class Node:
             raise
         except Exception as error:
             raise self._unexpected(error) from error
-        self._look(replica, now, whole=not ended)
+        self._check_turn(replica, now, whole=not ended)
         if ended:
-            self._end(ended, "node {} dies")
+            self._end(ended)
             return
         self._free_at = now + effects.elapsed
         if replica.raft.removed and not replica.raft.is_leader:  # a removed leader first hands over to another node
-            self._leave()
+            self._retire()
         self._plan_wake()
 
-    def _leave(self) -> None:
+    def _retire(self) -> None:
         """Stop for good, because the node has learned that it was removed."""
         assert self.replica is not None
         with suppress(Crash):  # it ends in any case
             self.replica.refuse_all(reply(Status.FAILED, b"removed"))
-        self.left, self.replica = True, None
-        self.world.story.headline(self.now(), "node {} learns that it was removed, and stops", self.id)
+        self.removed, self.replica = True, None
+        self.world.story.headline("node {} learns that it was removed, and stops", self.id)
         self.world.invariants.stopped(self.id)
 
-    def _take_in(self, replica: Replica) -> None:
+    def _drain_inbox(self, replica: Replica) -> None:
         inbox, self._inbox = self._inbox, []
         for item in inbox:
             if not isinstance(item, ClientCall):
                 replica.receive(item)
                 if type(item) is Heartbeat:
-                    self.world.invariants.heard(self.id, item)
+                    self.world.invariants.log_time.heard(self, item)
             elif item.kind is Ask.READ:
-                replica.query(item.data, self._answer(item, self._check_read(item)))
+                replica.query(item.data, self._answer(item))
             elif item.kind is Ask.COMMAND:
-                replica.submit(item.data, self._answer(item, self._check_command(item)))
+                replica.submit(item.data, self._answer(item))
             elif item.kind is Ask.POLL:
                 replica.watch(item.data, self._answer(item))
             elif is_wise(self.world.nodes, replica.raft.configuration, item.data):
                 replica.order(item.data, self._answer(item))
 
-    def _look(self, replica: Replica, now: float, *, whole: bool) -> None:
-        world, raft = self.world, replica.raft
+    def _check_turn(self, replica: Replica, now: float, *, whole: bool) -> None:
+        world, raft, log = self.world, replica.raft, replica.raft.log
         if replica.state_check.found is not None:
-            raise world.invariants.fail("state machine safety", f"node {self.id}: {replica.state_check.found}")
-        if world.invariants.turned(self.id, whole=whole):
-            world.story.headline(now, "node {} leads in term {}, its log ends at {}, {} are committed", self.id,
-                                 raft.term, raft.log.last_index(), world.invariants.committed)  # fmt: skip
-        log = raft.log
-        world.story.trace(now, self.id, raft.term, log.commit, log.last_index(), raft.is_leader)
+            raise world.fail("state machine safety", f"node {self.id}: {replica.state_check.found}")
+        if world.invariants.turned(raft, whole=whole):
+            text = "node {} leads in term {}, its log ends at {}, {} are committed"
+            world.story.headline(text, self.id, raft.term, log.last_index(), world.invariants.committed)
+        world.story.trace(self.id, raft.term, log.commit, log.last_index(), raft.is_leader)
         if self.store.truncated:
-            world.story.headline(now, "node {} replaces {} entries that were not committed, its log ends at {}",
-                                 self.id, self.store.truncated, log.last_index())  # fmt: skip
+            text = "node {} replaces {} entries that were not committed, its log ends at {}"
+            world.story.headline(text, self.id, self.store.truncated, log.last_index())
             self.store.truncated = 0
         self._turns += 1
         if self._turns % SPIN_TURNS == 0:
             if now - self._spin_watched < SPIN_SECONDS:
-                raise world.invariants.fail("liveness", f"node {self.id} takes turn after turn without any work")
+                raise world.fail("liveness", f"node {self.id} takes turn after turn without any work")
             self._spin_watched = now
         if self._turns % CHECK_EVERY == 0:
             try:
@@ -461,7 +430,7 @@ class Node:
                 raise self._unexpected(error) from error
 
     def _unexpected(self, error: Exception) -> InvariantViolated:
-        return self.world.invariants.fail("no unexpected error", f"node {self.id}: {type(error).__name__}: {error}")
+        return self.world.fail("no unexpected error", f"node {self.id}: {type(error).__name__}: {error}")
 
     # --- messages and answers that it sends ---------------------------------------------------------------------------
 
@@ -477,37 +446,17 @@ class Node:
             network.send((self.id, dst), at, nodes[dst].deliver, message)
         effects.point(SEND)
 
-    def _answer(self, call: ClientCall, check: Callable[[bytes], None] = lambda data: None) -> Callable[[bytes], None]:
+    def _answer(self, call: ClientCall) -> Callable[[bytes], None]:
+        """Return what checks and sends the answer to a call that begins now."""
+        invariants = self.world.invariants
+        committed = invariants.committed
+
         def answer(data: bytes) -> None:
             self.effects.point(ANSWER)
-            if data[0] == Status.OK:
-                check(data)
-            call.reply(data, self.world.scheduler.now + self.effects.elapsed)
+            if data[0] == Status.OK and call.kind is Ask.READ:
+                invariants.read_answered(self.id, committed, call.data, data)
+            elif data[0] == Status.OK and call.kind is Ask.COMMAND:
+                invariants.command_answered(self.id, call.data, data)
+            call.reply(data, self.world.now + self.effects.elapsed)
 
         return answer
-
-    def _check_command(self, call: ClientCall) -> Callable[[bytes], None]:
-        key = request_header(call.data).key
-        return lambda data: self.world.invariants.command_answered(self.id, key, data) if key[0] else None
-
-    def _check_read(self, call: ClientCall) -> Callable[[bytes], None]:
-        invariants = self.world.invariants
-        consistency, max_age = query_header(call.data)
-        began_at = invariants.committed
-
-        def check(data: bytes) -> None:
-            least = began_at
-            if consistency is Consistency.STALE:
-                least = invariants.committed_by(self.now() - max_age / self._slowest_clock())
-            invariants.read_answered(self.id, consistency, least, call.data, data)
-
-        return check
-
-    def _slowest_clock(self) -> float:
-        """Return the lowest clock rate that may have measured the age of a state.
-
-        If all clocks keep within the promised bound, that is this node's own rate; otherwise it may be any node's.
-        """
-        if self.world.plan.drift is not None:
-            return self.clock.slowest
-        return min(node.clock.slowest for node in self.world.nodes.values())

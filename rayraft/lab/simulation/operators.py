@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from rayraft.lab.simulation.members import MAX_VOTERS
-from rayraft.lab.simulation.node import Ask, ClientCall, World
+from rayraft.lab.simulation.node import Ask, ClientCall
 from rayraft.lab.simulation.plan import Operation, stream
 from rayraft.machine.requests import Status
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica.administration import ChangeMembers, Order, PreferLeaders, TransferLeadership, encode_order
+
+if TYPE_CHECKING:
+    from rayraft.lab.simulation.world import World
 
 ADDRESS: NodeId = -1_000
 MAX_NODES = 16  # in a whole run, with those that were removed
@@ -27,44 +31,37 @@ class Operators:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = stream(world.plan.seed, "operators")
-        self._over = False
-        if world.plan.operations:
-            self._next()
 
-    def stop(self) -> None:
-        self._over = True
-
-    def _next(self) -> None:
+    def schedule(self) -> None:
         self._world.scheduler.after(self._rng.expovariate(1 / self._world.plan.operation_interval), self._act)
 
     def _act(self) -> None:
-        if self._over:
+        if self._world.healed:
             return
         what = self._rng.choice(self._world.plan.operations)
         draw: Callable[[Configuration], Order | None] = getattr(self, f"_{what.name.lower()}")
         order = draw(self._world.invariants.configuration)
         if order is not None:
             self._send(what, order)
-        self._next()
+        self.schedule()
 
     def _send(self, what: Operation, order: Order) -> None:
         world = self._world
         leaders = [node for node in world.usable if node.leads]
         node = self._rng.choice(leaders or world.usable)
-        world.story.fault(world.scheduler.now, f"operator: {what.value}", "{}, at node {}", order, node.id)
-        call = ClientCall(encode_order(order), Ask.ORDER, partial(self._answered, what))
-        world.network.send((ADDRESS, node.id), world.scheduler.now, node.deliver, call)
+        world.story.fault(f"operator: {what.value}", "{}, at node {}", order, node.id)
+        world.send(ADDRESS, node.id, ClientCall(encode_order(order), Ask.ORDER, partial(self._answered, what)))
 
     def _answered(self, what: Operation, data: bytes, at: float) -> None:
         status = Status(data[0])
-        self._world.story.faults[f"orders: {status.name.lower()}"] += 1
-        self._world.story.headline(at, "operator: {}: {}", what.value, status.name)
+        self._world.story.counts[f"orders: {status.name.lower()}"] += 1
+        self._world.story.headline("operator: {}: {}", what.value, status.name)
 
     # --- the choice of nodes ------------------------------------------------------------------------------------------
 
     def _new_node(self, *, witness: bool = False) -> NodeId | None:
         world = self._world
-        return world.join(witness=witness).id if len(world.nodes) < MAX_NODES else None
+        return world.add_node(Configuration(), witness=witness) if len(world.nodes) < MAX_NODES else None
 
     def _one_to_go(self, configuration: Configuration) -> NodeId | None:
         """Return a member that may be removed, or None. Prefer one that has lost its disk."""

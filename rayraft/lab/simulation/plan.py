@@ -117,6 +117,7 @@ class Plan:
     rings: bool = False  # each append orders a call that is made later
     shard: tuple[int, int] | None = None  # which part of a spread object the group has, and of how many at first
     works: bool = False  # the object is a coordinator, and the clients lock, queue and watch
+    counts_deaths: bool = False  # nodes notice that a command kills them
 
     def describe(self) -> str:
         """Return the plan in a few lines, for people."""

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import hashlib
+import random
 import struct
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from rayraft.lab.history import Kind, Recording, Report, check
 from rayraft.lab.history.models import KeyValueEntry
+from rayraft.lab.simulation.network import Scheduler
 from rayraft.machine.calls import encode_call, unwrap
-from rayraft.raft.types import NodeId
 
 OPERATIONS_PER_KEY: Final = 100
+COUNTERS: Final = ("apples", "pears")
+LISTS: Final = ("north", "south")
+REGISTERS: Final = ("left", "right")
 _FIELDS: Final = struct.Struct("<dqqqqq")
 
 _METHODS: Final = {
@@ -26,8 +28,7 @@ _METHODS: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Call:
+class Call(NamedTuple):
     """One command or query on one key."""
 
     kind: Kind
@@ -41,14 +42,14 @@ class Call:
         return encode_call(_METHODS[self.kind], (self.key, *arguments), {})
 
 
-class Record:
+class Record(Recording):
     """The history of all clients. Its clock counts events, because the simulator does one thing at a time.
 
     After `OPERATIONS_PER_KEY` operations a name gets a new key, because the check takes long for keys with many.
     """
 
     def __init__(self) -> None:
-        self._recording = Recording()
+        super().__init__()
         self._uses: Counter[str] = Counter()
 
     def draw(self, kind: Kind, name: str, given: Any = None) -> Call:
@@ -56,42 +57,48 @@ class Record:
         self._uses[name] += 1
         return Call(kind, f"{name} {self._uses[name] // OPERATIONS_PER_KEY}", given)
 
-    def begin(self, client: NodeId, calls: Sequence[Call]) -> list[int]:
-        return [self._recording.begin(client, call.kind, call.key, call.input) for call in calls]
+    def draw_read(self, rng: random.Random) -> Call:
+        return self.draw(Kind.READ, rng.choice((*COUNTERS, *COUNTERS, *LISTS, *REGISTERS)))
 
-    def end(self, tickets: Sequence[int], results: Sequence[Any]) -> None:
-        for ticket, result in zip(tickets, results, strict=True):
-            value = unwrap(result)
-            self._recording.end(ticket, tuple(value) if isinstance(value, list) else value)
+    def draw_command(self, rng: random.Random) -> Call:
+        dice = rng.random()
+        if dice < 0.5:
+            return self.draw(Kind.INCREMENT, rng.choice(COUNTERS), rng.randint(1, 5))
+        if dice < 0.65:
+            return self.draw(Kind.APPEND, rng.choice(LISTS), rng.randint(0, 9))
+        if dice < 0.85:
+            return self.draw(Kind.WRITE, rng.choice(REGISTERS), rng.randint(0, 3))
+        return self.draw(Kind.CAS, rng.choice(REGISTERS), (rng.randint(0, 3), rng.randint(0, 3)))
 
-    def drop(self, tickets: Sequence[int]) -> None:
-        for ticket in tickets:
-            self._recording.drop(ticket)
+    def end(self, ticket: int, output: Any = None) -> None:
+        value = unwrap(output)
+        super().end(ticket, tuple(value) if isinstance(value, list) else value)
 
     def check(self) -> Report:
-        return check(self._recording.history(), KeyValueEntry())
+        return check(self.history(), KeyValueEntry())
 
 
 class Story:
     """Keeps each line as a template with its arguments, and makes a text of it only when it is read."""
 
-    def __init__(self) -> None:
-        self.faults: Counter[str] = Counter()
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.counts: Counter[str] = Counter()  # of faults, and of whatever else shows that a run is worth something
+        self._scheduler = scheduler
         self._lines: list[tuple[float, str, tuple[object, ...]]] = []
         self._hash = hashlib.blake2b(digest_size=16)
 
-    def headline(self, time: float, text: str, *args: object) -> None:
-        self._lines.append((time, text, args))
+    def headline(self, text: str, *args: object) -> None:
+        self._lines.append((self._scheduler.now, text, args))
 
-    def fault(self, time: float, kind: str, text: str, *args: object) -> None:
+    def fault(self, kind: str, text: str, *args: object) -> None:
         """Count a fault and add a line about it. ``kind`` is part of the digest."""
-        self.faults[kind] += 1
-        self.headline(time, f"{kind}: {text}", *args)
+        self.counts[kind] += 1
+        self.headline(f"{kind}: {text}", *args)
         self._hash.update(kind.encode())
 
-    def trace(self, time: float, node: int, a: int, b: int, c: int, d: int) -> None:
+    def trace(self, node: int, term: int, commit: int, last_index: int, leads: bool) -> None:
         """Add one turn of a node to the digest."""
-        self._hash.update(_FIELDS.pack(time, node, a, b, c, d))
+        self._hash.update(_FIELDS.pack(self._scheduler.now, node, term, commit, last_index, leads))
 
     def trace_bytes(self, data: bytes) -> None:
         self._hash.update(data)
@@ -99,10 +106,7 @@ class Story:
     def digest(self) -> str:
         return self._hash.hexdigest()
 
-    def __str__(self) -> str:
-        return self.tell()
-
-    def tell(self, last: int | None = None) -> str:
+    def text(self, last: int | None = None) -> str:
         """Return the whole story, or its ``last`` lines."""
         lines = self._lines if last is None else self._lines[-last:]
         left_out = len(self._lines) - len(lines)

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from rayraft.lab.simulation.clients import Client, Open
+from rayraft.lab.simulation.clients import Caller
 from rayraft.lab.simulation.model import KEPT_EVENTS, Shadow
 from rayraft.lab.simulation.network import split
-from rayraft.lab.simulation.node import Ask, ClientCall, World
+from rayraft.lab.simulation.node import Ask
 from rayraft.lab.simulation.plan import SILENCE, stream
-from rayraft.lab.simulation.record import Record
-from rayraft.machine.calls import Raised, decode_results, encode_call
+from rayraft.lab.simulation.world import World
+from rayraft.machine.calls import Raised, encode_call
+from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.feed import FROM_NOW, News, Poll, decode_news, decode_value, encode
-from rayraft.machine.requests import RequestKey, Status, encode_request
-from rayraft.raft.types import NodeId
+from rayraft.machine.requests import Status
 
 LOCKS = ("lock/north", "lock/south")
 GPUS = "semaphore/gpus"
@@ -24,22 +24,23 @@ SIZES = (2, 1)  # that it has in turn
 QUEUE = "queue/jobs"
 MAY_WAIT = ("acquire", "take", "join_run")
 TTL = 1.5
-TELL_EVERY = 1.0
+NOTIFY_EVERY = 1.0
 STEPS, OPEN_RUNS = 3, 3  # of a run, and how many runs may be under way
 
 
 @dataclass(slots=True)
-class Grip:
+class Claim:
     """What a process believes to have. ``until`` is when it stops to, because its time may be over."""
 
-    place: str
+    ticket: str
+    name: str = ""  # of the lock, semaphore or queue
     token: int = 0
     job: Any = None
     until: float = float("inf")
     run: str = ""
 
 
-class Floor:
+class Referee:
     """All workers, and what must hold among them.
 
     1. One holder: no two living processes believe at the same time that they have the same lock. Nobody can ever say
@@ -53,8 +54,11 @@ class Floor:
     8. Somebody goes on: in the end every run is over that was started for workers.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, shadow: Shadow) -> None:
         self.world = world
+        self._events = shadow.events
+        self._coordinator: Coordinator = shadow.machine._object
+        self._luck = stream(world.plan.seed, "luck")  # of what nodes hear about workers
         self.workers: list[Worker] = []
         self.dead: set[str] = set()
         self.put: set[Any] = set()  # jobs that are certainly in the queue, or were
@@ -64,146 +68,137 @@ class Floor:
         self.runs = 0  # how many were named
         self.steps: dict[str, dict[str, bytes]] = {}  # of each run, the results that were acknowledged
         self._newest: dict[str, int] = {}
-        self._tell()
+        self._notify_leaders()
 
-    def got(self, worker: Worker, grip: Grip) -> None:
-        believers = [other for other in self.workers for held in other.held.values()
-                     if (held.place, held.run) == (grip.place, grip.run) and other.believes(held)]  # fmt: skip
-        if (grip.place in LOCKS or grip.run) and len(believers) > 1:
+    def got(self, worker: Worker, claim: Claim) -> None:
+        claims = [(other, held) for other in self.workers for held in other.held.values() if other.believes(held)]
+        believers = [other for other, held in claims if (held.name, held.run) == (claim.name, claim.run)]
+        if (claim.name in LOCKS or claim.run) and len(believers) > 1:
             names = " and ".join(other.name for other in believers)
-            raise self.world.invariants.fail("one holder", f"{names} have {grip.run or grip.place}")
-        if grip.place == GPUS and (users := len(believers)) > max(SIZES):
-            raise self.world.invariants.fail("no more than there is", f"{worker.name} is one of {users} at {GPUS}")
-        if grip.place in LOCKS:
-            if grip.token <= self._newest.get(grip.place, 0) and grip.token not in worker.tokens:
-                raise self.world.invariants.fail("newer tokens", f"{worker.name} gets {grip.place} with {grip.token}")
-            self._newest[grip.place] = max(grip.token, self._newest.get(grip.place, 0))
-            worker.tokens.add(grip.token)
-        if grip.job is not None and (grip.job in self.done or grip.job not in self.offered):
-            raise self.world.invariants.fail("one acknowledgement", f"{worker.name} gets job {grip.job} once more")
+            raise self.world.fail("one holder", f"{names} have {claim.run or claim.name}")
+        if claim.name == GPUS and (users := len(believers)) > max(SIZES):
+            raise self.world.fail("no more than there is", f"{worker.name} is one of {users} at {GPUS}")
+        if claim.name in LOCKS:
+            if claim.token <= self._newest.get(claim.name, 0) and claim.token not in worker.tokens:
+                raise self.world.fail("newer tokens", f"{worker.name} gets {claim.name} with {claim.token}")
+            self._newest[claim.name] = max(claim.token, self._newest.get(claim.name, 0))
+            worker.tokens.add(claim.token)
+        if claim.job is not None and (claim.job in self.done or claim.job not in self.offered):
+            raise self.world.fail("one acknowledgement", f"{worker.name} gets job {claim.job} once more")
 
     def finished(self, worker: Worker, job: Any) -> None:
         if job in self.done:
-            raise self.world.invariants.fail("one acknowledgement", f"{worker.name} has done job {job} after another")
+            raise self.world.fail("one acknowledgement", f"{worker.name} has done job {job} after another")
         self.done.add(job)
-        self.world.story.faults["jobs done"] += 1
+        self.world.story.counts["jobs done"] += 1
 
     def steps_of(self, run: str) -> int:
         """Return how many steps a run has done, as its worker reads it, and check them."""
-        _, outcome, _, count, steps = self._shadow.coordinator.run(run) or (b"", None, "", 0, [])
+        _, outcome, _, count, steps = self._coordinator.run(run) or (b"", None, "", 0, [])
         stored = {key: step[3] for key, step in steps}
         if outcome is None and not self.steps.get(run, {}).items() <= stored.items():
-            raise self.world.invariants.fail("a step once", f"{run} has {stored}, and had {self.steps[run]}")
+            raise self.world.fail("a step once", f"{run} has {stored}, and had {self.steps[run]}")
         return int(count)
 
     def stepped(self, run: str, key: str, result: bytes) -> None:
         if self.steps.setdefault(run, {}).setdefault(key, result) != result:
-            raise self.world.invariants.fail("a step once", f"step {key} of {run} was acknowledged to two workers")
-        self.world.story.faults["steps done"] += 1
+            raise self.world.fail("a step once", f"step {key} of {run} was acknowledged to two workers")
+        self.world.story.counts["steps done"] += 1
 
     @property
     def open_runs(self) -> dict[str, str]:
         """The states of the runs that are not over."""
-        found = self._shadow.coordinator.runs()
+        found = self._coordinator.runs()
         return {run: told["state"] for run, told in found.items() if told["state"] not in ("done", "failed")}
 
     def saw(self, watcher: str, poll: Poll, news: News) -> None:
         """Check the answer to a poll for all events."""
-        shadow = self._shadow
         missed = poll.after != FROM_NOW and news.state is not None
-        self.world.story.faults["events missed"] += missed
+        self.world.story.counts["events missed"] += missed
         if missed and news.position - poll.after <= KEPT_EVENTS:
-            raise self.world.invariants.fail("whole watch", f"{watcher} is told that it missed {poll.after + 1}")
-        if news.state is None and news.events != shadow.events[poll.after : news.position]:
-            raise self.world.invariants.fail("whole watch", f"{watcher} gets {news} after {poll.after}")
-
-    @property
-    def _shadow(self) -> Shadow:
-        shadow = self.world.invariants.model
-        assert isinstance(shadow, Shadow)
-        return shadow
+            raise self.world.fail("whole watch", f"{watcher} is told that it missed {poll.after + 1}")
+        if news.state is None and news.events != self._events[poll.after : news.position]:
+            raise self.world.fail("whole watch", f"{watcher} gets {news} after {poll.after}")
 
     def died(self, name: str) -> None:
-        """Let most nodes learn of it soon, as they do when the connection of the process ends."""
+        """Tell most nodes soon that this process has ended, as they learn when its connection closes."""
         self.dead.add(name)
         for node in self.world.nodes.values():
-            if self.world.luck.random() < 0.6:
-                self.world.scheduler.after(self.world.luck.uniform(0.0, 0.05), partial(node.hear_ends, [name]))
+            if self._luck.random() < 0.6:
+                self.world.scheduler.after(self._luck.uniform(0.0, 0.05), partial(node.hear_ends, [name]))
 
-    def _tell(self) -> None:
+    def _notify_leaders(self) -> None:
         """Tell the leaders what they have not heard."""
         for node in self.world.nodes.values():
             if node.leads and node.replica is not None:
                 node.hear_ends([name for name in node.replica.awaited_processes if name in self.dead])
-                self.world.story.faults["given up"] += node.give_up()
-        self.world.scheduler.after(TELL_EVERY, self._tell)
+                self.world.story.counts["given up"] += node.give_up()
+        self.world.scheduler.after(NOTIFY_EVERY, self._notify_leaders)
 
     def still_waits(self, ticket: str) -> bool:
         """Return whether a ticket is in line. Otherwise its process will be told what it has got."""
-        coordinator = self._shadow.coordinator
-        name = coordinator._where(ticket)
-        return bool(name) and coordinator._places[name].waits(ticket)
+        name = self._coordinator._where(ticket)
+        return bool(name) and self._coordinator._places[name].waits(ticket)
 
     @property
     def settled(self) -> bool:
         """Whether nobody has or awaits anything any more, and all runs are over."""
-        return not self._shadow.coordinator._tickets and not self.open_runs
+        return not self._coordinator._tickets and not self.open_runs
 
     def check_end(self) -> None:
         """Check that no job was lost: each is done, or waits."""
-        self._shadow.coordinator.check()
-        jobs: Any = self._shadow.coordinator._places.get(QUEUE)
-        left = {value for value, _ in jobs.jobs.values()} if jobs is not None else set()
-        if lost := self.put - self.finishing - left:
-            raise self.world.invariants.fail("one acknowledgement", f"the jobs {lost} are lost")
-        if again := self.done & left:
-            raise self.world.invariants.fail("one acknowledgement", f"the jobs {again} are done and wait")
+        self._coordinator.check()
+        jobs: Any = self._coordinator._places.get(QUEUE)
+        queued = {value for value, _ in jobs.jobs.values()} if jobs is not None else set()
+        if lost := self.put - self.finishing - queued:
+            raise self.world.fail("one acknowledgement", f"the jobs {lost} are lost")
+        if again := self.done & queued:
+            raise self.world.fail("one acknowledgement", f"the jobs {again} are done and wait")
 
 
 @dataclass(slots=True)
-class Wish:
-    """A command under way: what it is for."""
+class Command:
+    """A command under way, and what it is for."""
 
     method: str
-    ticket: str
-    grip: Grip = field(default_factory=lambda: Grip(""))
-    ended: Any = None  # a job that the same command ends
-    args: tuple[Any, ...] = ()
+    args: tuple[Any, ...]
+    claim: Claim
+    ended: Claim | None  # on a job that the same command ends
 
 
-class Worker(Client):
+class Worker(Caller[Command]):
     """A process that takes and gives back locks, jobs and runs. After its end another one begins in its place."""
 
-    def __init__(self, world: World, record: Record, number: int, floor: Floor) -> None:
-        self._floor, self._number, self._life = floor, number, 0
+    def __init__(self, world: World, number: int, referee: Referee) -> None:
+        super().__init__(world, number)
+        self._referee, self._life = referee, 0
         self._dice = stream(world.plan.seed, f"worker {number}")
-        self._awake_at = 0.0
-        self._cut = 0
+        self._fastest = max(world.plan.clock_rates[1], 1.1)  # rate of a clock
+        self._awake_at = self._cut_off_until = 0.0
         self.tokens: set[int] = set()
-        floor.workers.append(self)
+        referee.workers.append(self)
         self._begin()
-        super().__init__(world, record, number)
+        self._think()
         self._watch()
 
     def _begin(self) -> None:
         self._life += 1
-        self.name = f"machine/{self._number}/{self._life}"
+        self.name = f"machine/{-self.id}/{self._life}"
         self._tickets = 0
         self.trusted = float("inf")  # until when it is certainly not given up
-        self.held: dict[str, Grip] = {}
-        self._waits: dict[str, Grip] = {}
-        self._wishes: dict[RequestKey, Wish] = {}
-        self._position: tuple[str, int] = ("", FROM_NOW)  # of its mailbox
-        self._all: tuple[str, int] = ("", FROM_NOW)  # of its watch of everything
+        self.held: dict[str, Claim] = {}
+        self._waits: dict[str, Claim] = {}
+        self._mailbox = ("", FROM_NOW)  # how far it has read what is addressed to it
+        self._all = ("", FROM_NOW)  # and all events
 
     @property
     def idle(self) -> bool:
-        return super().idle and not self.held and not self._waits and not self._floor.open_runs
+        return super().idle and not self.held and not self._waits and not self._referee.open_runs
 
     # --- what it does -------------------------------------------------------------------------------------------------
 
     def _think(self) -> None:
-        plan, dice, now = self.world.plan, self._dice, self.world.scheduler.now
+        plan, dice, now = self.world.plan, self._dice, self.world.now
         if now >= self._awake_at and len(self._open) < plan.window and self._session:
             self._act()
         if not self.stopped:
@@ -211,7 +206,7 @@ class Worker(Client):
                 self._die()
             elif dice.random() < 0.03:
                 self._awake_at = now + dice.uniform(0.1, 3.0)
-            elif self.held and not self._cut and dice.random() < 0.1:
+            elif self.held and now >= self._cut_off_until and dice.random() < 0.1:
                 self._be_cut_off(dice.uniform(0.5, 2.0) * SILENCE)
         if not (self.stopped and self.idle):
             self.world.scheduler.after(dice.expovariate(1 / plan.think_time), self._think)
@@ -223,161 +218,142 @@ class Worker(Client):
             if self.held[ticket].run:
                 self._go_on(ticket)
                 return
-            grip = self.held.pop(ticket)
-            finishes = grip.job is not None and dice.random() < 0.7
+            claim = self.held.pop(ticket)
+            finishes = claim.job is not None and dice.random() < 0.7
             if finishes:
-                self._floor.finishing.add(grip.job)
+                self._referee.finishing.add(claim.job)
             if finishes and not self.stopped and dice.random() < 0.5:
-                self._take(dice.random() < 0.5, ended=(ticket, grip.job))
-            elif grip.job is not None and not finishes and dice.random() < 0.5:
-                self._ask("fail", ticket, grip, ticket, "it broke")
+                self._take(dice.random() < 0.5, ended=claim)
+            elif claim.job is not None and not finishes and dice.random() < 0.5:
+                self._ask("fail", claim, ticket, "it broke")
             else:
-                self._ask("finish" if finishes else "leave", ticket, grip, ticket)
+                self._ask("finish" if finishes else "leave", claim, ticket)
         elif self.stopped:
-            for ticket in [ticket for ticket in self._waits if self._floor.still_waits(ticket)][:1]:
-                self._ask("leave", ticket, self._waits.pop(ticket), ticket)
-            if not self._waits and self._position[1] != FROM_NOW and "waiting" in self._floor.open_runs.values():
+            for ticket in [ticket for ticket in self._waits if self._referee.still_waits(ticket)][:1]:
+                self._ask("leave", self._waits.pop(ticket), ticket)
+            if not self._waits and self._mailbox[1] != FROM_NOW and "waiting" in self._referee.open_runs.values():
                 self._serve()
         elif self._waits and dice.random() < 0.1:
             ticket = dice.choice([*self._waits])
-            self._ask("put_back", ticket, self._waits.pop(ticket), ticket)  # also if its request is under way
-        elif self._position[1] != FROM_NOW:  # it hears what is addressed to it
-            self._wish()
+            self._ask("put_back", self._waits.pop(ticket), ticket)  # also if its request is under way
+        elif self._mailbox[1] != FROM_NOW:  # it hears what is addressed to it
+            self._begin_something()
 
-    def _wish(self) -> None:
-        dice = self._dice
+    def _new_ticket(self) -> str:
         self._tickets += 1
-        ticket = f"{self.name}#{self._tickets}"
+        return f"{self.name}#{self._tickets}"
+
+    def _begin_something(self) -> None:
+        dice, ticket = self._dice, self._new_ticket()
         what = dice.random()
         if dice.random() < 0.2:
-            if what < 0.4 and len(self._floor.open_runs) < OPEN_RUNS:
-                self._floor.runs += 1
-                run, delay = f"run {self._floor.runs}", dice.choice([0.0, 0.0, 0.5])
-                self._ask("begin_run", ticket, Grip(""), run, b"code", self.world.scheduler.now, delay)
+            if what < 0.4 and len(self._referee.open_runs) < OPEN_RUNS:
+                self._referee.runs += 1
+                run, delay = f"run {self._referee.runs}", dice.choice([0.0, 0.0, 0.5])
+                self._ask("begin_run", Claim(ticket), run, b"code", self.world.now, delay)
             else:
                 self._serve()
         elif what < 0.5:
             lock, ttl = dice.choice(LOCKS), TTL if dice.random() < 0.4 else None
-            fastest = max(self.world.plan.clock_rates[1], 1.1)
-            grip = Grip(lock, until=float("inf") if ttl is None else self.world.scheduler.now + TTL / fastest)
-            self._ask("acquire", ticket, grip, lock, ticket, ttl is None, 1, 1, ttl)
+            claim = Claim(ticket, lock, until=float("inf") if ttl is None else self.world.now + TTL / self._fastest)
+            self._ask("acquire", claim, lock, ticket, ttl is None, 1, 1, ttl)
         elif what < 0.6:
-            self._ask("acquire", ticket, Grip(GPUS), GPUS, ticket, True, SIZES[0])
+            self._ask("acquire", Claim(ticket, GPUS), GPUS, ticket, True, SIZES[0])
         elif what < 0.62:
-            self._ask("resize", ticket, Grip(""), GPUS, dice.choice(SIZES))
+            self._ask("resize", Claim(ticket), GPUS, dice.choice(SIZES))
         elif what < 0.8:
-            job = dice.choice([*self._floor.offered]) if self._floor.offered and dice.random() < 0.3 else ticket
-            self._floor.offered[job] = None
+            job = dice.choice([*self._referee.offered]) if self._referee.offered and dice.random() < 0.3 else ticket
+            self._referee.offered[job] = None
             delay = dice.choice([0.0, 0.0, 0.5])
-            self._ask("put", ticket, Grip(QUEUE, job=job), QUEUE, ticket, [job], True, 0, [job], delay)
+            self._ask("put", Claim(ticket, QUEUE, job=job), QUEUE, ticket, [job], True, 0, [job], delay)
         else:
             self._take(dice.random() < 0.5)
 
     def _serve(self) -> None:
         """Ask for any run that waits, as the workers do that Ray keeps."""
-        self._tickets += 1
-        ticket = f"{self.name}#{self._tickets}"
-        self._ask("join_run", ticket, Grip(RUNS), RUNS, ticket, "", self.world.scheduler.now)
+        ticket = self._new_ticket()
+        self._ask("join_run", Claim(ticket, RUNS), RUNS, ticket, "", self.world.now)
 
     def _go_on(self, ticket: str) -> None:
         """Do the next step of a run, put it down for a while, or end it."""
-        grip, now = self.held[ticket], self.world.scheduler.now
-        if any(wish.ticket == ticket for wish in self._wishes.values()):
+        claim, now = self.held[ticket], self.world.now
+        if any(request.purpose and request.purpose.claim.ticket == ticket for request in self._open.values()):
             return
-        if (done := self._floor.steps_of(grip.run)) >= STEPS:
-            self._ask("end_run", ticket, self.held.pop(ticket), ticket, True, b"result")
+        if (done := self._referee.steps_of(claim.run)) >= STEPS:
+            self._ask("end_run", self.held.pop(ticket), ticket, True, b"result")
         elif not self.stopped and self._dice.random() < 0.2:
-            self._ask("pause_run", ticket, self.held.pop(ticket), ticket, now + 0.5, False, now)
+            self._ask("pause_run", self.held.pop(ticket), ticket, now + 0.5, False, now)
         else:
-            self._ask("record_step", ticket, grip, ticket, f":{done + 1}", "step()", b"mark", True, ticket.encode())
+            self._ask("record_step", claim, ticket, f":{done + 1}", "step()", b"mark", True, ticket.encode())
 
-    def _take(self, wait: bool, ended: tuple[str, Any] = ("", None)) -> None:
+    def _take(self, wait: bool, ended: Claim | None = None) -> None:
         """Ask for a job. The same request may end another one."""
-        self._tickets += 1
-        ticket, limit = f"{self.name}#{self._tickets}", self._dice.choice([0, 0, 2])
-        finished = [ended[0]] if ended[0] else []
-        self._ask("take", ticket, Grip(QUEUE, job=""), QUEUE, ticket, wait, True, None, finished, limit, ended=ended[1])
+        ticket, limit = self._new_ticket(), self._dice.choice([0, 0, 2])
+        claim, finished = Claim(ticket, QUEUE, job=""), [ended.ticket] if ended else []
+        self._ask("take", claim, QUEUE, ticket, wait, True, None, finished, limit, ended=ended)
 
-    def _ask(self, method: str, ticket: str, grip: Grip, *args: Any, ended: Any = None) -> None:
-        self._last_number += 1
-        key = self._session, self._last_number
-        self._wishes[key] = Wish(method, ticket, grip, ended, args)
+    def _ask(self, method: str, claim: Claim, *args: Any, ended: Claim | None = None) -> None:
         if method in MAY_WAIT:
-            self._waits[ticket] = grip
-        data = encode_request(self._session, self._last_number, self._confirmed, [encode_call(method, args, {})])
-        self._start(key, Open(data, None))
+            self._waits[claim.ticket] = claim
+        self._submit([encode_call(method, args, {})], Command(method, args, claim, ended))
 
     def _die(self) -> None:
         """End, and let another process begin. What was sent may still arrive."""
-        story = self.world.story
-        story.fault(self.world.scheduler.now, "worker dies", "{} had {}", self.name, [*self.held])
-        name, self.held = self.name, {}
+        self.world.story.fault("worker dies", "{} had {}", self.name, [*self.held])
+        self._referee.died(self.name)
         self._open.clear()
-        self._forget_session()
         self._begin()
-        self._floor.died(name)
         self._open_session()
 
     def _be_cut_off(self, seconds: float) -> None:
         """Reach no node for a while."""
         world = self.world
-        world.story.fault(world.scheduler.now, "worker cut off", "{} has {}", self.name, [*self.held])
-        self._cut = world.network.cut(split([self.id], [*world.nodes]))
-
-        def mend() -> None:
-            world.network.mend(self._cut)
-            self._cut = 0
-
-        world.scheduler.after(seconds, mend)
+        world.story.fault("worker cut off", "{} has {}", self.name, [*self.held])
+        self._cut_off_until = world.now + seconds
+        world.scheduler.after(seconds, world.network.cut(split([self.id], [*world.nodes])))
 
     # --- answers ------------------------------------------------------------------------------------------------------
 
-    def _succeeded(self, key: RequestKey, item: Open, body: bytes) -> None:
-        super()._succeeded(key, item, body)
-        wish = self._wishes.pop(key, None)
-        if wish is not None:
-            [result] = decode_results(body)
-            if type(result) is Raised:
-                raise self.world.invariants.fail("no unexpected error", f"{wish.method}: {result.error()!r}")
-            self._on_result(wish, result)
-
-    def _lose_session(self) -> None:
+    def _on_expiry(self) -> None:
         """Begin anew as another process: nobody knows which of its commands took effect."""
         self._die()
 
-    def _on_result(self, wish: Wish, result: Any) -> None:
-        if wish.method == "put" and result:
-            self._floor.put.add(wish.grip.job)
-        elif wish.method == "finish" and result:
-            self._floor.finished(self, wish.grip.job)
-        elif wish.method == "record_step" and result:
-            self._floor.stepped(wish.grip.run, wish.args[1], wish.args[-1])
-        elif wish.method == "record_step":
-            self.held.pop(wish.ticket, None)
-        if wish.ended is not None and self.believes(wish.grip):  # else it may have been given up, and knows that
-            self._floor.finished(self, wish.ended)
-        if wish.method in MAY_WAIT and result is not None:
-            self._got(wish.ticket, result)
+    def _on_results(self, command: Command, results: list[Any]) -> None:
+        [result] = results
+        if type(result) is Raised:
+            raise self.world.fail("no unexpected error", f"{command.method}: {result.error()!r}")
+        if command.method == "put" and result:
+            self._referee.put.add(command.claim.job)
+        elif command.method == "finish" and result:
+            self._referee.finished(self, command.claim.job)
+        elif command.method == "record_step" and result:
+            self._referee.stepped(command.claim.run, command.args[1], command.args[-1])
+        elif command.method == "record_step":
+            self.held.pop(command.claim.ticket, None)
+        if command.ended is not None and self.believes(command.claim):  # else it may have been given up, and knows that
+            self._referee.finished(self, command.ended.job)
+        if command.method in MAY_WAIT and result is not None:
+            self._got(command.claim.ticket, result)
 
     def _got(self, ticket: str, answer: Any, *, later: bool = False) -> None:
         """Take what a ticket was given. It may be told twice, or after the ticket was given up."""
-        grip = self._waits.pop(ticket, None)
-        if grip is None or not answer:
+        claim = self._waits.pop(ticket, None)
+        if claim is None or not answer:
             return
-        if grip.place == QUEUE:
-            grip.job = answer[0]
-        elif grip.place == RUNS:
-            grip.run, grip.token, begun = answer
-            self.world.story.faults["runs taken over"] += begun > 1
+        if claim.name == QUEUE:
+            claim.job = answer[0]
+        elif claim.name == RUNS:
+            claim.run, claim.token, begun = answer
+            self.world.story.counts["runs taken over"] += begun > 1
         else:
-            grip.token = answer
-        if not self.believes(grip):
-            self._ask("leave", ticket, grip, ticket)
+            claim.token = answer
+        if not self.believes(claim):
+            self._ask("leave", claim, ticket)
             return
-        self.held[ticket] = grip
+        self.held[ticket] = claim
         if later:
-            self.world.story.faults["locks taken over"] += grip.place in LOCKS
-        self._floor.got(self, grip)
+            self.world.story.counts["locks taken over"] += claim.name in LOCKS
+        self._referee.got(self, claim)
 
     # --- news ---------------------------------------------------------------------------------------------------------
 
@@ -391,18 +367,18 @@ class Worker(Client):
             if mine:
                 self._watch()  # for the process that has taken its place
             return
-        home, after = self._position if mine else self._all
+        home, after = self._mailbox if mine else self._all
         poll = Poll(home, after, f"@{name}", True, False) if mine else Poll(home, after, "", False, False)
-        answered: list[bool] = []
-        asked = self.world.scheduler.now
+        asked, answered = self.world.now, False
 
         def again(delay: float) -> None:
+            nonlocal answered
             if not answered:
-                answered.append(True)
+                answered = True
                 self.world.scheduler.after(delay, lambda: self._poll(name, mine=mine))
 
         def on_answer(data: bytes) -> None:
-            if answered or name != self.name or self.world.scheduler.now < self._awake_at:
+            if answered or name != self.name or self.world.now < self._awake_at:
                 return
             if data[0] == Status.OK:
                 news = decode_news(data[1:])
@@ -414,36 +390,30 @@ class Worker(Client):
             else:
                 again(self.world.plan.election_timeout / 10)
 
-        node = self._leader()
-        call = ClientCall(
-            encode(poll), Ask.POLL, lambda data, at: self.world.network.send((node, self.id), at, on_answer, data)
-        )
-        self.world.network.send((self.id, node), self.world.scheduler.now, self.world.nodes[node].deliver, call)
+        leaders = self.world.leaders
+        node = self._dice.choice(leaders).id if leaders else self._any_node()
+        self.world.ask(self.id, node, Ask.POLL, encode(poll), on_answer)
         patience = SILENCE / 8 if mine else 3 * self.world.plan.election_timeout
         self.world.scheduler.after(patience, lambda: again(0.0))
 
-    def believes(self, grip: Grip) -> bool:
+    def believes(self, claim: Claim) -> bool:
         """Return whether it still takes this for its own."""
-        return self.world.scheduler.now < min(grip.until, self.trusted)
+        return self.world.now < min(claim.until, self.trusted)
 
     def _be_trusted(self, asked: float, news: News) -> None:
         assert news.trust is not None
-        if self.world.scheduler.now >= self.trusted:  # a real process asks what it still has; this one begins anew
+        if self.world.now >= self.trusted:  # a real process asks what it still has; this one begins anew
             self._die()
         else:
-            self.trusted = asked + news.trust / max(self.world.plan.clock_rates[1], 1.1)
-
-    def _leader(self) -> NodeId:
-        leaders = [node.raft for node in self.world.nodes.values() if node.raft is not None and node.leads]
-        return self._dice.choice(leaders).id if leaders else self._any_node()
+            self.trusted = asked + news.trust / self._fastest
 
     def _on_news(self, poll: Poll, news: News, *, mine: bool) -> None:
         if not mine:
-            self._floor.saw(self.name, poll, news)
+            self._referee.saw(self.name, poll, news)
             self._all = news.home, news.position
             return
         missed = news.state is not None and poll.after != FROM_NOW
-        self._position = news.home, news.position
+        self._mailbox = news.home, news.position
         for _, _, data in news.events:
             assert data is not None
             ticket, answer = decode_value(data)

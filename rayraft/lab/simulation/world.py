@@ -1,0 +1,111 @@
+"""One simulated group: its nodes and their network, its faults and operators, and the invariants that observe it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from rayraft.lab.simulation.faults import Faults
+from rayraft.lab.simulation.invariants import Invariants, InvariantViolated, is_outcast
+from rayraft.lab.simulation.model import Model
+from rayraft.lab.simulation.network import Network, Scheduler
+from rayraft.lab.simulation.node import Ask, ClientCall, Node, WatchedMachine
+from rayraft.lab.simulation.operators import Operators
+from rayraft.lab.simulation.plan import Plan, stream
+from rayraft.lab.simulation.record import Story
+from rayraft.raft.raft import Raft
+from rayraft.raft.types import Configuration, NodeId
+
+
+class World:
+    """Starts the nodes of ``plan``, which are compared with ``model``. Other groups may share the ``scheduler``."""
+
+    def __init__(
+        self, plan: Plan, scheduler: Scheduler, model: Model, new_machine: Callable[[Node], WatchedMachine]
+    ) -> None:
+        self.plan, self.scheduler, self.new_machine = plan, scheduler, new_machine
+        self.story = Story(scheduler)
+        self.network = Network(scheduler, stream(plan.seed, "network"), plan)
+        self.nodes: dict[NodeId, Node] = {}
+        self.healed = False  # there are no more faults and orders
+        peers = tuple(range(1, plan.nodes + 1))
+        founders = Configuration(peers, witnesses=peers[plan.nodes - plan.witnesses :])
+        self.invariants = Invariants(self, founders, model)
+        for peer in peers:
+            self.add_node(founders, witness=peer in founders.witnesses)
+        if plan.faults:
+            Faults(self).schedule()
+        if plan.operations:
+            Operators(self).schedule()
+
+    @property
+    def now(self) -> float:
+        return self.scheduler.now
+
+    @property
+    def usable(self) -> list[Node]:
+        return [node for node in self.nodes.values() if node.usable]
+
+    @property
+    def leaders(self) -> list[Raft]:
+        """The cores of all nodes that believe to lead."""
+        return [raft for node in self.nodes.values() if (raft := node.raft) is not None and raft.is_leader]
+
+    @property
+    def members(self) -> list[Node]:
+        """The nodes of the newest committed configuration that still have their disks."""
+        return [self.nodes[node] for node in self.invariants.configuration.members() if not self.nodes[node].spoilt]
+
+    def add_node(self, founders: Configuration, *, witness: bool) -> NodeId:
+        """Start a node with an empty disk and a new id. ``founders`` is empty for one that is not a member yet."""
+        node = Node(self, len(self.nodes) + 1, founders, witness=witness)
+        self.nodes[node.id] = node
+        self.invariants.watch(node)
+        node.start()
+        return node.id
+
+    def fail(self, name: str, message: str) -> InvariantViolated:
+        return InvariantViolated(name, message, self)
+
+    def send(self, client: NodeId, node: NodeId, call: ClientCall) -> None:
+        self.network.send((client, node), self.scheduler.now, self.nodes[node].deliver, call)
+
+    def ask(self, client: NodeId, node: NodeId, kind: Ask, data: bytes, on_answer: Callable[[bytes], None]) -> None:
+        """Send a call whose answer comes back over the network."""
+        call = ClientCall(data, kind, lambda answer, at: self.network.send((node, client), at, on_answer, answer))
+        self.send(client, node, call)
+
+    # --- the end of a run ---------------------------------------------------------------------------------------------
+
+    def heal(self) -> None:
+        """End all faults and orders, repair what is broken, and start the nodes that are down."""
+        self.healed = True
+        self.network.heal()
+        self.invariants.log_time.advance()
+        for node in self.nodes.values():
+            node.heal()
+        self.story.headline("everything heals")
+
+    def settled(self) -> bool:
+        """Return whether all members agree on everything, no call is due later, and removed nodes have stopped."""
+        members = self.members
+        return (
+            {node.raft.log.applied if node.raft else 0 for node in members} == {self.invariants.committed}
+            and not any(node.replica is not None and node.replica.halted is not None for node in members)
+            and sum(node.leads for node in members) == 1
+            and not self.invariants.configuration.is_joint
+            and not self.invariants.model.waiting
+            and not any(self._lingers(node) for node in self.usable)
+        )
+
+    def _lingers(self, node: Node) -> bool:
+        """Return whether a removed node still runs, although a voter that it knows could tell it of its removal."""
+        if node.raft is None or not is_outcast(node.id, self.invariants.configuration):
+            return False
+        return any(member.id in node.raft.configuration.all_voters() for member in self.members)
+
+    def compare_states(self) -> None:
+        machines = [node.machine for node in self.members if node.machine is not None and not node.witness]
+        if len({machine.digest() for machine in machines}) != 1:
+            raise self.fail("state machine safety", "equal applied indexes, different states")
+        if any(machine.state() != self.invariants.model.state for machine in machines):
+            raise self.fail("reference replay", "the final state is not that of the model")
