@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from rayraft.lab.simulation import simulate
-from tests.simulation.museum import LIMIT, Catch, hunt, hunt_all, limit_of, listed_with_story, page, recorded, spaced
+from tests.simulation.museum import LIMIT, Catch, hunt_all, limit_of, listed_with_story, page, recorded, spaced
 from tests.simulation.mutations import MUTATIONS
 from tests.simulation.stories import STORIES, TOLD
 from tests.simulation.support import first_failure
@@ -20,11 +20,12 @@ CAUGHT = (AssertionError, LookupError, pytest.fail.Exception)
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", [bug for bug in recorded() if bug not in STORIES])
-def test_a_planted_bug_is_caught_by_the_recorded_seed(bug: str) -> None:
+def test_a_planted_bug_is_caught_by_the_recorded_seed(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A change of the code can change the run of a seed. So the first few seeds are tried, too, before this fails."""
     seed = (recorded()[bug].seeds or 1) - 1
-    caught = hunt(bug, range(seed, seed + 1)).seeds or hunt(bug, range(AGAIN)).seeds
-    assert caught, f"neither seed {seed} nor {AGAIN} others find it: see `tests.simulation.museum`"
+    MUTATIONS[bug](monkeypatch)
+    error = first_failure(simulate, (seed, *range(AGAIN))).violation.__cause__
+    assert not isinstance(error, AttributeError | NameError | TypeError), "the patch does not fit the code any more"
 
 
 @pytest.mark.parametrize("bug", [*STORIES, *TOLD])
