@@ -17,7 +17,7 @@ from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import number_of
 from rayraft.ray.operate.actors import failures, gather, listed
 from rayraft.ray.operate.start_options import check_arguments
-from rayraft.ray.operate.upgrades import with_state
+from rayraft.ray.operate.upgrades import full_members
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.process.backup_source import CHUNK_BYTES
 from rayraft.ray.settings import Settings
@@ -102,7 +102,7 @@ def _plant(cluster: Cluster, path: Path, configuration: Configuration) -> None:
     with open_backup(path) as (header, file):
         meta, offset = SnapshotMeta(header.index, header.term, configuration), 0
         while data := file.read(CHUNK_BYTES):
-            calls = {node: cluster.actor(node).plant.remote(meta, offset, data) for node in with_state(configuration)}
+            calls = {node: cluster.actor(node).plant.remote(meta, offset, data) for node in full_members(configuration)}
             offset += len(data)
             for node, held in _answers(cluster, calls).items():
                 if held != offset:

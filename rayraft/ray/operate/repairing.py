@@ -17,7 +17,7 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.operate.actors import failures, gather, listed, result_of
 from rayraft.ray.operate.deadlines import FOREVER, expired, own_deadline, poll, seconds_left, sets_deadline
 from rayraft.ray.operate.group import GroupActors, Reports, newest_leader, newest_log, running, serving_leader
-from rayraft.ray.operate.upgrades import refusal, with_new_attributes, with_state
+from rayraft.ray.operate.upgrades import full_members, refusal, with_new_attributes
 from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
 from rayraft.replica.status import Stuck
 
@@ -139,7 +139,7 @@ def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[S
         up, newest, stuck = running(reports), newest_log(reports), stuck_command(reports)
         if newest is None or stuck is None:
             raise _nothing_stuck(cluster)
-        members = with_state(newest.configuration)
+        members = full_members(newest.configuration)
         absent = {node: reports.get(node, "it has no actor") for node in members if node not in up}
         waiting = [node for node in members if node in up and up[node].stuck is None]
         if not waiting and (not absent or without_absent):

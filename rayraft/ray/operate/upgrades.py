@@ -115,7 +115,7 @@ def _check_moved(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -
 def _rehearse(cluster: GroupActors, name: str, packed: bytes, without_absent: bool) -> int:
     """Have every member load the class and migrate a copy of its state. Returns the leader's version of the class."""
     report, status = cluster.leader_report(seconds_left())
-    leader, members = report.node_id, with_state(status.configuration)
+    leader, members = report.node_id, full_members(status.configuration)
     calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members if node in cluster.nodes}
     answers = gather(calls)
     wrong = {node: NoQuorum("it has no actor") for node in members if node not in answers} | failures(answers)
@@ -132,8 +132,8 @@ def _rehearse(cluster: GroupActors, name: str, packed: bytes, without_absent: bo
     return int(answers[leader])
 
 
-def with_state(configuration: Configuration) -> list[NodeId]:
-    """Return the members that apply commands."""
+def full_members(configuration: Configuration) -> list[NodeId]:
+    """Return the members that keep the object: all but the witnesses."""
     return [node for node in configuration.members() if node not in configuration.witnesses]
 
 
