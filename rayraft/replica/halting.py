@@ -66,7 +66,7 @@ class Halt:
         replica = self._replica
         if self._raft.is_leader:
             self._make_way()
-        if replica.applying.try_resume():
+        if self.reason is HaltReason.STUCK and replica.applying.try_resume():  # not if found wrong since
             self.reason, self.resumed = HaltReason.BEHIND, True
         if self.reason is not HaltReason.BEHIND:
             if self.source is None:

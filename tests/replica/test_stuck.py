@@ -24,7 +24,7 @@ from rayraft.replica import Replica
 from rayraft.replica.administration import RepairEntry, TryAgain, encode_order
 from rayraft.replica.applying import MAX_DEATHS
 from rayraft.storage.deaths import DeathNotes, Deaths
-from tests.replica.support import Caller, Group, ask, result_of, status_of
+from tests.replica.support import Caller, Group, ask, is_transfer, result_of, status_of
 
 POISON = "poison"
 
@@ -264,6 +264,31 @@ def test_an_older_snapshot_that_nobody_can_confirm_does_not_keep_the_stuck_nodes
     group.until(lambda: all(group[node].stuck is not None for node in (1, 3)))
     group.until(group.all_equal)
     assert not any(replica.stuck for replica in group.replicas.values())
+
+
+def test_a_stuck_node_whose_state_turns_out_to_be_wrong_does_not_go_on_with_it() -> None:
+    class WrongOnNode3(FragileGroup):
+        def make_machine(self, node: NodeId) -> ReplicatedMachine:
+            machine = super().make_machine(node)
+            machine.machine._object.put("is node 3", node == 3)  # type: ignore[attr-defined]
+            return machine
+
+    group = WrongOnNode3(1, 2, snapshot_entries=1_000, digest_entries=1_000)
+    caller = Caller(group, group.elect())
+    group.until(lambda: group.elect().raft.id == 2 or _transfer(group, 2))
+    group.lose = lambda message: isinstance(message, StateDigest) or is_transfer(message)
+    group[2].raft.propose_digest()
+    caller.submit(group[2], "put", POISON, 2)
+    group.until(lambda: group[3].stuck)
+    group.lose = is_transfer
+    group.until(lambda: group[3].status().divergence)  # the verdict stands behind the fatal entry
+
+    group[3].machine.machine.healthy = True  # type: ignore[attr-defined]
+    group[3].order(encode_order(TryAgain(group[3].stuck.index)), lambda answer: None)  # type: ignore[union-attr]
+    group.step()
+    assert group[3].halted
+    group.lose = lambda message: False
+    group.until(lambda: group.all_equal() and not group[3].halted)
 
 
 def test_the_time_in_the_log_goes_on_from_the_entry_at_which_all_were_stuck() -> None:
