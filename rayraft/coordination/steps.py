@@ -246,6 +246,8 @@ class StepFunction(Generic[Arguments, Value]):
         task = workshop.begin(work())
         if run is not None:
             run.open[found.arrival] = task.cancel
+            if run.is_lost:  # just now, when there was nothing to cancel yet
+                task.cancel()
         task.add_done_callback(end)
         return found
 

@@ -282,6 +282,30 @@ def test_steps_beside_a_cancelled_run_are_cancelled(processes: Processes, monkey
     until(lambda: log.count("cancelled") == 2)
 
 
+def test_a_step_that_begins_while_its_run_is_cancelled_is_cancelled(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, coord = processes.new()
+    begin = workshop.begin
+
+    def begin_and_cancel(work: Any) -> Any:
+        (run,) = workshop.runs
+        task = begin(work)
+        until(lambda: log == ["begun"])
+        Flow(coord, "main").cancel()
+        until(lambda: run.is_lost)
+        return task
+
+    async def launch(*_: Any) -> None:
+        log.do("begun")
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(workshop, "launch", launch)
+    monkeypatch.setattr(workshop, "begin", begin_and_cancel)
+    with pytest.raises(CancelledError):
+        Thread(Flow(coord, "main", lambda: do.remote(1).result()).result).result()
+
+
 async def branch(name: str, pause: float) -> str:
     found = ""
     for number in range(3):
