@@ -135,7 +135,7 @@ class Store:
 class Pipe(NamedTuple):
     leader: Any
 
-    def __call__(self, payload: bytes) -> None:
+    def put(self, payload: bytes) -> None:
         ray.get(self.leader.submit.remote(*split(payload)))
 
     def flow(self, size: int, in_flight: int, seconds: float) -> float:

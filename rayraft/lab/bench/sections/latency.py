@@ -40,7 +40,7 @@ def sequential(plan: Plan, stage: Stage) -> Results:
         floor.pipe(directory, plan.nodes, threads=1, fsync=plan.settings.fsync) as pipe,
     ):
         put, get = partial(target.handle.put, "sequential", value), partial(target.handle.get, "sequential")
-        floors = [partial(each, value) for each in (relay, call, write, pipe)]
+        floors = [partial(each, value) for each in (relay, call, write, pipe.put)]
         with stage.phase("One command at a time, in turns with the floors", plan.sequential) as phase:
             return one_by_one(plan.put_bytes, interleave([put, get, *floors], plan.sequential, BLOCKS, phase))
 

@@ -125,7 +125,7 @@ def _beside_pipe(
         floor.pipe(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
     ):
         with stage.phase("The pipe"):
-            pipe(bytes(payload))  # until it runs
+            pipe.put(bytes(payload))  # until it runs
             before = pipe.flow(payload, calls, plan.seconds / 4)
         result = target.run(title, load)
         with stage.phase("The pipe"):
