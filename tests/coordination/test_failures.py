@@ -10,8 +10,8 @@ import pytest
 import rayraft
 from rayraft.coordination.tasks import Tasks
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.machine.coordination.jobs import Jobs
 from rayraft.machine.coordination.ledgers import PATIENCE as ENOUGH
+from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.retries import AT_ONCE, FIRST_REST, LONGEST_REST, MANY
 from tests.coordination.support import PATIENCE, Processes, Solo, Thread, until
 

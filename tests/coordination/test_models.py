@@ -18,9 +18,9 @@ from rayraft.client.waiting import Both
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.coordination.jobs import Jobs
 from rayraft.machine.coordination.ledgers import Ledger
-from rayraft.machine.coordination.lines import Line
+from rayraft.machine.coordination.locks import Line
+from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import MOMENT
 from rayraft.machine.objects import LATER, ObjectMachine

@@ -13,8 +13,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination import ledgers, retries
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.coordination.jobs import Jobs
 from rayraft.machine.coordination.ledgers import Ledger
+from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import MOMENT

@@ -13,8 +13,8 @@ from rayraft.lab.simulation.plan import Fault
 from rayraft.lab.simulation.workers import Worker
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.flows import Flows
-from rayraft.machine.coordination.jobs import Jobs
-from rayraft.machine.coordination.lines import Line
+from rayraft.machine.coordination.locks import Line
+from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.feed import Feed
 from rayraft.machine.marks import command
 from rayraft.machine.services import Services

@@ -1,6 +1,5 @@
 """Barriers, where processes wait for one another, and latches, where they wait for a count to reach 0."""
 
-# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any

@@ -7,10 +7,10 @@ from typing import Any, TypeVar
 
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
 from rayraft.machine.coordination.flows import Flows
-from rayraft.machine.coordination.jobs import Jobs
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
-from rayraft.machine.coordination.lines import Line, Wish
+from rayraft.machine.coordination.locks import Line, Wish
 from rayraft.machine.coordination.places import NamedPlace, process_of
+from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.registry import KINDS, Places
 from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.coordination.runs import RUNS

@@ -1,6 +1,5 @@
 """Runs of functions that go on after a crash: who works on which, and when it rests or is tried again."""
 
-# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
 from collections.abc import Sequence

@@ -1,6 +1,5 @@
 """Ledgers of batch jobs: which parts are done, and who works on the others."""
 
-# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
 from collections import OrderedDict

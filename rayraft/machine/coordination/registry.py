@@ -6,10 +6,10 @@ from typing import Any
 
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
 from rayraft.machine.coordination.flows import Flows
-from rayraft.machine.coordination.jobs import Jobs
 from rayraft.machine.coordination.ledgers import Ledger
-from rayraft.machine.coordination.lines import Line
+from rayraft.machine.coordination.locks import Line
 from rayraft.machine.coordination.places import NamedPlace
+from rayraft.machine.coordination.queues import Jobs
 
 KINDS: dict[str, type[NamedPlace]] = {
     "lock": Line,

@@ -1,6 +1,5 @@
 """Work that fails: how long it rests, when it is set aside, and what there is to know of it."""
 
-# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence

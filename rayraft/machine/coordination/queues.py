@@ -1,6 +1,5 @@
 """Queues and their order: each job goes to one worker, and comes back if that one does not finish it."""
 
-# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence

@@ -1,6 +1,5 @@
 """Locks, semaphores and elections: so much of something, and a line of those who want a part."""
 
-# ruff: noqa: RUF012 (a Struct makes each object its own empty containers)
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
