@@ -57,7 +57,7 @@ class Call(NamedTuple):
 class Raised:
     """A result that is an exception. It is pickled on its own, so that a strange one cannot spoil the other results.
 
-    ``where`` it was raised is not pickled with it: see `encode_places`.
+    ``where`` it was raised is not pickled with it: see `encode_tracebacks`.
     """
 
     __slots__ = ("pickled", "where")
@@ -211,12 +211,12 @@ def encode_results(results: list[Any]) -> bytes:
         return pickle.dumps(results, PROTOCOL)
 
 
-def encode_places(places: Mapping[int, str]) -> bytes:
+def encode_tracebacks(tracebacks: Mapping[int, str]) -> bytes:
     """Encode where the results of these numbers were raised (`where_raised`), to be sent behind encoded results.
 
     This is never stored, because the code may be in different places on different nodes.
     """
-    return pickle.dumps(dict(places), PROTOCOL) if places else b""
+    return pickle.dumps(dict(tracebacks), PROTOCOL) if tracebacks else b""
 
 
 def decode_results(data: bytes) -> list[Any]:

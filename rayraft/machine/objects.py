@@ -22,8 +22,8 @@ from rayraft.machine.calls import (
     decode_calls,
     decode_item,
     encode_call,
-    encode_places,
     encode_results,
+    encode_tracebacks,
     freeze,
     open_call,
     where_raised,
@@ -59,12 +59,12 @@ log = logging.getLogger("rayraft")
 UPGRADE = "__rayraft_upgrade__"  # replaces the class
 LATER = "__rayraft_later__"  # makes a call that is due
 REFUSED = "__rayraft_refused__"  # stands for a call whose arguments the leader could not open
-MAX_PLACES = 16  # errors of one packet that say where they were raised
+MAX_TRACEBACKS = 16  # errors of one packet that say where they were raised
 _NOT_UPGRADED = Upgraded(0, b"")
 
 
 class ObjectMachine:
-    """A `StateMachine` that holds one object of a user's class and calls its marked methods.
+    """The state machine: it holds one object of a user's class and calls its marked methods.
 
     1. The class is part of the state: a command in the log replaces it, and snapshots say which one they belong to.
     2. What a command does depends on the log and the state alone. An upgrade that fails, fails on every replica and
@@ -82,7 +82,7 @@ class ObjectMachine:
     ) -> None:
         self._founding = LoadedClass(cls, OwnNames() if names is None else names)
         self._class_states: dict[type, ClassState] = {}
-        self.places: dict[int, str] = {}
+        self.tracebacks: dict[int, str] = {}  # of the last packet's calls, by number; not stored, for they may differ
         self._commands: dict[str, Callable[..., Any]] = {}
         self._queries: dict[str, Callable[..., Any]] = {}
         self.guard: QueryGuard | None = None
@@ -158,6 +158,7 @@ class ObjectMachine:
             raise
 
     def apply(self, packet: bytes) -> bytes:
+        """Run a packet of commands and return the encoded results, errors too. Raise msgspec.DecodeError."""
         if self.guard is not None:
             self.guard.forget()
         MOMENT.services = services = self.services
@@ -170,7 +171,7 @@ class ObjectMachine:
 
     def query(self, packet: bytes) -> bytes:
         results = self._answer(packet) if self.guard is None else self.guard.answer(self._answer, packet)
-        return encode_results(results) + encode_places(self.places)
+        return encode_results(results) + encode_tracebacks(self.tracebacks)
 
     def _answer(self, packet: bytes) -> list[Any]:
         return self._run(self._queries, self.calls_in(packet))
@@ -224,7 +225,7 @@ class ObjectMachine:
 
     def _run(self, methods: dict[str, Callable[..., Any]], calls: list[Any]) -> list[Any]:
         results: list[Any] = []
-        places = self.places = {}
+        tracebacks = self.tracebacks = {}
         for call in calls:  # the innermost loop of every node: do nothing here that can be done once per packet
             try:
                 if type(call) is list and call and call[0] in methods:
@@ -238,8 +239,8 @@ class ObjectMachine:
             except ClassNotLoadable:
                 raise
             except BaseException as error:  # a user's method may raise anything: it is for the caller
-                if len(places) < MAX_PLACES and (where := where_raised(error)):
-                    places[len(results)] = where
+                if len(tracebacks) < MAX_TRACEBACKS and (where := where_raised(error)):
+                    tracebacks[len(results)] = where
                 results.append(Raised.of(error))
         return results
 
@@ -331,6 +332,7 @@ class ObjectMachine:
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def save(self, stream: BinaryIO) -> None:
+        """Write the whole state. This may run in a forked copy of the process."""
         if self.version:
             cloudpickle.dump(self._upgraded, stream)
         try:

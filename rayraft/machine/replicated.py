@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Callable
 from itertools import count, repeat
 from typing import BinaryIO
 
 import msgspec
 
-from rayraft.machine.calls import encode_call, encode_places
+from rayraft.machine.calls import encode_call, encode_tracebacks
 from rayraft.machine.depth import make_room
 from rayraft.machine.guard import QueryGuard
 from rayraft.machine.moment import MOMENT
-from rayraft.machine.objects import UPGRADE
-from rayraft.machine.protocol import StateMachine
+from rayraft.machine.objects import UPGRADE, ObjectMachine
 from rayraft.machine.requests import (
     LAST,
     NEW_SESSION,
@@ -30,7 +28,6 @@ from rayraft.machine.requests import (
     session_id,
     with_packet,
 )
-from rayraft.machine.services import Services
 from rayraft.machine.sessions import SessionTable
 from rayraft.machine.shards import Elsewhere, for_every
 from rayraft.raft.types import Entry, EntryKind
@@ -43,10 +40,10 @@ _LENGTH = struct.Struct("<Q")
 class ReplicatedMachine:
     """Applies log entries in order."""
 
-    __slots__ = ("machine", "sessions", "upgrading")
+    __slots__ = ("machine", "services", "sessions", "upgrading")
 
-    def __init__(self, machine: StateMachine, sessions: SessionTable | None = None) -> None:
-        self.machine = machine
+    def __init__(self, machine: ObjectMachine, sessions: SessionTable | None = None) -> None:
+        self.machine, self.services = machine, machine.services
         self.sessions = SessionTable() if sessions is None else sessions
         self.upgrading = False  # the newest request for the log replaces the class
 
@@ -79,16 +76,16 @@ class ReplicatedMachine:
         answer = self.sessions.answer(header)
         if answer is not None:
             return header[:2], answer
-        places: dict[int, str] = {}
+        tracebacks: dict[int, str] = {}
         try:
             answer = _OK + self.machine.apply(request_packet(request))
-            places = self.machine.places
+            tracebacks = self.machine.tracebacks
         except Elsewhere:
             return header[:2], self.sessions.end_with(header.session)
         except msgspec.DecodeError as error:  # it is in the log: raising would end every node, at every restart
             answer = reply(Status.FAILED, f"a malformed request: {error}".encode())
         self.sessions.record(header, answer)
-        return header[:2], answer + encode_places(places) if places else answer
+        return header[:2], answer + encode_tracebacks(tracebacks) if tracebacks else answer
 
     def only_opened(self, request: bytes) -> bytes:
         """Return a request for the log. What this node cannot open is refused there, so that all nodes do the same.
@@ -96,13 +93,7 @@ class ReplicatedMachine:
         Only a request with `PICKLED` in it needs this.
         """
         self.upgrading = self.upgrading or UPGRADE.encode() in request
-        check: Callable[[bytes], bytes] = getattr(self.machine, "only_opened", bytes)
-        return with_packet(request, check(request_packet(request)))
-
-    def call_due(self, number: int) -> bytes:
-        """Return the call for the log that makes a call which `rayraft.after` has ordered."""
-        call: bytes = self.machine.call_due(number)  # type: ignore[attr-defined]
-        return call
+        return with_packet(request, self.machine.only_opened(request_packet(request)))
 
     def save(self, stream: BinaryIO) -> None:
         sessions = self.sessions.dump()
@@ -116,25 +107,16 @@ class ReplicatedMachine:
         MOMENT.time = self.sessions.time
         self.machine.restore(stream)
 
-    @property
-    def services(self) -> Services | None:
-        """What commands can use beside the object; None for a machine that has nothing of this kind."""
-        found: Services | None = getattr(self.machine, "services", None)
-        return found
-
     def scan(self, prefix: str) -> bytes:
         """Return the encoded result of the object's query ``scan``, or nothing if it has none."""
-        methods: dict[str, bool] = getattr(self.machine, "methods", {})
-        if methods.get("scan", True):
+        if self.machine.methods.get("scan", True):
             return b""
-        last = self.services.shard.last if self.services is not None else 0
-        return self.machine.query(pack([for_every(encode_call("scan", (prefix,), {}), last)]))
+        return self.machine.query(pack([for_every(encode_call("scan", (prefix,), {}), self.services.shard.last)]))
 
     @property
     def guard(self) -> QueryGuard | None:
         """What keeps queries from changing the object; None where they are known not to."""
-        found: QueryGuard | None = getattr(self.machine, "guard", None)
-        return found
+        return self.machine.guard
 
     def digest(self) -> bytes:
         """Return a hash of the state and of the sessions, because both are replicated."""

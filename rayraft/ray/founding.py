@@ -28,7 +28,7 @@ from rayraft.machine.code.classes import (
     pack_bytes,
     sources_attached,
     unpack_class,
-    with_kept,
+    with_attached,
 )
 from rayraft.machine.code.fingerprint import code_digest, is_same_text
 from rayraft.machine.code.modules import MAIN, first_keyvalue, unpack_sources
@@ -156,7 +156,7 @@ def founding_machine(directory: str) -> bytes | None:
             raise StorageError(f"{path} cannot be read: {error}") from error
         machine = found.pickle
         if sources_attached(machine) is None:  # an old version has stored the class without the text of its modules
-            return with_kept(machine, first_keyvalue()) if found.python == PYTHON else None
+            return with_attached(machine, first_keyvalue()) if found.python == PYTHON else None
         return machine
     return None
 
@@ -175,7 +175,7 @@ def stand_in(kept: bytes, given: bytes) -> tuple[bytes, str]:
     reason = (
         "" if is_same_text(cls.__name__, sources.pop(MAIN, None), script) else needs_python(cls.__name__, old.python)
     )
-    return with_kept(given, sources | ({MAIN: script} if script is not None else {})), reason
+    return with_attached(given, sources | ({MAIN: script} if script is not None else {})), reason
 
 
 def machine_of_old(machine: bytes, identity: Identity) -> tuple[bytes, bool]:
@@ -187,7 +187,7 @@ def machine_of_old(machine: bytes, identity: Identity) -> tuple[bytes, bool]:
     machine = with_sources(machine)
     kept = sources_attached(machine)
     assert kept is not None
-    machine = with_kept(machine, unpack_sources(kept.sources) | first_keyvalue())
+    machine = with_attached(machine, unpack_sources(kept.sources) | first_keyvalue())
     founding = identity.founding
     if founding is None or founding.python != PYTHON or not founding.code:
         return machine, False

@@ -24,7 +24,7 @@ class DueCalls:
 
     def __init__(self, replica: Replica) -> None:
         self._replica, self._liveness = replica, replica.living
-        self.timers = None if replica.machine.services is None else replica.machine.services.timers
+        self.timers = replica.machine.services.timers
         self._entry = 0  # the last one of this kind
         self._nothing_at = (0, 0)  # `Timers.orders` and `Liveness.news` when nothing was due
         self.next_due = FOREVER  # when to call `propose` again
@@ -32,15 +32,15 @@ class DueCalls:
     @property
     def awaited(self) -> list[str]:
         """The processes at whose end a call is to be made, as far as these are not known to be over."""
-        return [] if self.timers is None else [one for one in self.timers.ends if one not in self._liveness.over]
+        return [one for one in self.timers.ends if one not in self._liveness.over]
 
     def awaits(self, process: str) -> bool:
         """Return whether a call is to be made at the end of this process."""
-        return self.timers is not None and process in self.timers.ends
+        return process in self.timers.ends
 
-    def propose(self, timers: Timers) -> None:
+    def propose(self) -> None:
         """Log what is due now, or note when something will be."""
-        replica, raft, now = self._replica, self._replica.raft, self._replica.now
+        replica, raft, now, timers = self._replica, self._replica.raft, self._replica.now, self.timers
         if not replica.may_propose or raft.log.applied < self._entry <= raft.log.last:
             return
         if timers.ends:
@@ -56,7 +56,7 @@ class DueCalls:
                 return
         elif not numbers:
             return
-        calls = list(map(replica.machine.call_due, numbers))
+        calls = list(map(replica.machine.machine.call_due, numbers))
         batch = CommandBatch(time, [encode_due(calls)] if calls else [], replica.log_time.founded, opened=True)
         self._entry = raft.propose([encode_batch(batch)])
 

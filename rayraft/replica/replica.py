@@ -270,8 +270,8 @@ class Replica:
         raft, due_calls = self.raft, self._due_calls
         raft.tick(self.now)
         due_calls.next_due = FOREVER  # a leader has a turn at each heartbeat anyway
-        if raft.leading is not None and due_calls.timers is not None and due_calls.timers.waiting:
-            due_calls.propose(due_calls.timers)
+        if raft.leading is not None and due_calls.timers.waiting:
+            due_calls.propose()
         self._serve()
         self._housekeeping()
 

@@ -6,13 +6,12 @@ import io
 import pickle
 import pickletools
 from collections.abc import Callable, Collection
-from typing import Any, BinaryIO
+from typing import Any, cast
 
 from rayraft.errors import CommandFailed
 from rayraft.machine.calls import Raised, decode_item, decode_results, encode_call, encode_results
 from rayraft.machine.determinism import describe
 from rayraft.machine.objects import LATER, UPGRADE, ObjectMachine
-from rayraft.machine.protocol import StateMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import RequestKey, decode_batch, pack, request_commands, request_packet, unpack
 from rayraft.raft.types import Entry
@@ -21,29 +20,28 @@ Place = tuple[int, int]  # (request, call) in an entry, counted from 0
 
 
 class CallByCall:
-    """A `StateMachine` that passes calls on to another one, one at a time: the state and the results are the same.
+    """Stands for a machine while it applies one entry, and passes the calls on one at a time, with the same results.
 
     ``begin`` gets the place of each call before the call is made. The calls at ``skipped`` are not made: their callers
     get a CommandFailed that says so.
     """
 
     def __init__(
-        self, machine: StateMachine, entry: Entry, skipped: Collection[Place], begin: Callable[[int, int], None]
+        self, machine: ObjectMachine, entry: Entry, skipped: Collection[Place], begin: Callable[[int, int], None]
     ) -> None:
         self._machine = machine
         self._packets = [request_packet(request) for request in decode_batch(entry.data).requests]
         self._next = 0  # the next request is this one or a later one: some are answered without the object
         self._skipped = skipped
         self._begin = begin
-        self.places: dict[int, str] = {}
+        self.tracebacks: dict[int, str] = {}
 
     def apply(self, packet: bytes) -> bytes:
         request = self._packets.index(packet, self._next)
         self._next = request + 1
-        if isinstance(self._machine, ObjectMachine):
-            self._machine.calls_in(packet)  # raises if `apply` would
+        self._machine.calls_in(packet)  # raises if `apply` would
         results: list[Any] = []
-        self.places = {}
+        self.tracebacks = {}
         for number, call in enumerate(unpack(packet)):
             if (request, number) in self._skipped:
                 results.append(Raised.of(_skipped(call)))
@@ -51,21 +49,9 @@ class CallByCall:
                 continue
             self._begin(request, number)
             results += decode_results(self._machine.apply(pack([call])))
-            if self._machine.places:
-                self.places[number] = self._machine.places[0]
+            if self._machine.tracebacks:
+                self.tracebacks[number] = self._machine.tracebacks[0]
         return encode_results(results)
-
-    def query(self, packet: bytes) -> bytes:
-        return self._machine.query(packet)
-
-    def save(self, stream: BinaryIO) -> None:
-        self._machine.save(stream)
-
-    def restore(self, stream: BinaryIO) -> None:
-        self._machine.restore(stream)
-
-    def digest(self) -> bytes:
-        return self._machine.digest()
 
 
 def apply_call_by_call(
@@ -73,16 +59,15 @@ def apply_call_by_call(
 ) -> list[tuple[RequestKey, bytes]]:
     """Do what ``machine.apply(entry)`` does, through `CallByCall`."""
     whole = machine.machine
-    machine.machine = CallByCall(whole, entry, skipped, begin)
+    machine.machine = cast(ObjectMachine, CallByCall(whole, entry, skipped, begin))
     try:
         return machine.apply(entry)
     finally:
         machine.machine = whole
 
 
-def upgrade(machine: StateMachine, packed: bytes) -> None:
+def upgrade(machine: ObjectMachine, packed: bytes) -> None:
     """Replace the object's class by the one in ``packed``, as an upgrade in the log would."""
-    assert isinstance(machine, ObjectMachine)
     machine.apply(pack([encode_call(UPGRADE, (machine.version, packed), {})]))
 
 
@@ -112,10 +97,10 @@ class _PlainValues(pickle.Unpickler):
         raise pickle.UnpicklingError(f"{module}.{name} is not a plain value")
 
 
-def _cancel_if_due(machine: StateMachine, call: bytes) -> None:
+def _cancel_if_due(machine: ObjectMachine, call: bytes) -> None:
     """Cancel a call that `rayraft.after` had ordered: as long as it is due, each leader logs it again."""
     item = decode_item(call)
-    if isinstance(machine, ObjectMachine) and type(item) is list and item[0] == LATER:
+    if type(item) is list and item[0] == LATER:
         machine.services.timers.pop(item[1])
 
 

@@ -58,16 +58,15 @@ class Watching:
 
     def subscribe(self, request: bytes, answer: Answer, link: object) -> None:
         """Take in an encoded `Poll`. The answer may come before this returns."""
-        services = self._machine.services
         try:
             poll = decode_poll(request)
         except msgspec.DecodeError as error:
             answer(reply(Status.FAILED, f"a malformed poll: {error}".encode()))
             return
-        feed = Feed() if services is None else services.feed
+        feed = self._services.feed
         if process := process_of(poll):
             self._replica.process_shows(process, asks=True)
-        if services is not None and not services.shard.has_topics_of(poll):
+        if not self._services.shard.has_topics_of(poll):
             answer(reply(Status.ELSEWHERE))
         elif poll.home != self._home or poll.after < feed.first - 1:
             answer(self._anew(feed, poll))
@@ -84,7 +83,7 @@ class Watching:
     def _encode_news(self, poll: Poll, position: int, events: list[Numbered], state: bytes | None = None) -> bytes:
         process = process_of(poll)
         trust = self._trust(process) if process else None
-        old = self._machine.services.feed.old if poll.old and self._machine.services is not None else {}
+        old = self._services.feed.old if poll.old else {}
         gone = {number: old[number] for number, _, _ in events if number in old} if old else {}
         return reply(Status.OK, encode(News(self._home, position, events, state, trust, gone)))
 
@@ -109,8 +108,6 @@ class Watching:
     def publish(self) -> None:
         """Answer the polls for which there are new events. Call this after entries were applied."""
         services = self._services
-        if services is None:
-            return
         if services.shard.last != self._last_move:
             self._last_move = services.shard.last
             for watcher in [*self.waiting]:
@@ -153,7 +150,7 @@ class Watching:
             watcher.answer(data)
 
     def _add(self, watcher: WaitingPoll) -> None:
-        if not self.waiting and self._services is not None:
+        if not self.waiting:
             self._published, self._last_move = self._services.feed.last, self._services.shard.last
         self.waiting[watcher] = None
         if process_of(watcher.poll):

@@ -11,7 +11,6 @@ from rayraft.machine import depth
 from rayraft.machine.calls import decode_results, encode_call, unwrap
 from rayraft.machine.marks import command, query
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.protocol import StateMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import NEW_SESSION, CommandBatch, RequestKey, Status, encode_batch, encode_request, pack
 from rayraft.raft.types import Entry, EntryKind
@@ -19,17 +18,17 @@ from rayraft.raft.types import Entry, EntryKind
 QUICK = settings(max_examples=40, deadline=None)  # a busy machine must not fail a test
 
 
-def run(machine: StateMachine, method: str, *args: Any, **kwargs: Any) -> Any:
+def run(machine: ObjectMachine, method: str, *args: Any, **kwargs: Any) -> Any:
     """Run a command, and return or raise what it does."""
     return unwrap(decode_results(machine.apply(pack([encode_call(method, args, kwargs)])))[0])
 
 
-def ask(machine: StateMachine, method: str, *args: Any, **kwargs: Any) -> Any:
+def ask(machine: ObjectMachine, method: str, *args: Any, **kwargs: Any) -> Any:
     """Run a query, and return or raise what it does."""
     return unwrap(decode_results(machine.query(pack([encode_call(method, args, kwargs)])))[0])
 
 
-def saved(machine: StateMachine | ReplicatedMachine) -> bytes:
+def saved(machine: ObjectMachine | ReplicatedMachine) -> bytes:
     return depth.saved(machine.save)
 
 

@@ -16,10 +16,10 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadCall, BadConfiguration, CommandFailed
-from rayraft.machine.calls import decode_results, encode_call, encode_places, unwrap
+from rayraft.machine.calls import decode_results, encode_call, encode_tracebacks, unwrap
 from rayraft.machine.marks import RESERVED_NAMES, command, marked_methods, query
 from rayraft.machine.moment import MOMENT
-from rayraft.machine.objects import MAX_PLACES, ObjectMachine
+from rayraft.machine.objects import MAX_TRACEBACKS, ObjectMachine
 from rayraft.machine.requests import pack
 from tests.machine.support import Journal, ask, restored, run, saved
 
@@ -523,7 +523,7 @@ def test_an_exception_says_where_it_was_raised() -> None:
     calls = [("dig", (0,)), ("nonsense", ()), ("dig", (100,))]
     answer = machine.apply(pack([encode_call(name, args, {}) for name, args in calls]))
     assert [notes_of(result) for result in decode_results(answer)] == ["", "", ""]
-    near, none, far = map(notes_of, decode_results(answer + encode_places(machine.places)))
+    near, none, far = map(notes_of, decode_results(answer + encode_tracebacks(machine.tracebacks)))
     assert re.search(r'test_objects.py", line \d+, in dig\n .*test_objects.py", line \d+, in _dig$', near)
     assert none == "", "nobody's code has raised it"
     assert far.count("in _dig") == 20
@@ -535,9 +535,9 @@ def test_only_the_last_packet_and_the_first_that_have_raised_say_where() -> None
     machine = ObjectMachine(Deep)
     machine.apply(pack([encode_call("dig", (0,), {})] * 100))
     machine.apply(pack([encode_call("dig", (0,), {})]))
-    assert list(machine.places) == [0]
+    assert list(machine.tracebacks) == [0]
     machine.apply(pack([encode_call("dig", (0,), {})] * 100))
-    assert list(machine.places) == list(range(MAX_PLACES))
+    assert list(machine.tracebacks) == list(range(MAX_TRACEBACKS))
 
 
 # --- what can not be saved --------------------------------------------------------------------------------------------

@@ -214,8 +214,8 @@ def ask(
 ) -> list[bytes]:
     """Send a query about what this group has, and return the list that will get its answers."""
     answers: list[bytes] = []
-    shard = replica.machine.services.shard if replica.machine.services is not None else None
-    call = for_every(encode_call(method, args, {}), ONLY_HERE if shard is not None and shard.last else 0)
+    shard = replica.machine.services.shard
+    call = for_every(encode_call(method, args, {}), ONLY_HERE if shard.last else 0)
     replica.query(encode_queries(pack([call]), reads, max_age), answers.append)
     return answers
 

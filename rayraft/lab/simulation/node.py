@@ -90,7 +90,6 @@ class WatchedMachine(ReplicatedMachine):
 
     def state(self) -> dict[str, Any]:
         """Return the state of the user's object, for a comparison with the model."""
-        assert isinstance(self.machine, ObjectMachine)
         return {} if self._node.witness and self._node.world.plan.works else state_of(self.machine)
 
 

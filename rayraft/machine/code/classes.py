@@ -282,10 +282,10 @@ def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapp
         sources = _pickled(cls, (cls, args, kwargs))[2]
     except Exception:  # the class can still be sent, with the text of its own module
         sources = sources_of([cls.__module__])
-    return with_kept(founding, sources)
+    return with_attached(founding, sources)
 
 
-def with_kept(founding: bytes, sources: Sources) -> bytes:
+def with_attached(founding: bytes, sources: Sources) -> bytes:
     """Return ``founding`` with ``sources`` behind it, in place of any that were there."""
     if (old := sources_attached(founding)) is not None:
         founding = founding[: -_END.size - len(msgspec.msgpack.encode(old))]

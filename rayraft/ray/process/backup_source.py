@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from rayraft.errors import StorageError
 from rayraft.machine.code.border import full_name
-from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack
 from rayraft.machine.sessions import SessionTable
@@ -83,8 +82,7 @@ class BackupSource:
         if replica.halted is not None or term is None:
             raise StorageError(f"node {self._spec.node_id} is being rebuilt, so its state cannot be backed up")
         meta = SnapshotMeta(index, term)
-        if isinstance(machine := replica.machine.machine, ObjectMachine):
-            self._machine_name = full_name(machine.cls)  # this need not be the founding class
+        self._machine_name = full_name(replica.machine.machine.cls)  # this need not be the founding class
         sessions = SessionTable()
         sessions.advance(replica.machine.time)
         self._snapshotter.begin(meta, ReplicatedMachine(replica.machine.machine, sessions).save)

@@ -79,7 +79,7 @@ class Observer:
 
 def _read(replica: Replica) -> tuple[ReplicaStatus, int]:
     """Return how the node is, and the version of its class."""
-    return replica.status(), getattr(replica.machine.machine, "version", 0)
+    return replica.status(), replica.machine.machine.version
 
 
 def vitals_of(status: ReplicaStatus, *, well: bool) -> Vitals:
