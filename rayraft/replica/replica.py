@@ -327,7 +327,7 @@ class Replica:
     def _process(self, ready: Ready, store: LogStore | Tracing) -> bool:
         """Do what ``ready`` says, in its order; return whether that led to more work for the core."""
         if ready.messages:
-            self._exchange.send(ready.messages)
+            self._send(ready.messages)
         if ready.hard_state is not None or ready.entries:
             store.write(ready.hard_state, ready.entries)
         if ready.must_sync:
@@ -336,12 +336,12 @@ class Replica:
             def synced() -> None:
                 self.timing.sync.add(self.clock() - begin)
                 if ready.messages_after:
-                    self._exchange.send(ready.messages_after)
+                    self._send(ready.messages_after)
 
             store.sync(synced)
             self.counters.syncs += 1
         elif ready.messages_after:
-            self._exchange.send(ready.messages_after)
+            self._send(ready.messages_after)
         if ready.committed:
             self._apply(ready.committed)
         more = self.raft.advance(ready)
@@ -351,6 +351,12 @@ class Replica:
         if ready.refused_reads:
             self._reading.refused(ready.refused_reads)
         return more
+
+    def _send(self, messages: list[AnyMessage]) -> None:
+        if InstallSnapshot in map(type, messages):
+            messages = self._exchange.begin_ordered(messages)
+        if messages:
+            self.transport.send(messages)
 
     def _apply(self, entries: list[Entry]) -> None:
         """Apply committed entries, and answer those who wait for them."""

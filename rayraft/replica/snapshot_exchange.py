@@ -23,15 +23,12 @@ class SnapshotExchange:
 
     # --- the leader ---------------------------------------------------------------------------------------------------
 
-    def send(self, messages: list[AnyMessage]) -> None:
-        """Send the messages of the core. Each InstallSnapshot among them is the order for a transfer."""
-        if InstallSnapshot in map(type, messages):
-            for message in messages:
-                if type(message) is InstallSnapshot:
-                    self._begin(message)
-            messages = [message for message in messages if type(message) is not InstallSnapshot]
-        if messages:
-            self._transport.send(messages)
+    def begin_ordered(self, messages: list[AnyMessage]) -> list[AnyMessage]:
+        """Begin a transfer for each InstallSnapshot among the core's messages. Return the other ones."""
+        for message in messages:
+            if type(message) is InstallSnapshot:
+                self._begin(message)
+        return [message for message in messages if type(message) is not InstallSnapshot]
 
     def _begin(self, order: InstallSnapshot) -> None:
         """Begin to send the snapshot that the core has ordered; its chunks leave at the end of the turn."""

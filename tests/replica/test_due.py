@@ -8,7 +8,6 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadCall
-from rayraft.machine.timers import Timers
 from rayraft.replica import Replica
 from rayraft.replica.due import DueCalls
 from tests.replica.support import Caller, Group, ask, result_of
@@ -157,12 +156,12 @@ def test_a_call_that_the_leader_cannot_open_is_made_by_no_node(
     caller = Caller(group, leader)
     caller.run(leader, "reserve_with", Key(), 1)
     caller.run(leader, "reserve", "b", 2)
-    tend = DueCalls.propose
+    propose = DueCalls.propose
 
-    def without_the_module(self: DueCalls, timers: Timers) -> None:
+    def without_the_module(self: DueCalls) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(Key, "missing", True)
-            tend(self, timers)
+            propose(self)
 
     monkeypatch.setattr(DueCalls, "propose", without_the_module)
     group.until(lambda: all(names(replica) == ["b"] for replica in group.replicas.values()))
