@@ -43,9 +43,9 @@ def test_a_new_disk_at_the_path_of_an_old_one_is_found_again(start_group: Start,
 
 SECOND_TERMINAL = """
 import logging, sys, ray, rayraft
-from rayraft.ray.operate import homes
+from rayraft.ray.operate import start_plan
 ray.init(address="local", num_cpus=1, include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
-homes.RELEASE_SECONDS = 0.0
+start_plan.RELEASE_SECONDS = 0.0
 try:
     rayraft.start(rayraft.KeyValue, name="terminals", nodes=1, data_dir=sys.argv[1])
 except rayraft.DirectoryInUse as error:

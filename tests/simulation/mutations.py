@@ -309,9 +309,9 @@ def a_notice_without_end(patch: Patch) -> None:
     """A leader forgets that it has told a follower the new commit index, and sends it again and again."""
     send = LeaderRole._send_heartbeat
 
-    def mutant(self: LeaderRole, progress: FollowerProgress, age: float) -> None:
+    def mutant(self: LeaderRole, progress: FollowerProgress, age: float, rest: float = 0.0) -> None:
         before = progress.commit_sent
-        send(self, progress, age)
+        send(self, progress, age, rest)
         progress.commit_sent = before
 
     patch.setattr(LeaderRole, "_send_heartbeat", mutant)
