@@ -79,7 +79,7 @@ def test_flipped_bits_are_found_at_open(ledger: rayraft.Handle, disks: Path, par
         marker.wait_for_more(2 * SNAPSHOT_ENTRIES)
         node = some_follower(ledger)
         damaged = flip(disks / f"node-{node}", part)
-        content = damaged.read_bytes()
+        content, _, _ = damaged.read_bytes().partition(bytes(64))  # without the unused end
         signal_node(ledger, node)
         wait_until_rebuilt(ledger, node)
         marker.wait_for_more(SNAPSHOT_ENTRIES)
