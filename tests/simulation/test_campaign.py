@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ from typer.testing import CliRunner
 
 from rayraft import cli
 from rayraft.lab.simulation.campaign import Failure, Setting, Totals, run_seed, run_seeds
+from rayraft.lab.simulation.run import Simulation
 from tests.simulation.mutations import MUTATIONS
 
 SHORT = Setting(nodes=3, seconds=3.0)
@@ -61,3 +63,13 @@ def test_a_failing_seed_comes_with_its_story_and_the_command_that_replays_it(mon
 
 def test_a_story_needs_a_seed() -> None:
     assert invoke("--story").exit_code == 2
+
+
+def test_warnings_of_simulated_nodes_are_not_shown(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    log, run = logging.getLogger("rayraft"), Simulation.run
+    monkeypatch.setattr(Simulation, "run", lambda self: (log.warning("the simulated disk is full"), run(self))[1])
+    run_seed(0, SHORT)
+    log.warning("afterwards")
+    assert caplog.messages == ["afterwards"]

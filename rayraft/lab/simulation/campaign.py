@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import multiprocessing
 import os
 import time
@@ -97,11 +98,14 @@ class Totals:
 
 
 def run_seed(seed: int, setting: Setting) -> Outcome:
-    begun = time.process_time()
+    begun, disabled = time.process_time(), logging.root.manager.disable
+    logging.disable(logging.WARNING)  # nodes warn of the faults that the run makes on purpose
     try:
         result: Report | Failure = setting.prepare(seed).run()
     except SimulationFailed as failed:
         result = Failure(seed, failed.violation.name, str(failed))
+    finally:
+        logging.disable(disabled)
     return Outcome(result, time.process_time() - begun)
 
 
