@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import islice
 
 import pytest
@@ -10,7 +11,7 @@ from rich.console import Console
 from rayraft.lab.chaos import disks, sync_errors
 from rayraft.lab.chaos.machines import BedError
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
-from rayraft.lab.chaos.schedule import PLAIN, FaultKind
+from rayraft.lab.chaos.schedule import PLAIN, Fault, FaultKind
 from rayraft.ray.settings import Settings
 from tests.machines.support import need_machines
 
@@ -41,13 +42,20 @@ def test_what_cannot_be_done_here_is_left_out_of_the_schedule(monkeypatch: pytes
         ChaosPlan(kinds=(FaultKind.SYNC_FAILED,)).possible_faults()
 
 
+class EachKindOnce(ChaosPlan):
+    """Ends after the first round of its schedule, however slow the computer is."""
+
+    def faults(self) -> Iterable[Fault]:
+        return islice(super().faults(), len(self.kinds))
+
+
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
 def test_a_spread_object_keeps_everything_while_its_keys_move() -> None:
     need_machines()
     kinds = FaultKind.KEYS_MOVED, FaultKind.HOST_KILLED, FaultKind.NODES_MOVED, FaultKind.LEADER_MACHINE_KILLED
-    outcome = run_chaos(ChaosPlan(seed=5, minutes=1.5, machines=4, kinds=kinds, shards=2), Console())
+    outcome = run_chaos(EachKindOnce(seed=5, minutes=15, machines=4, kinds=kinds, shards=2), Console())
     assert outcome.good, outcome.violation or outcome.lost or outcome.repeated or outcome.digests
     assert set(outcome.by_kind) >= {kind.value for kind in kinds}
     assert not outcome.not_whole, outcome.injections
