@@ -5,12 +5,15 @@ From top to bottom:
 | modules | what they do |
 | --- | --- |
 | `starting`, `connecting`, `restore`, `cluster` | what users call |
-| `supervisor`, `flows` | the actors that replace nodes, and that work on runs of functions |
+| `supervisor`, `supervision`, `draining` | the actor that replaces nodes, and how it decides |
+| `flows` | the actors that work on runs of functions |
 | `spread/` | the same for an object in many groups |
 | `operate/` | to found, resume, change and repair a group |
+| `survey`, `ground`, `ends` | tasks that ask each machine about its disks and processes |
 | `client/` | how a program reaches the nodes |
 | `node`, `founding`, `process/` | the process of a node |
 | `spec`, `offers`, `placement`, `settings`, `names`, `wire` | what processes send each other, and what users choose |
+| `session`, `context`, `pending` | this process's connection to Ray, and its calls under way |
 
 Stored pickles and processes of other versions name modules in this folder: `tests/releases/test_names.py` lists them.
 """

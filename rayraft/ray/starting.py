@@ -19,11 +19,11 @@ from rayraft.machine.moving import SHARD, TABLE
 from rayraft.ray.cluster import Origin, end_supervisor
 from rayraft.ray.flows import resume_workers
 from rayraft.ray.names import list_groups, shards_in
-from rayraft.ray.notices import warn_once
 from rayraft.ray.operate.actors import side_by_side
 from rayraft.ray.operate.attaching import attach, reconcile_code
 from rayraft.ray.operate.deadlines import deadline, own_deadline, seconds_left
 from rayraft.ray.operate.launching import Launch, abort, finish, launch
+from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.operate.start_options import StartOptions, check_arguments
 from rayraft.ray.operate.start_plan import in_use, is_whole, survey_disks
 from rayraft.ray.placement import PlacementLike, placement_of

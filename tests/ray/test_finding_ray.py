@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.ray import cluster, connecting, notices, session
+from rayraft.ray import cluster, connecting, session
+from rayraft.ray.operate import notices
 
 
 class StandIn:

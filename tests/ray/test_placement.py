@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 import rayraft
-from rayraft.ray import notices, starting
+from rayraft.ray import starting
 from rayraft.ray.cluster import Origin
+from rayraft.ray.operate import notices
 from rayraft.ray.spec import NodeReport
 from tests.ray.machines import alone, machines
 from tests.ray.support import Ledger, report, running_nodes, wait_until

@@ -16,13 +16,13 @@ from rayraft.errors import BadConfiguration, DirectoryInUse, LostDisk, NoQuorum,
 from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.cluster import Cluster, Found, Origin
-from rayraft.ray.installed import check_installed
 from rayraft.ray.names import Key, actor_name, held_by_others, host_name, is_shard
-from rayraft.ray.notices import announce
 from rayraft.ray.operate import members
 from rayraft.ray.operate.actors import create_actor, create_host, end_actor, failures, gather, listed, side_by_side
 from rayraft.ray.operate.deadlines import own_deadline
 from rayraft.ray.operate.group import founders, newest_log, running
+from rayraft.ray.operate.installed import check_installed
+from rayraft.ray.operate.notices import announce
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.operate.start_plan import StartPlan, in_use, plan_start, survey_disks

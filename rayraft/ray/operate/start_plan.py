@@ -16,9 +16,9 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.founding import check_founding, founding_machine
 from rayraft.ray.ground import IN_CONTAINER, Ground, is_in_job
 from rayraft.ray.names import is_shard, whole_of
-from rayraft.ray.notices import warn_once
 from rayraft.ray.operate.actors import listed, spec_like
 from rayraft.ray.operate.deadlines import poll, seconds_left
+from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.placement import Machine, Place, plan
 from rayraft.ray.session import is_own_ray, session_name

@@ -17,10 +17,10 @@ from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.notices import warn_once
 from rayraft.ray.operate.actors import cause_of, failures, gather, listed, result_of
 from rayraft.ray.operate.deadlines import own_deadline, seconds_left
 from rayraft.ray.operate.group import GroupActors, client_of
+from rayraft.ray.operate.notices import warn_once
 
 log = logging.getLogger("rayraft")
 ASK_SECONDS = 10.0

@@ -21,7 +21,8 @@ import pytest
 
 import rayraft
 from rayraft.machine.code.lint import MOST, faults_warning
-from rayraft.ray import notices, starting
+from rayraft.ray import starting
+from rayraft.ray.operate import notices
 
 log = logging.getLogger(__name__)
 watch = time.monotonic
