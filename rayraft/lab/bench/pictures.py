@@ -30,6 +30,7 @@ TITLE: Final[dict[str, Any]] = {"x": 0.01, "ha": "left", "fontsize": 12, "fontwe
 DRAWN: Final = {Unit.SECONDS: "Time", Unit.PER_SECOND: "A second", Unit.BYTES: "Bytes"}
 WIDTH, ROW_HEIGHT, LETTERS = 6.4, 0.3, 34  # in inches; letters of a row's name in one line
 FAR: Final = 30  # times as much as the least: from there on the scale is logarithmic
+STEP_COLOURS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # of matplotlib's ten
 WRITTEN_FROM: Final = 0.07  # of the width: a narrower step of a put has no room for its name
 
 
@@ -214,27 +215,29 @@ def _lines(results: Results, x: str) -> bytes:
 
 
 def draw_steps(anatomy: Results) -> bytes:
-    """Return a PNG of the puts that were made one at a time: their steps, those of a follower, and etcd in all."""
-    drawing = new_drawing(10, 4.6, "Where the time of a put goes")
+    """Return a PNG of the puts that were made one at a time: their steps, those of a follower, and others in all."""
+    drawing = new_drawing(10, 5.2, "Where the time of a put goes")
     for axes, percentile in zip(drawing.subplots(2, 1), ("p50", "p99"), strict=True):
         found: dict[str, float] = {}
         for row in anatomy.rows:  # those of puts one at a time come first
             if isinstance(cell := row.cells.get(percentile), Figure):
                 found.setdefault(row.name.strip(), cell.value)
         leader = {step: found[step] for step in STEPS}
-        lanes: dict[str, Mapping[str, float]] = {f"rayraft, {format_duration(found['in all'])}": leader}
+        lanes: dict[str, Mapping[str, float]] = {f"traced, {format_duration(found['in all'])}": leader}
         follower = {step: found[name] for step in OF_FOLLOWER if (name := f"meanwhile a follower: {step}") in found}
         begins = [0.0]
         if follower:  # it ends when the leader begins to apply the entry
             lanes["a follower meanwhile"] = follower
             before = [step for step in STEPS if step not in ("apply", "answer")]
             begins.append(max(0.0, sum(leader[step] for step in before) - sum(follower.values())))
-        if theirs := found.get("etcd, one at a time, in all"):
-            lanes[f"etcd, {format_duration(theirs)}"] = {"": theirs}
-            begins.append(0.0)
+        for who, name in (("not traced", "rayraft, puts that are not traced"), ("etcd", "etcd, one at a time, in all")):
+            if name in found:
+                lanes[f"{who}, {format_duration(found[name])}"] = {"": found[name]}
+                begins.append(0.0)
         for lane, (begin, steps) in enumerate(zip(begins, lanes.values(), strict=True)):
-            for (name, seconds), colour in zip(steps.items(), cycle(COLOURS), strict=False):
-                axes.barh(lane, seconds, 0.62, begin, color=colour, alpha=0.6, edgecolor="white", linewidth=0.5)
+            for name, seconds in steps.items():
+                colour, label = STEP_COLOURS.get(name, FAINT), name if lane == 0 else ""
+                axes.barh(lane, seconds, 0.62, begin, color=colour, alpha=0.6, edgecolor="white", label=label)
                 if seconds > WRITTEN_FROM * found["in all"]:
                     axes.text(begin + seconds / 2, lane, name, ha="center", va="center", fontsize=8, color=INK)
                 begin += seconds
@@ -243,4 +246,5 @@ def draw_steps(anatomy: Results) -> bytes:
         axes.set_title(percentile, loc="left", fontsize=10, color=INK)
         clean(axes, grid="x")
         _scale(axes.xaxis, Unit.SECONDS)
+    drawing.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(STEPS), fontsize=8)
     return png(drawing)
