@@ -15,7 +15,7 @@ import pytest
 from rich.console import Console
 
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench import progress
+from rayraft.lab.bench import progress, suite
 from rayraft.lab.bench.figures import Latency
 from rayraft.lab.bench.plan import Target
 from rayraft.lab.bench.progress import Stage
@@ -132,6 +132,19 @@ def test_what_was_measured_outlives_the_end_of_the_run(monkeypatch: pytest.Monke
     assert report.sections == {"kills": FAILOVER}
     assert report.ended_early.startswith(f"in section memory: {type(error).__name__}")
     assert report.as_json()["figures"]["kills.without_service.p50"]["median"] == pytest.approx(0.2)
+
+
+@pytest.mark.parametrize(("stolen", "warns"), [(10, False), (300, True)])
+def test_a_run_says_if_its_processors_were_taken_away(
+    monkeypatch: pytest.MonkeyPatch, stolen: int, warns: bool
+) -> None:
+    assert 0 <= suite.processor_ticks()[0] < suite.processor_ticks()[1]
+    monkeypatch.setattr(suite, "processor_ticks", iter([(7_000, 9_000), (7_000 + stolen, 10_000)]).__next__)
+    printed = io.StringIO()
+    report = run(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=printed, width=200))
+    assert report.as_json()["surroundings"]["steal"] == pytest.approx(stolen / 1000)
+    assert printed.getvalue().count("of the time (steal)") == warns
+    assert any("30% of the time" in warning for warning in report.warnings()) == warns
 
 
 def test_a_plan_names_the_section_that_has_too_few_records() -> None:

@@ -178,6 +178,12 @@ def surroundings() -> dict[str, Any]:
     }
 
 
+def processor_ticks() -> tuple[int, int]:
+    """Return the steal time of this machine since it started, and the time of all its processors, in clock ticks."""
+    ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
+    return ticks[-1], sum(ticks)
+
+
 def machines() -> list[str]:
     """Describe the machines of the Ray cluster, without their names."""
     if not ray.is_initialized():

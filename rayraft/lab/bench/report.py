@@ -21,6 +21,7 @@ from rayraft.lab.bench.results import Results, as_text
 from rayraft.lab.bench.session import file_system
 
 FORMAT: Final = 2  # version of the JSON
+MUCH_STEAL: Final = 0.05  # of the processors' time
 
 
 @dataclass(slots=True, repr=False)
@@ -100,6 +101,15 @@ class Report:
         """What to tell the user if anything is broken."""
         return f"acknowledged writes were lost or read too old, in {', '.join(self.broken)}: this is a bug in rayraft"
 
+    @property
+    def steal_warning(self) -> str:
+        """What to tell the user if a virtual machine had to wait much for its processors; else nothing."""
+        steal = self.surroundings.get("steal", 0.0)
+        text = (
+            f"This virtual machine waited for its processors {steal:.0%} of the time (steal): latencies are too high."
+        )
+        return text if steal > MUCH_STEAL else ""
+
     def warnings(self) -> Iterator[str]:
         """Yield why the figures may not be what they seem."""
         if self.ended_early:
@@ -108,6 +118,8 @@ class Report:
             yield f"{self.complaint.capitalize()}."
         if self.surroundings["load_average"] > self.surroundings["cores"] / 2:
             yield "Something else used this machine when the run began, so the figures are not reliable."
+        if self.steal_warning:
+            yield self.steal_warning
         if self.settings["file_system"] == "tmpfs":
             yield "The data is in memory (tmpfs), where a sync costs nothing: choose a disk with --data-dir."
 

@@ -10,7 +10,7 @@ from rich.console import Console
 
 from rayraft.console import format_duration, table
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.figures import machines
+from rayraft.lab.bench.figures import machines, processor_ticks
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
@@ -43,6 +43,7 @@ def run(
     console.print(heading)
     for warning in report.warnings():
         console.print(f"[yellow]{warning}[/]")
+    stolen, ticks = processor_ticks()
     try:
         for repeat, name in _course([*chosen], repeats, stage):
             try:
@@ -54,6 +55,10 @@ def run(
             console.print(results.table())
     finally:
         plan.release()
+    stolen_now, ticks_now = processor_ticks()
+    report.surroundings["steal"] = round((stolen_now - stolen) / max(1, ticks_now - ticks), 3)
+    if warning := report.steal_warning:
+        console.print(f"[yellow]{warning}[/]")
     if repeats > 1:
         console.print(report.medians())
     return report
