@@ -302,3 +302,10 @@ def test_between_two_sets_of_voters_a_group_starts_exactly_when_both_can_elect()
     with pytest.raises(NoQuorum):
         lost_of(Configuration(voters=(4, 5, 6), outgoing=(1, 2, 3)), {1, 2, 3, 4})
     assert lost_of(Configuration(voters=(1, 2, 4), outgoing=(1, 2, 3)), {1, 2}).keys() == {3, 4}
+
+
+def test_silence_is_not_told_by_the_rest_of_a_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(actors.ray, "wait", lambda references, **_: ([], references))
+    assert str(actors.result_of(object(), 5.0)) == "no answer within 5 s"
+    with deadlines.deadline(0.0):
+        assert str(actors.result_of(object(), 5.0)) == "no answer before the timeout"

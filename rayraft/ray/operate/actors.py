@@ -150,9 +150,10 @@ def gather(references: Mapping[NodeId, Any], timeout_s: float = FOREVER) -> dict
     """Return the results by node. A call that fails, or outlasts ``timeout_s`` or the deadline, gives an exception."""
     if not references:
         return {}
-    timeout_s = seconds_left(timeout_s)
-    ready, _ = ray.wait(list(references.values()), num_returns=len(references), timeout=timeout_s)
-    too_late = f"no answer within {timeout_s:.3g} s"
+    seconds = seconds_left(timeout_s)
+    ready, _ = ray.wait(list(references.values()), num_returns=len(references), timeout=seconds)
+    # What was left of the deadline says nothing about how long the whole operation has waited.
+    too_late = "no answer before the timeout" if seconds < timeout_s else f"no answer within {seconds:.3g} s"
     results: dict[NodeId, Any] = {}
     for node, reference in references.items():
         try:
