@@ -147,6 +147,14 @@ def test_a_run_says_if_its_processors_were_taken_away(
     assert any("30% of the time" in warning for warning in report.warnings()) == warns
 
 
+def test_a_run_needs_no_figures_of_the_kernel(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    report = Report.of(Plan())
+    monkeypatch.setattr("rayraft.lab.bench.figures.Path", lambda _: tmp_path / "hidden")
+    run(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=io.StringIO()), report=report)
+    assert report.sections == {"kills": FAILOVER}
+    assert not report.steal_warning
+
+
 def test_a_plan_names_the_section_that_has_too_few_records() -> None:
     Plan(records=64).check(SECTIONS)
     with pytest.raises(BadConfiguration, match="section callers: 64 writers need as many records, not 50"):

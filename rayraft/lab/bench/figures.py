@@ -180,7 +180,10 @@ def surroundings() -> dict[str, Any]:
 
 def processor_ticks() -> tuple[int, int]:
     """Return the steal time of this machine since it started, and the time of all its processors, in clock ticks."""
-    ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
+    try:
+        ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
+    except OSError:  # a service may see only the processes in /proc
+        return 0, 0
     return ticks[-1], sum(ticks)
 
 
