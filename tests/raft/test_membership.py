@@ -31,9 +31,9 @@ from rayraft.raft.membership import (
 from rayraft.raft.progress import FollowerProgress, Inflights
 from rayraft.raft.ready import ProposalRefused
 from rayraft.raft.types import Configuration, NodeId
-from tests import scenarios
+from tests.raft import scenarios
+from tests.raft.scenarios import ScenarioError, Stanza, changes_of
 from tests.raft.test_quorum import check_overlap
-from tests.scenarios import ScenarioError, Stanza, changes_of
 
 # --- the reference library's files ------------------------------------------------------------------------------------
 

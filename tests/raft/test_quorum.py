@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from rayraft.raft import quorum
 from rayraft.raft.quorum import UNBOUNDED, VoteResult, committed_index, majority, vote_result
 from rayraft.raft.types import Configuration, NodeId
-from tests import scenarios
-from tests.scenarios import Stanza
+from tests.raft import scenarios
+from tests.raft.scenarios import Stanza
 
 # --- the reference library's tables -----------------------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ from rayraft.raft.membership import ChangeKind, MembershipChange
 
 SEPARATOR = "----"
 
-_ROOT = Path(__file__).resolve().parents[1]
+_ROOT = Path(__file__).resolve().parents[2]
 _ARGUMENT = re.compile(r"(?P<key>[^\s=()]+)(?:=(?:\((?P<list>[^()]*)\)|(?P<value>[^\s()]*)))?(?=\s|$)\s*")
 
 
