@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rayraft.raft.leader import without_data
-from rayraft.raft.membership import MembershipChange, decode_configuration
+from rayraft.raft.membership import MembershipChange, decode_configuration, enter_joint, leave_joint
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import ReadState
@@ -61,6 +61,11 @@ def entries_of(raft: Raft) -> list[Entry]:
         found += raft.log.entries(low, EVERYTHING)
         low = found[-1].index + 1
     return found
+
+
+def lead_on(leader: Raft) -> None:
+    """Keep a leader from noticing that it has no quorum. Safety must not depend on when it does."""
+    leader._as_leader().quorum_checked = FOREVER
 
 
 @dataclass
@@ -374,6 +379,11 @@ class Group:
         self[id].campaign()
         self.turn(id)
 
+    def stand(self, id: NodeId) -> None:
+        """Let ``id`` become a candidate, as if it had won the pre-vote."""
+        self[id].elections._become_candidate()
+        self.turn(id)
+
     def propose(self, *data: bytes, at: NodeId = 0) -> int:
         """Propose commands at the leader, and return the first index. The messages stay on the wire."""
         id = at or self.leader
@@ -393,6 +403,18 @@ class Group:
         index = self[id].propose_changes(changes, **how)
         self.turn(id)
         return index
+
+    def hold_joint(self, *changes: MembershipChange) -> None:
+        """Begin a joint phase that lasts until `end_joint`, and deliver all messages."""
+        self._configure(enter_joint(self[self.leader].configuration, changes, auto_leave=False))
+
+    def end_joint(self) -> None:
+        self._configure(leave_joint(self[self.leader].configuration))
+
+    def _configure(self, configuration: Configuration) -> None:
+        self[self.leader]._as_leader().propose_configuration(configuration, careful=True)
+        self.turn(self.leader)
+        self.run(0.3)
 
     def transfer(self, target: NodeId, at: NodeId = 0) -> None:
         id = at or self.leader

@@ -51,7 +51,10 @@ class Elections:
     # --- standing for election (§5.2, thesis §9.6) --------------------------------------------------------------------
 
     def campaign(self) -> None:
-        """Stand for election, with a pre-vote first if that is on; a node that may not do so asks if it was removed."""
+        """Stand for election; a node that may not do so asks whether it was removed.
+
+        A candidate first asks whether it could win (thesis §9.6), so a node that was cut off disturbs nobody.
+        """
         raft = self._raft
         if raft.is_leader or self.is_promised():
             self.reset_timer()
@@ -60,10 +63,8 @@ class Elections:
             raft.follow(NO_NODE)
             if not raft.removed:
                 self._ask_whether_removed()
-        elif raft.config.pre_vote:
-            self._become_pre_candidate()
         else:
-            self._become_candidate()
+            self._become_pre_candidate()
 
     def _may_campaign(self) -> bool:
         raft = self._raft
@@ -264,13 +265,8 @@ class Elections:
     def _hears_from_leader(self) -> bool:
         """Return whether a leader was heard within the minimum election timeout, so that no election is needed."""
         raft = self._raft
-        if self.is_promised():
-            return True
-        if not raft.config.check_quorum:
-            return False
-        return raft.is_leader or (
-            raft.leader != NO_NODE and raft.now - self._leader_heard < raft.config.election_timeout
-        )
+        heard = raft.leader != NO_NODE and raft.now - self._leader_heard < raft.config.election_timeout
+        return heard or raft.is_leader or self.is_promised()
 
     def on_leader_gone(self, leader: NodeId) -> None:
         """Campaign soon, because the process of ``leader`` seems to have ended, but keep a promise to it."""

@@ -232,9 +232,9 @@ class LeaderRole:
 
     def tick(self) -> None:
         raft, now = self._raft, self._raft.now
-        if raft.config.check_quorum and now - self.quorum_checked >= raft.config.election_timeout:
+        if now - self.quorum_checked >= raft.config.election_timeout:
             self.quorum_checked = now
-            if not self._quorum_active():
+            if not self._quorum_active():  # so a cut-off leader refuses clients within a bounded time (thesis §6.2)
                 raft.become_follower(raft.term, NO_NODE)
                 return
         if self.transfer is not None and now >= self.transfer.deadline:

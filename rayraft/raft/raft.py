@@ -19,7 +19,6 @@ from rayraft.raft.membership import (
     MembershipChange,
     check_fresh,
     enter_joint,
-    leave_joint,
     needs_joint,
     prefer,
     simple,
@@ -27,7 +26,7 @@ from rayraft.raft.membership import (
 from rayraft.raft.progress import FollowerProgress, ProgressState
 from rayraft.raft.quorum import UNBOUNDED
 from rayraft.raft.reads import FOREVER, NO_READ, ForwardedReads, ReadState, RemoteRead
-from rayraft.raft.ready import Joint, LogClock, NotLeader, RaftConfig, Ready, Role
+from rayraft.raft.ready import LogClock, NotLeader, RaftConfig, Ready, Role
 from rayraft.raft.repairs import Repair, encode_repair
 from rayraft.raft.types import (
     NO_NODE,
@@ -206,23 +205,17 @@ class Raft:
 
     # --- members, leadership ------------------------------------------------------------------------------------------
 
-    def propose_changes(
-        self, changes: Sequence[MembershipChange], *, joint: Joint = Joint.AUTO, careful: bool = True
-    ) -> int:
+    def propose_changes(self, changes: Sequence[MembershipChange], *, careful: bool = True) -> int:
         """Append the configuration that ``changes`` make of the one in force; return its index (§6, thesis §4).
 
-        With ``Joint.EXPLICIT`` the joint phase lasts until this is called without changes, which is refused outside of
-        it. ``careful`` refuses new voters that have not caught up, and a configuration of which no quorum answers now.
-        Raise NotLeader, ChangeRefused or TransferInProgress.
+        If several voters change, a joint phase comes first, which ends by itself. ``careful`` refuses new voters that
+        have not caught up, and a configuration of which no quorum answers now. Raise NotLeader, ChangeRefused or
+        TransferInProgress.
         """
         leader, current = self._as_leader(), self.configuration
         check_fresh(current, changes)
-        if not changes:
-            after = leave_joint(current)
-        elif joint is Joint.AUTO and not needs_joint(current, changes):
-            after = simple(current, changes)
-        else:
-            after = enter_joint(current, changes, auto_leave=joint is not Joint.EXPLICIT)
+        is_joint = needs_joint(current, changes)
+        after = enter_joint(current, changes, auto_leave=True) if is_joint else simple(current, changes)
         return leader.propose_configuration(after, careful=careful)
 
     def propose_preferred(self, nodes: Sequence[NodeId]) -> int:
@@ -307,7 +300,7 @@ class Raft:
         self.now = max(self.now, now)
         if self.leading is not None:
             self.report_unreachable(node)
-        elif node == self.leader and self.config.pre_vote:
+        elif node == self.leader:
             self.follow(NO_NODE)
             self.elections.on_leader_gone(node)
 
@@ -506,7 +499,7 @@ class Raft:
     def _on_stale(self, message: AnyMessage) -> None:
         """Tell a leader of an older term that there is a newer one, so that it steps down (§5.1).
 
-        With pre-vote this answer also brings back a node whose term ran ahead while it was cut off.
+        This answer also brings back a node whose term ran ahead while it was cut off.
         """
         if isinstance(message, _OF_LEADERS):
             self.admit(AppendResponse(self.term, self.id, message.src, False, 0))

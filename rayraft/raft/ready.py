@@ -21,14 +21,6 @@ class Role(enum.Enum):
     LEADER = "leader"
 
 
-class Joint(enum.Enum):
-    """The ways to change several voters at once (§6)."""
-
-    AUTO = "auto"  # in one step if one voter changes, else jointly; the joint phase ends by itself
-    IMPLICIT = "implicit"  # always jointly; the joint phase ends by itself
-    EXPLICIT = "explicit"  # always jointly, until somebody proposes to end the joint phase
-
-
 @between_versions
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
@@ -46,11 +38,6 @@ class RaftConfig:
     # a client asks another node.
     idle_after: float | None = None
     idle_heartbeat_interval: float = 2.0
-    # Candidates first ask whether they could win (thesis §9.6), so a node that was cut off does not disturb the others.
-    pre_vote: bool = True
-    # A leader that has not heard from a quorum within an election timeout steps down, and followers that hear from a
-    # leader refuse to vote (thesis §4.2.3, §6.2). So a cut-off leader refuses clients within a bounded time.
-    check_quorum: bool = True
     # Entries in one AppendEntries. A larger limit costs less per entry; a smaller one keeps the pipeline moving.
     max_append_bytes: int = 1 << 20
     # Unanswered AppendEntries per follower, in messages and bytes: the depth of the pipeline.
@@ -93,8 +80,8 @@ class RaftConfig:
                 f"idle_after must be 0 or more, not {self.idle_after}, and idle_heartbeat_interval above 0, not "
                 f"{self.idle_heartbeat_interval}"
             )
-        if self.max_clock_drift is not None and not (0 <= self.max_clock_drift < 1 and self.check_quorum):
-            raise BadConfiguration("max_clock_drift must be at least 0 and below 1, and needs check_quorum=True")
+        if self.max_clock_drift is not None and not 0 <= self.max_clock_drift < 1:
+            raise BadConfiguration(f"max_clock_drift must be at least 0 and below 1, not {self.max_clock_drift}")
         if self.standby_delay < 0:
             raise BadConfiguration(f"standby_delay must be 0 or more, not {self.standby_delay}")
         for name in ("max_append_bytes", "max_inflight_messages", "max_inflight_bytes", "max_uncommitted_bytes"):

@@ -9,7 +9,7 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.reads import ForwardedReads, ReadState
 from rayraft.raft.ready import NotLeader
 from rayraft.raft.types import Heartbeat, HeartbeatResponse, ReadIndexRequest, ReadIndexResponse
-from tests.harness import Group
+from tests.harness import Group, lead_on
 
 
 def led_by_1(size: int = 3, **settings: object) -> Group:
@@ -139,7 +139,8 @@ def test_reads_are_refused_when_the_leader_is_reported_down() -> None:
 
 def test_a_cut_off_leader_confirms_no_read_of_its_last_follower() -> None:
     """Node 2 still follows node 1, and both are cut off from the others, who commit more."""
-    group = led_by_1(5, check_quorum=False)
+    group = led_by_1(5)
+    lead_on(group[1])
     group.isolate(1, 2)
     group.elect(3)
     group.commit(b"new")

@@ -209,10 +209,10 @@ def test_who_comes_within_reach_is_asked_at_once_for_the_vote_that_it_never_hear
 
     It must not wait for its next election.
     """
-    for pre_vote in (True, False):
-        group = Group(3, pre_vote=pre_vote)
+    for campaign in (Group.campaign, Group.stand):
+        group = Group(3)
         group.isolate(1)
-        group.campaign(1)
+        campaign(group, 1)
         group.settle()
         assert group.leader == NO_NODE
         group.heal()

@@ -23,7 +23,7 @@ from rayraft.raft.types import (
     TimeoutNow,
     VoteResponse,
 )
-from tests.harness import Clock, Group
+from tests.harness import Clock, Group, lead_on
 
 DRIFT = 0.1
 
@@ -442,7 +442,8 @@ def test_a_follower_that_is_cut_off_grows_old() -> None:
 
 def test_a_deposed_leader_makes_nobody_fresh() -> None:
     """Node 1 does not know that it was deposed, and still sends heartbeats to node 2."""
-    group = led_by_1(5, check_quorum=False, max_clock_drift=None)
+    group = led_by_1(5, max_clock_drift=None)
+    lead_on(group[1])
     group.run(0.5)
     group.isolate(1, 2)
     cut_at = group.now

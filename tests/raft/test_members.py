@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from rayraft.raft.membership import ChangeKind, ChangeRefused, MembershipChange
-from rayraft.raft.ready import Joint, NotLeader
+from rayraft.raft.ready import NotLeader
 from rayraft.raft.types import (
     AppendEntries,
     AppendResponse,
@@ -326,8 +326,7 @@ def test_a_joint_phase_needs_both_halves(cut: tuple[int, ...]) -> None:
 @pytest.mark.parametrize("cut", [(2, 3), (4, 5)])
 def test_a_leader_of_a_joint_phase_needs_the_votes_of_both_halves(cut: tuple[int, ...]) -> None:
     group = joined(3, 4, 5)
-    group.change(*SWAP, joint=Joint.EXPLICIT)
-    group.run(0.3)
+    group.hold_joint(*SWAP)
     assert group[1].configuration.is_joint
     group.crash(1)
     group.isolate(*cut)
@@ -347,12 +346,12 @@ def test_the_joint_phase_ends_by_itself() -> None:
 
 def test_an_explicit_joint_phase_lasts_until_somebody_leaves_it() -> None:
     group = joined(3, 4, 5)
-    change_and_settle(group, *SWAP, joint=Joint.EXPLICIT)
+    group.hold_joint(*SWAP)
     group.run(5.0)
     assert group[1].configuration.is_joint
     with pytest.raises(ChangeRefused, match="leave it first"):
         group.change(add(6))
-    change_and_settle(group)
+    group.end_joint()
     assert group[4].configuration == Configuration(voters=(1, 4, 5), highest_id=5)
 
 
@@ -408,13 +407,13 @@ def test_from_one_node_to_five_in_one_change() -> None:
 
 def test_a_voter_that_is_demoted_votes_until_the_joint_phase_ends() -> None:
     group = joined(3, 4)
-    change_and_settle(group, add(4), learn(3), joint=Joint.EXPLICIT)
+    group.hold_joint(add(4), learn(3))
     assert group[1].configuration.learners_next == (3,)
     group.isolate(2)
     group.commit(b"1, 3 and 4")
     assert group.data(4)[-1] == b"1, 3 and 4"
     group.heal()
-    change_and_settle(group)
+    group.end_joint()
     assert group[3].configuration == Configuration(voters=(1, 2, 4), learners=(3,), highest_id=4)
 
 
@@ -424,7 +423,7 @@ def test_a_voter_that_is_demoted_votes_until_the_joint_phase_ends() -> None:
 @pytest.mark.parametrize("compact", [False, True])
 def test_the_members_survive_a_restart(compact: bool) -> None:
     group = joined(3, 4, 5)
-    change_and_settle(group, *SWAP, joint=Joint.EXPLICIT)
+    group.hold_joint(*SWAP)
     before = group[4].configuration
     if compact:
         group.compact(4)
@@ -505,9 +504,8 @@ def test_a_node_that_is_to_be_removed_is_served_until_that_is_committed() -> Non
     assert group[3].removed
 
 
-@pytest.mark.parametrize("pre_vote", [True, False])
-def test_a_node_that_was_removed_while_it_was_away_is_told(pre_vote: bool) -> None:
-    group = led_by_1(4, pre_vote=pre_vote)
+def test_a_node_that_was_removed_while_it_was_away_is_told() -> None:
+    group = led_by_1(4)
     group.isolate(4)
     change_and_settle(group, remove(4))
     group.run(5.0)
@@ -571,16 +569,16 @@ def test_late_messages_of_a_removed_node_change_nothing() -> None:
     term = group[1].term
     for message in [*old, AppendResponse(term, 3, 1, True, 99), HeartbeatResponse(term, 3, 1, 99, 1.0, 1.0)]:
         group.receive(message)
-    group.receive(RequestVote(term + 1, 3, 2, last_index=99, last_term=99))
+    group.receive(RequestVote(term + 1, 3, 2, last_index=99, last_term=99, transfer=True))
     group.run(1.0)
     assert (group.leader, group[2].term) == (1, term)
 
 
 def test_a_removed_node_gets_no_vote_and_gives_no_news_of_its_term() -> None:
-    group = led_by_1(check_quorum=False, pre_vote=False)
+    group = led_by_1()
     change_and_settle(group, remove(3))
     term = group[2].term
-    group.receive(RequestVote(term + 7, 3, 2, last_index=99, last_term=99))
+    group.receive(RequestVote(term + 7, 3, 2, last_index=99, last_term=99, transfer=True))
     assert group[2].term == term
     assert not group.pick(VoteResponse, dst=3)
     assert group.pick(Removed, dst=3)
@@ -588,24 +586,24 @@ def test_a_removed_node_gets_no_vote_and_gives_no_news_of_its_term() -> None:
 
 def test_a_removed_node_disturbs_nobody_while_the_next_change_is_under_way() -> None:
     """Seed 100906 of the simulator: an uncommitted change must not make the others forget its removal."""
-    group = led_by_1(4, check_quorum=False, pre_vote=False)
+    group = led_by_1(4)
     change_and_settle(group, remove(4))
     group.change(remove(3))
     group.deliver(AppendEntries, dst=2)
     assert group[2].log.configurations.newest_index > group[2].log.commit
     term = group[2].term
-    group.receive(RequestVote(term + 7, 4, 2, last_index=99, last_term=99))
+    group.receive(RequestVote(term + 7, 4, 2, last_index=99, last_term=99, transfer=True))
     assert group[2].term == term
     assert group.pick(Removed, dst=4)
 
 
 def test_the_answer_of_a_removed_node_that_is_still_served_deposes_nobody() -> None:
     """Seed 308 of the simulator: a node that was paused for long campaigns, and only then learns of its removal."""
-    group = led_by_1(4, pre_vote=False)
+    group = led_by_1(4)
     group.isolate(4)
     group.change(remove(4))
     group.settle()
-    group.campaign(4)
+    group.stand(4)
     term = group[4].term
     assert term > group[1].term
     assert 4 in group[1].progress

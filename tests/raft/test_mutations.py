@@ -532,7 +532,7 @@ BUGS = [
         Raft,
         "_on_stale",
         leave_stale_leaders_in_the_dark,
-        partial(p.test_a_node_whose_term_ran_ahead_can_come_back, True),
+        p.test_a_node_whose_term_ran_ahead_can_come_back,
     ),
     Bug(
         "a follower commits past what it verified",

@@ -25,7 +25,7 @@ from rayraft.raft.types import (
     SnapshotMeta,
     VoteResponse,
 )
-from tests.harness import Group, check_everywhere, entry
+from tests.harness import Group, check_everywhere, entry, lead_on
 
 
 def led_by_1(size: int = 3, **settings: object) -> Group:
@@ -39,7 +39,7 @@ def led_by_1(size: int = 3, **settings: object) -> Group:
 # --- §5.1 terms -------------------------------------------------------------------------------------------------------
 
 FROM_TERM_9 = [
-    RequestVote(9, 2, 1, last_index=0, last_term=0),
+    RequestVote(9, 2, 1, last_index=0, last_term=0, transfer=True),  # a leader ignores others (thesis §4.2.3)
     VoteResponse(9, 2, 1, granted=False),
     AppendEntries(9, 2, 1, prev_index=0, prev_term=0, commit=0),
     AppendResponse(9, 2, 1, success=False, index=0),
@@ -51,7 +51,7 @@ FROM_TERM_9 = [
 
 @pytest.mark.parametrize("message", FROM_TERM_9, ids=lambda m: type(m).__name__)
 def test_a_higher_term_makes_a_leader_step_down(message: AnyMessage) -> None:
-    group = led_by_1(check_quorum=False)  # which protects a leader from vote requests; see thesis §4.2.3 below
+    group = led_by_1()
     group.receive(message)
     assert group[1].role is Role.FOLLOWER
     assert (group[1].term, group[1].vote) == (9, NO_NODE)
@@ -66,7 +66,8 @@ def test_a_stale_leader_is_refused_and_told() -> None:
 
 
 def test_a_cut_off_leader_steps_down_when_it_hears_of_the_new_term() -> None:
-    group = led_by_1(check_quorum=False)
+    group = led_by_1()
+    lead_on(group[1])
     group.isolate(1)
     group.elect(2)
     assert group[1].is_leader
@@ -137,9 +138,9 @@ def test_a_vote_that_was_never_written_was_never_given() -> None:
 
 
 def test_a_candidate_votes_for_itself_durably_before_it_asks() -> None:
-    group = Group(pre_vote=False)
+    group = Group()
     group.hold_disk(1)
-    group.campaign(1)
+    group.stand(1)
     assert not group.wire
     group.release_disk(1)
     assert len(group.pick(RequestVote, term=1)) == 2
@@ -150,8 +151,8 @@ def test_a_candidate_votes_for_itself_durably_before_it_asks() -> None:
 
 
 def test_a_majority_elects_and_less_does_not() -> None:
-    group = Group(5, pre_vote=False)
-    group.campaign(1)
+    group = Group(5)
+    group.stand(1)
     group.deliver(RequestVote, dst=2)
     group.deliver(VoteResponse)
     group.deliver(VoteResponse)
@@ -162,8 +163,8 @@ def test_a_majority_elects_and_less_does_not() -> None:
 
 
 def test_one_voter_can_not_be_counted_twice() -> None:
-    group = Group(5, pre_vote=False)
-    group.campaign(1)
+    group = Group(5)
+    group.stand(1)
     group.deliver(RequestVote, dst=2)
     for message in group.pick(VoteResponse) * 3:
         group.receive(message)
@@ -171,20 +172,20 @@ def test_one_voter_can_not_be_counted_twice() -> None:
 
 
 def test_votes_of_an_earlier_term_do_not_count() -> None:
-    group = Group(pre_vote=False)
-    group.campaign(1)
+    group = Group()
+    group.stand(1)
     group.deliver(RequestVote, dst=2)
     late = group.pick(VoteResponse)
-    group.campaign(1)
+    group.stand(1)
     for message in late:
         group.receive(message)
     assert group[1].role is Role.CANDIDATE
 
 
 def test_a_split_vote_is_resolved_by_new_random_timeouts() -> None:
-    group = Group(4, pre_vote=False)
-    group.campaign(1)
-    group.campaign(2)
+    group = Group(4)
+    group.stand(1)
+    group.stand(2)
     group.deliver(RequestVote, src=1, dst=3)
     group.deliver(RequestVote, src=2, dst=4)
     group.settle()
@@ -206,8 +207,8 @@ def test_election_timeouts_are_spread_over_one_to_two_times_the_setting() -> Non
 
 
 def test_a_candidate_follows_a_leader_of_its_own_term() -> None:
-    group = Group(pre_vote=False)
-    group.campaign(1)
+    group = Group()
+    group.stand(1)
     group.receive(AppendEntries(1, 2, 1, prev_index=0, prev_term=0, commit=0))
     assert (group[1].role, group[1].leader, group[1].term) == (Role.FOLLOWER, 2, 1)
 
@@ -298,7 +299,7 @@ def test_fifty_divergent_entries_cost_one_round() -> None:
 
 def test_leaders_that_come_and_go_leave_no_divergence() -> None:
     """Leaders are cut off in turn, with fifty entries on one side and fifty others on the other."""
-    group = led_by_1(5, check_quorum=False)
+    group = led_by_1(5)
     group.isolate(1, 2)
     group.propose(*[b"lost"] * 50, at=1)
     group.settle()
@@ -447,17 +448,19 @@ def test_votes_go_only_to_logs_that_are_up_to_date(
 
 
 def test_a_node_without_the_committed_entries_can_not_win() -> None:
-    for pre_vote in (True, False):
-        group = led_by_1(pre_vote=pre_vote)
-        group.isolate(3)
-        group.commit(b"x")
-        group.crash(1)
-        group.heal()
-        with pytest.raises(AssertionError, match="lost the election"):
-            group.elect(3)
-        group.elect(2)
-        group.run(0.2)
-        assert group.data(3) == [b"x"]
+    group = led_by_1()
+    group.isolate(3)
+    group.commit(b"x")
+    group.crash(1)
+    group.heal()
+    with pytest.raises(AssertionError, match="lost the election"):
+        group.elect(3)
+    group.stand(3)
+    group.settle()
+    assert not group.leader
+    group.elect(2)
+    group.run(0.2)
+    assert group.data(3) == [b"x"]
 
 
 # --- §5.4.2 committing entries of earlier terms -----------------------------------------------------------------------
@@ -919,17 +922,15 @@ def test_a_node_that_was_cut_off_comes_back_without_deposing_the_leader() -> Non
     assert group.data(3) == [b"x"]
 
 
-@pytest.mark.parametrize("pre_vote", [True, False])
-def test_a_node_whose_term_ran_ahead_can_come_back(pre_vote: bool) -> None:
+def test_a_node_whose_term_ran_ahead_can_come_back() -> None:
     """Nobody grants it a vote, and the leader's messages have an older term.
 
     Its answer to them makes the leader step down.
     """
-    group = led_by_1(pre_vote=pre_vote)
+    group = led_by_1()
     group.isolate(3)
     for _ in range(5):
-        group[3].elections._become_candidate()
-        group.turn(3)
+        group.stand(3)
     group.heal()
     group.drop()
     group.run(6.0)

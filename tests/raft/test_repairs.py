@@ -66,7 +66,7 @@ def test_a_leader_tells_of_a_commit_together_with_the_repair() -> None:
     store = MemoryLogStore(Configuration((1, 2, 3)))
     store.write(HardState(1, 0, 4), [command(1), command(2), command(3), repair(4, 2)])
     store.sync()
-    raft = Raft(RaftConfig(1, pre_vote=False, max_append_bytes=1), store, random.Random(1), 0.0)
+    raft = Raft(RaftConfig(1, max_append_bytes=1), store, random.Random(1), 0.0)
     raft.become_leader({2: (1, 1), 3: (4, 1)})
     raft.role = raft.role.LEADER
     raft.step(HeartbeatResponse(1, 2, 1))

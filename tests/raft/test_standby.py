@@ -5,7 +5,6 @@ from __future__ import annotations
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import RemoteRead
-from rayraft.raft.ready import Joint
 from rayraft.raft.types import AppendEntries, Configuration, Heartbeat, ReadIndexResponse, RequestVote
 from tests.harness import Group
 
@@ -87,9 +86,7 @@ def test_five_nodes_need_two_followers() -> None:
 def test_in_a_joint_phase_both_quorums_get_entries_at_once() -> None:
     group = led_by_1(5)
     swap = [MembershipChange(ChangeKind.REMOVE, 2), MembershipChange(ChangeKind.REMOVE, 3)]
-    group.change(*swap, joint=Joint.EXPLICIT)
-    group.settle()
-    group.run(0.2)
+    group.hold_joint(*swap)
     group.sent.clear()
     group.propose(b"a")
     first = [node for node in (2, 3, 4, 5) if appended(group, node)]

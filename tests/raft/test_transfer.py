@@ -8,14 +8,9 @@ from rayraft.raft.membership import ChangeKind, ChangeRefused, MembershipChange
 from rayraft.raft.raft import Raft
 from rayraft.raft.ready import NotLeader, Role, TransferInProgress
 from rayraft.raft.types import AppendEntries, Configuration, Heartbeat, RequestVote, TimeoutNow
-from tests.harness import Group
+from tests.harness import Group, lead_on
 
-SETTINGS = [
-    {"check_quorum": quorum, "pre_vote": pre, "max_clock_drift": drift}
-    for quorum in (True, False)
-    for pre in (True, False)
-    for drift in ((None, 0.1) if quorum else (None,))
-]
+SETTINGS = [{"max_clock_drift": None}, {"max_clock_drift": 0.1}]
 
 
 def led_by_1(size: int = 3, **settings: object) -> Group:
@@ -139,7 +134,8 @@ def test_an_unfit_leader_hands_over_to_the_live_node_that_has_most() -> None:
 
 
 def test_an_unfit_leader_without_a_live_follower_hands_over_to_nobody() -> None:
-    group = led_by_1(check_quorum=False)
+    group = led_by_1()
+    lead_on(group[1])
     group.isolate(1)
     group.run(1.5)
     assert group[1].hand_over() == 0

@@ -15,7 +15,6 @@ from rayraft.replica.transfer import SnapshotSender
 from rayraft.storage.memory import MemorySnapshotStore
 from tests.planted import Plant, caught_by
 from tests.replica import test_admission, test_replica, test_transfer
-from tests.replica.support import Group
 from tests.simulation import mutations as known
 from tests.stateful import run_machine
 
@@ -101,7 +100,7 @@ def test_remembering_what_was_rolled_back_is_caught(monkeypatch: pytest.MonkeyPa
 
 def test_reads_that_are_not_confirmed_by_a_quorum_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     known.read_without_a_quorum(monkeypatch)
-    caught_by(test_replica.check_a_deposed_leader_serves_no_reads, Group(check_quorum=False))
+    caught_by(lambda: test_replica.check_a_deposed_leader_serves_no_reads(notices=False))
 
 
 def test_a_leader_that_takes_requests_before_its_no_op_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,6 +16,7 @@ from rayraft.raft.types import AppendEntries, InstallSnapshot, SnapshotMeta
 from rayraft.replica import ReplicaConfig
 from rayraft.replica.transfer import GIVE_UP_AFTER, RESEND_AFTER
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
+from tests.harness import lead_on
 from tests.replica.support import NODES, Caller, Group, ask, result_of, status_of
 
 NOTHING_SENT_BACK: list[bytes] = []
@@ -157,9 +158,12 @@ def test_a_leader_that_is_cut_off_refuses_what_it_took_in() -> None:
     assert {status_of(each) for each in (written, early, read)} == {Status.NOT_LEADER}
 
 
-def check_a_deposed_leader_serves_no_reads(group: Group) -> None:
+def check_a_deposed_leader_serves_no_reads(*, notices: bool) -> None:
     """A deposed leader must never answer a read from its old state."""
+    group = Group()
     old = group.elect()
+    if not notices:
+        lead_on(old.raft)
     caller = Caller(group, old)
     caller.run(old, "put", "k", "old")
     group.isolate_leader()
@@ -176,13 +180,14 @@ def check_a_deposed_leader_serves_no_reads(group: Group) -> None:
 
 
 def test_a_deposed_leader_serves_no_reads() -> None:
-    check_a_deposed_leader_serves_no_reads(Group(check_quorum=False))
-    check_a_deposed_leader_serves_no_reads(Group())
+    check_a_deposed_leader_serves_no_reads(notices=False)
+    check_a_deposed_leader_serves_no_reads(notices=True)
 
 
 def test_a_deposed_leader_does_not_tell_a_client_that_its_new_session_is_gone() -> None:
-    group = Group(check_quorum=False)
+    group = Group()
     old = group.isolate_leader()
+    lead_on(old.raft)
     new = group.elect()
     caller = Caller(group, new)
     answers = caller.submit(old, "increment", "n")
@@ -248,8 +253,9 @@ def test_everything_is_found_again_after_all_nodes_were_killed() -> None:
 
 
 def test_without_a_quorum_the_leader_says_busy_instead_of_growing() -> None:
-    group = Group(max_uncommitted_bytes=1000, check_quorum=False)
+    group = Group(max_uncommitted_bytes=1000)
     leader = group.elect()
+    lead_on(leader.raft)
     caller = Caller(group, leader)
     group.isolate_leader()
     answers: list[list[bytes]] = []
@@ -299,8 +305,9 @@ def test_settings_out_of_range_are_refused(wrong: dict[str, int]) -> None:
 
 def test_when_a_node_stops_everyone_who_waits_is_told_once() -> None:
     """This includes reads that are still in the core, even if an answer to them arrives later."""
-    group = Group(check_quorum=False)
+    group = Group()
     leader = group.elect()
+    lead_on(leader.raft)
     caller = Caller(group, leader)
     group.isolate_leader()
     logged, early = caller.submit(leader, "put", "k", 1), caller.submit(leader, "put", "k", 2)

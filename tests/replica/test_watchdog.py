@@ -249,8 +249,8 @@ STANDSTILL = 30.0
 def calm(seed: int, **changes: Any) -> Plan:
     """Return a plan without faults."""
     return replace(
-        draw_plan(seed, 3, 60.0), faults=(), operations=(), election_timeout=1.0, heartbeat_interval=0.1, pre_vote=True,
-        check_quorum=True, loss=0.0, duplicates=0.0, delay=0.001, delay_spread=0.2, sync_latency=0.001, drift=None,
+        draw_plan(seed, 3, 60.0), faults=(), operations=(), election_timeout=1.0, heartbeat_interval=0.1,
+        loss=0.0, duplicates=0.0, delay=0.001, delay_spread=0.2, sync_latency=0.001, drift=None,
         **changes,
     )  # fmt: skip
 

@@ -75,7 +75,7 @@ TOLD: dict[str, Story] = {
     "a_removed_leader_counts_itself": members.test_a_leader_that_is_removed_does_not_count_itself,
     "a_removed_leader_leads_on": members.test_a_leader_that_is_removed_serves_the_change_and_hands_over,
     "a_joint_phase_commits_by_one_half": partial(members.test_a_joint_phase_needs_both_halves, (4, 5)),
-    "a_removed_node_disturbs": partial(members.test_a_node_that_was_removed_while_it_was_away_is_told, False),
+    "a_removed_node_disturbs": members.test_a_node_that_was_removed_while_it_was_away_is_told,
     "a_removed_node_is_listened_to": members.test_a_removed_node_gets_no_vote_and_gives_no_news_of_its_term,
     "a_witness_campaigns": members.test_a_witness_never_campaigns,
     "a_learner_campaigns": members.test_a_learner_does_not_campaign,

@@ -33,7 +33,7 @@ class Calm(Simulation):
 
     def __init__(self, nodes: int = 3, seed: int = 1, *, snapshot_entries: int = 1 << 30) -> None:
         plan = replace(
-            draw_plan(seed, nodes, 1e9), election_timeout=Settings().election_timeout, pre_vote=True, check_quorum=True,
+            draw_plan(seed, nodes, 1e9), election_timeout=Settings().election_timeout,
             heartbeat_interval=HEARTBEAT, loss=0.0, duplicates=0.0, delay=0.001, delay_spread=0.1,
             wake_latency=0.0, sync_latency=0.001, snapshot_entries=snapshot_entries, snapshot_trailing=0, clients=0,
             max_append_bytes=1 << 20, standby_delay=0.0, digest_entries=0, faults=(), operations=(), drift=None,

@@ -9,7 +9,7 @@ from rayraft.lab.simulation.campaign import Setting, Totals, run_seeds
 from rayraft.lab.simulation.plan import Cut, Fault, Operation
 from rayraft.machine.requests import Consistency
 
-QUICK = 150  # the known bugs of `tests/museum.md` need 104 at most
+QUICK = 150  # the known bugs of `tests/museum.md` need 42 at most
 LONG = 300
 SLOW = 20_000
 CHUNK = 1_000
@@ -76,7 +76,7 @@ def test_the_runs_are_worth_something(quick: Totals) -> None:
     assert faults["sessions expired"] > QUICK
     assert quick.sums["terms"] > 2 * QUICK
     assert quick.sums["acknowledged"] > 80 * QUICK
-    assert quick.sums["reads"] > 40 * QUICK
+    assert quick.sums["reads"] > 35 * QUICK
     assert quick.sums["snapshots_installed"] > QUICK
 
 

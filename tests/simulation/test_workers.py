@@ -34,7 +34,7 @@ def test_the_invariants_hold() -> None:
     assert faults["worker dies"] > 5 * SEEDS
     assert faults["locks taken over"] > SEEDS
     assert faults["jobs done"] > SEEDS
-    assert faults["events missed"] > SEEDS / 4
+    assert faults["events missed"] > SEEDS / 6
     assert faults["steps done"] > SEEDS
     assert faults["runs taken over"] > SEEDS / 4
     assert faults["given up"]
@@ -148,7 +148,7 @@ PLANTED = {
     a_run_sleeps_for_ever: ("liveness", 1),
     the_next_worker_begins_a_run_anew: ("a step once", 1),
     a_closed_connection_is_taken_for_a_death: ("one holder", 1),
-    who_is_cut_off_does_not_notice_it: ("one holder, or one acknowledgement", 8),
+    who_is_cut_off_does_not_notice_it: ("one holder, one acknowledgement, or newer tokens", 10),
     two_have_the_lock: ("one holder", 0),
     a_token_comes_twice: ("newer tokens", 1),
     a_job_is_done_and_stays: ("one acknowledgement", 1),

@@ -75,8 +75,6 @@ class Plan:
     seconds: float  # the time with faults, after which everything heals
     election_timeout: float
     heartbeat_interval: float
-    pre_vote: bool
-    check_quorum: bool
     loss: float
     duplicates: float
     echo: float  # how much later than other messages a duplicate may arrive
@@ -124,7 +122,7 @@ class Plan:
         cuts = ", ".join(cut.value for cut in self.cuts) if Fault.PARTITION in self.faults else "none"
         return (
             f"seed {self.seed}: {self.nodes} nodes, {self.seconds:g} s with faults, election timeout"
-            f" {self.election_timeout} s, pre-vote {self.pre_vote}, check-quorum {self.check_quorum}\n"
+            f" {self.election_timeout} s\n"
             f"network: loss {self.loss:.0%}, duplicates {self.duplicates:.0%} (late by up to {self.echo:.1f} s),"
             f" delay {1000 * self.delay:.2f} ms (spread {self.delay_spread}); sync {1000 * self.sync_latency:.2f} ms\n"
             f"work: {self.clients} clients with {self.window} requests open; a snapshot every"
@@ -141,8 +139,6 @@ class Plan:
             node,
             election_timeout=self.election_timeout,
             heartbeat_interval=self.heartbeat_interval,
-            pre_vote=self.pre_vote,
-            check_quorum=self.check_quorum,
             max_append_bytes=self.max_append_bytes,
             max_inflight_messages=4,
             cache_bytes=self.cache_bytes,
@@ -183,14 +179,14 @@ def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
 
     share = rng.choice((0.15, 0.35, 0.7))  # with few kinds of faults a run gets further into each than with all at once
     faults = tuple(fault for fault in Fault if rng.random() < share)
+    heartbeat = timeout * rng.choice((0.2, 0.35, 0.35))
+    rng.getrandbits(128)  # unused: the seeds that tests keep for known bugs count on these draws
     plan = Plan(
         seed=seed,
         nodes=count,
         seconds=seconds,
         election_timeout=timeout,
-        heartbeat_interval=timeout * rng.choice((0.2, 0.35, 0.35)),
-        pre_vote=rng.random() < 0.8,
-        check_quorum=rng.random() < 0.65,
+        heartbeat_interval=heartbeat,
         loss=sometimes(0.6, 0.0, 0.3),
         duplicates=sometimes(0.6, 0.0, 0.5),
         echo=timeout * sometimes(0.6, 1.0, 20.0),
@@ -246,7 +242,6 @@ def _with_features(plan: Plan, rng: random.Random) -> Plan:
         plan,
         drift=drift,
         clock_rates=rates,
-        check_quorum=plan.check_quorum or drift is not None,
         witnesses=witnesses,
         session_ttl_ms=rng.choice((0, 0, 500, 2_000)),
         consistencies=(Consistency.LINEARIZABLE, *(one for one in others if rng.random() < 0.5)),
@@ -271,10 +266,9 @@ def of_group(plan: Plan, number: int, founded: int) -> Plan:
 
 
 def _old_leaders(plan: Plan, rng: random.Random) -> Plan:
-    """Return a plan with a theme: leaders are cut off without noticing it, and late copies of old answers arrive."""
+    """Return a plan with a theme: leaders are cut off, and late copies of old answers arrive."""
     return replace(
         plan,
-        check_quorum=False,
         drift=None,
         duplicates=rng.uniform(0.3, 0.5),
         echo=plan.election_timeout * rng.uniform(4.0, 12.0),
@@ -294,7 +288,6 @@ def _old_leases(plan: Plan, rng: random.Random) -> Plan:
     reshaping = tuple(one for one in (Operation.TRANSFER, Operation.PREFER) if rng.random() < 0.5)
     return replace(
         plan,
-        check_quorum=True,
         drift=drift,
         clock_rates=(1.0 - drift, 1.0),
         duplicates=rng.uniform(0.2, 0.5),
