@@ -10,7 +10,7 @@ from collections.abc import Callable
 from math import inf
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.ending import clients, report_unanswered
+from rayraft.client.ending import report_unanswered, wait_for_answers
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.lane import Lane, Sent
 from rayraft.client.pipeline import OPENING, Pipeline
@@ -36,6 +36,8 @@ GONE_CHECK_SECONDS = 5.0  # between two checks whether the group of a client tha
 # A group that was shut down may be started again: calls wait for that for this share of their timeout, and at least for
 # so many seconds.
 SHORTEST_WAIT, SHARE_OF_PATIENCE = 5.0, 0.2
+
+clients: weakref.WeakSet[Client] = weakref.WeakSet()  # of this process
 
 
 class KeepAlive:
@@ -329,6 +331,11 @@ class Client(Pipeline):
         self._error = self._refusal = ClientClosed(FORKED)
         for packet in self._packets():
             packet.abandon(self._error)
+
+
+def wait_for_open_commands(end: str) -> None:
+    """Do `wait_for_answers` for all commands of this process, but not for those that are sent meanwhile."""
+    wait_for_answers([packet for client in list(clients) for packet in client.open_commands()], end)
 
 
 def _abandon_clients() -> None:

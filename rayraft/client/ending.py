@@ -4,30 +4,22 @@ from __future__ import annotations
 
 import logging
 import time
-import weakref
 from collections.abc import Collection
 from math import inf
-from typing import TYPE_CHECKING
 
 from rayraft.client.results import Packet
-
-if TYPE_CHECKING:
-    from rayraft.client.client import Client
 
 log = logging.getLogger("rayraft")
 SILENT_SECONDS = 2.0  # before the log says what is waited for
 REPORTED = -inf  # the deadline of a packet that nobody need wait for again, because the log has reported it
 
-clients: weakref.WeakSet[Client] = weakref.WeakSet()  # of this process
 
+def wait_for_answers(packets: Collection[Packet], end: str) -> None:
+    """Wait until the commands in ``packets`` have been answered or their deadlines have passed. Log how many have not.
 
-def wait_for_open_commands(end: str) -> None:
-    """Wait until the commands of this process have been answered or their deadlines have passed. Log how many have not.
-
-    ``end`` names what is ending, for the log. Commands that are sent meanwhile are not waited for. Ctrl-C stops the
-    waiting, and it does not begin again.
+    ``end`` names what is ending, for the log. Ctrl-C stops the waiting, and it does not begin again.
     """
-    packets = [packet for client in list(clients) for packet in client.open_commands() if packet.deadline != REPORTED]
+    packets = [packet for packet in packets if packet.deadline != REPORTED]
     if not packets:
         return
     try:

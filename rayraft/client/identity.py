@@ -24,8 +24,8 @@ def this_process() -> str:
     if _named[0] != os.getpid():
         mark = f"{_machine()}{_started(os.getpid()) or 0:x}"
         _named = os.getpid(), f"{os.uname().nodename}/{os.getpid()}/{mark}"
-        for tell in _when_named[:]:
-            tell()
+        for callback in _when_named[:]:
+            callback()
     return _named[1]
 
 
@@ -34,9 +34,9 @@ def is_named() -> bool:
     return _named[0] == os.getpid()
 
 
-def when_named(tell: Callable[[], None]) -> None:
-    """Have ``tell`` called when `this_process` is first called in this process."""
-    _when_named.append(tell)
+def when_named(callback: Callable[[], None]) -> None:
+    """Have ``callback`` called when `this_process` is first called in this process."""
+    _when_named.append(callback)
 
 
 def has_ended(process: str) -> bool | None:

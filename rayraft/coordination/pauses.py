@@ -21,7 +21,7 @@ from rayraft.machine.coordination.runs import RUNS
 
 PATIENCE = 1.0  # seconds for which a worker of Ray's waits before it puts a run down, and more if much was done:
 STEPS_A_SECOND = 100  # all steps are called again when it goes on
-LOOK_SECONDS = 60.0  # between two looks at the clock, which may be set meanwhile
+POLL_SECONDS = 60.0  # between two looks at the clock, which may be set meanwhile
 
 
 class _Function(Both[..., Any]):
@@ -37,7 +37,7 @@ class _Function(Both[..., Any]):
 
 def _patience(run: TakenRun) -> float:
     """Return for how long to wait in place before the run may be put down."""
-    return PATIENCE + len(run.done) / STEPS_A_SECOND if run.is_kept else LOOK_SECONDS
+    return PATIENCE + len(run.done) / STEPS_A_SECOND if run.is_kept else POLL_SECONDS
 
 
 def _only_waits(run: TakenRun) -> bool:
@@ -135,7 +135,7 @@ def receive(timeout: float | None = None) -> Steps[Any]:
             if _only_waits(run):
                 raise _suspend(run, until, listens=True)
             FREE_SLOT.get()()
-            patience = min(2 * patience + PATIENCE, LOOK_SECONDS)
+            patience = min(2 * patience + PATIENCE, POLL_SECONDS)
             continue
         error = run.raised(TimeoutError(f"no message came within {timeout:g} s"), claim)
         yield from run.store(claim, False, pack_error(error))

@@ -148,7 +148,7 @@ class FrameWriter:
         """Send more of the bytes that wait, and return whether none are left. Raise OSError."""
         waiting = self._waiting
         while waiting:
-            parts = [waiting[place] for place in range(min(len(waiting), MAX_PARTS))]
+            parts = [waiting[position] for position in range(min(len(waiting), MAX_PARTS))]
             try:
                 sent = self._sock.sendmsg(parts)
             except BlockingIOError:

@@ -134,7 +134,7 @@ def encode_call(
     for each in args:
         is_plain = is_plain and (type(each) in PLAIN or is_flat(each))
     if sealed and not is_plain:
-        args = tuple(seal(method, place, argument, sealed) for place, argument in enumerate(args))
+        args = tuple(seal(method, position, argument, sealed) for position, argument in enumerate(args))
         kwargs = {name: seal(method, name, argument, sealed) for name, argument in kwargs.items()}
     if is_plain or (not kwargs and all(map(_travels_plain, args))):
         try:

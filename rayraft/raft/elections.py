@@ -40,7 +40,7 @@ class Elections:
         self._votes: dict[NodeId, bool] = {}
         self._question: RequestVote | None = None  # the last request for votes
         self._leader_heard = NEVER  # when a leader of this term was last heard
-        self.rest_is_new = False  # the leader has announced a longer silence since the last look at the clock
+        self.just_quiesced = False  # the leader has announced a longer silence since the last look at the clock
         # A restarted node may have promised to follow a leader: it keeps still for as long as a promise lasts.
         self._promised_until = raft.now + raft.config.election_timeout if raft.term else NEVER
         self.promise_renewed = False  # a leader was heard since the last call of `Raft.ready`
@@ -230,7 +230,7 @@ class Elections:
 
     def on_time(self, passed: float) -> None:
         """Count the silence from now: it was announced since the last look at the clock, which may be seconds ago."""
-        self.rest_is_new = False
+        self.just_quiesced = False
         self._leader_heard += passed
         self.due += passed
 
@@ -238,7 +238,7 @@ class Elections:
         """Expect the next word of the leader, which was heard just now, so much later than usual."""
         self._leader_heard += seconds
         self.due += seconds
-        self.rest_is_new = True
+        self.just_quiesced = True
 
     @property
     def quiesced(self) -> bool:

@@ -72,7 +72,7 @@ class LeaderRole:
         self.heartbeat_due = raft.now + raft.config.heartbeat_interval  # when everybody gets the next heartbeat
         self.notice_due = FOREVER  # when heartbeats tell of a commit that no AppendEntries has told of
         self.busy_at = raft.now  # when there was something to do last
-        self._rest_asked = FOREVER  # stamp of the heartbeats that announce a longer silence, if the last ones did
+        self._quiesce_asked = FOREVER  # stamp of the heartbeats that announce a longer silence, if the last ones did
         self.standbys = Standbys(raft)  # followers that get things later, and when
         self.quorum_checked = raft.now
         self.noop_index = raft.log.last_index() + 1
@@ -187,15 +187,15 @@ class LeaderRole:
         end = prev_index + len(entries)
         commit = log.commit if log.commit < log.repairs.first else log.repairs.commit_for(log.commit, end)
         raft.send(AppendEntries(raft.term, raft.id, progress.node, prev_index, prev_term, commit, tuple(entries)))
-        if self._rest_asked != FOREVER:
-            self._end_rest()
+        if self._quiesce_asked != FOREVER:
+            self._unquiesce()
         progress.sent(end, len(entries), size)
         progress.commit_sent = max(progress.commit_sent, min(commit, end))
         return progress.next <= last
 
     def _send_snapshot(self, progress: FollowerProgress) -> None:
         snapshot = self._raft.store.snapshot()
-        self._end_rest()
+        self._unquiesce()
         progress.become_snapshot(snapshot.index)
         self._raft.send(InstallSnapshot(self._raft.term, self._raft.id, progress.node, snapshot))
 
@@ -278,12 +278,12 @@ class LeaderRole:
         raft = self._raft
         self.heartbeat_due = raft.now + raft.config.heartbeat_interval
         self.standbys.reads_due = FOREVER
-        age, rest = self._age(), raft.config.idle_heartbeat_interval if self._is_idle() else 0.0
+        age, silence = self._age(), raft.config.idle_heartbeat_interval if self._is_idle() else 0.0
         for progress in self.progress.values():
-            self._send_heartbeat(progress, age, rest)
-        self._rest_asked = raft.stamp() if rest else FOREVER
-        if rest:
-            self._rest_if_agreed(rest)
+            self._send_heartbeat(progress, age, silence)
+        self._quiesce_asked = raft.stamp() if silence else FOREVER
+        if silence:
+            self._quiesce_if_agreed(silence)
 
     # --- with nothing to do -------------------------------------------------------------------------------------------
 
@@ -300,10 +300,10 @@ class LeaderRole:
             and all(progress.state is REPLICATE and progress.match == last for progress in self.progress.values())
         )
 
-    def _rest_if_agreed(self, rest: float) -> None:
+    def _quiesce_if_agreed(self, silence: float) -> None:
         """Send the next heartbeats so much later if every member has agreed after the last ones."""
         if self._all_agree():
-            self.heartbeat_due = self._raft.time_of(self._rest_asked) + rest
+            self.heartbeat_due = self._raft.time_of(self._quiesce_asked) + silence
             for progress in self.progress.values():
                 progress.last_response = max(progress.last_response, self.heartbeat_due)
 
@@ -312,11 +312,11 @@ class LeaderRole:
         return self.heartbeat_due > self._raft.now + self._raft.config.heartbeat_interval
 
     def _all_agree(self) -> bool:
-        return all(progress.quiesced_since >= self._rest_asked for progress in self.progress.values())
+        return all(progress.quiesced_since >= self._quiesce_asked for progress in self.progress.values())
 
-    def _end_rest(self) -> None:
+    def _unquiesce(self) -> None:
         """Go on with heartbeats as often as usual: what is sent now has the members expect them."""
-        self._rest_asked = FOREVER
+        self._quiesce_asked = FOREVER
         self.heartbeat_due = min(self.heartbeat_due, self._raft.now + self._raft.config.heartbeat_interval)
 
     def wake(self) -> None:
@@ -331,15 +331,17 @@ class LeaderRole:
         """Return how long ago this node was certainly the leader."""
         return self._raft.now - self.lease_start() if self.established else FOREVER
 
-    def _send_heartbeat(self, progress: FollowerProgress, age: float, rest: float = 0.0) -> None:
+    def _send_heartbeat(self, progress: FollowerProgress, age: float, silence: float = 0.0) -> None:
         raft, node, pending = self._raft, progress.node, self.reads.pending_id
         newest = raft.log.commit
         commit = min(raft.log.repairs.commit_for(newest, progress.match), progress.match)
-        if not rest:
-            self._end_rest()
+        if not silence:
+            self._unquiesce()
         time = 0 if raft.log_time is None or not raft.serves else raft.log_time.read(raft.now)
         raft.send(
-            Heartbeat(raft.term, raft.id, node, commit, pending, raft.stamp(), progress.stamp, age, newest, rest, time)
+            Heartbeat(
+                raft.term, raft.id, node, commit, pending, raft.stamp(), progress.stamp, age, newest, silence, time
+            )
         )
         progress.commit_sent = max(progress.commit_sent, commit)
 
@@ -365,9 +367,9 @@ class LeaderRole:
         progress.heartbeat_answered(now, self._raft.config.heartbeat_interval)
         if progress.state is PROBE and progress.match == self._raft.log.last_index():
             self._send_append(progress)  # it lacks nothing: only the answer to an empty message ends the probing
-        if message.rest:
+        if message.silence:
             progress.quiesced_since = max(progress.quiesced_since, message.echo)
-            self._rest_if_agreed(message.rest)
+            self._quiesce_if_agreed(message.silence)
         if message.read_id > progress.acked_read:
             progress.acked_read = message.read_id
             self._confirm_reads()
@@ -572,8 +574,8 @@ class LeaderRole:
             assert progress.match <= raft.log.last_index(), "1: nobody matches more than the leader has"
         pending = [i for i in raft.log.configurations.indexes if i > raft.log.commit and i > self.noop_index]
         assert len(pending) <= 1, "4: one change at a time"
-        may_rest = self._rest_asked < FOREVER and self._all_agree()
-        assert may_rest or not self.quiesced, "6: silent by agreement"
+        agreed = self._quiesce_asked < FOREVER and self._all_agree()
+        assert agreed or not self.quiesced, "6: silent by agreement"
 
     def drop_reads(self) -> list[Any]:
         """Return the tokens of this node's own reads, which cannot be confirmed because its leadership is gone."""

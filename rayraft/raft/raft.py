@@ -157,7 +157,7 @@ class Raft:
     def tick(self, now: float) -> None:
         """Let time pass: a leader's heartbeats and quorum check, or the election timer of any other node."""
         if now > self.now:
-            if self.elections.rest_is_new:
+            if self.elections.just_quiesced:
                 self.elections.on_time(now - self.now)
             self.now = now
         if self.leading is not None:
@@ -542,12 +542,12 @@ class Raft:
         if message.age < FOREVER:
             age = message.age / (1 - (self.config.max_clock_drift or 0.0))  # the leader's clock may be the slower one
             self._freshness.heard(message.newest, self.time_of(message.echo) - age, self.log.applied)
-        if message.rest:
-            self.elections.quiesce(message.rest)
+        if message.silence:
+            self.elections.quiesce(message.silence)
         if message.time and self.log_time is not None:
             self.log_time.on_heartbeat(message.time)
         answer = HeartbeatResponse(
-            self.term, self.id, message.src, message.read_id, self.stamp(), message.stamp, message.rest
+            self.term, self.id, message.src, message.read_id, self.stamp(), message.stamp, message.silence
         )
         self.admit(answer)
 

@@ -161,7 +161,7 @@ class Heartbeat(Message, frozen=True, array_like=True, tag=5):
     is finite, the sender was certainly the leader ``age`` seconds before this was sent, and nothing above ``newest``
     was committed then; the receiver may not hold ``newest`` yet (see `rayraft.raft.lease`).
 
-    ``rest`` announces for how many seconds more than usual the sender may be silent, because it has nothing to do.
+    ``silence`` announces for how many seconds more than usual the sender may be silent, because it has nothing to do.
     ``time`` is the log's time (0: none). The algorithm does not use it: it is for whoever leads next.
     """
 
@@ -171,17 +171,17 @@ class Heartbeat(Message, frozen=True, array_like=True, tag=5):
     echo: float = 0.0
     age: float = float("inf")
     newest: int = 0
-    rest: float = 0.0
+    silence: float = 0.0
     time: int = 0
 
 
 class HeartbeatResponse(Message, frozen=True, array_like=True, tag=6):
-    """A follower answers a heartbeat; ``rest`` is the silence that it accepts."""
+    """A follower answers a heartbeat; it accepts so much ``silence``."""
 
     read_id: int = 0
     stamp: float = 0.0
     echo: float = 0.0
-    rest: float = 0.0
+    silence: float = 0.0
 
 
 class InstallSnapshot(Message, frozen=True, array_like=True, tag=7):

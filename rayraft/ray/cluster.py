@@ -20,6 +20,7 @@ from rayraft.machine.arguments import SealedArguments
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.client import values
 from rayraft.ray.client.sharing import close_shared, shared_access
+from rayraft.ray.context import is_ray_client
 from rayraft.ray.names import (
     NAMESPACE,
     Groups,
@@ -314,7 +315,7 @@ class Cluster(GroupActors):
         newest = newest_of(self.quick_reports())
         self._learn_methods(newest)
         self.protocol = newest.protocol
-        if ray.util.client.ray.is_connected():
+        if is_ray_client():
             values.teach_ray_client()
         client = client_of(self, config)
         self._clients.append(client)

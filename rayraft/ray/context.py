@@ -22,6 +22,11 @@ def refuse_a_fork() -> None:
         raise ClientClosed(FORKED)
 
 
+def is_ray_client() -> bool:
+    """Return whether this process uses Ray Client (``ray://``): then it has neither a Ray nor Ray's shared memory."""
+    return bool(ray.util.client.ray.is_connected())
+
+
 def ray_is_up() -> bool:
     """Return whether Ray can be called.
 

@@ -7,6 +7,8 @@ import math
 
 import ray
 
+from rayraft.ray.context import is_ray_client
+
 log = logging.getLogger("rayraft")
 ANSWER_SECONDS = 5.0
 
@@ -18,7 +20,7 @@ def leaving() -> dict[str, float]:
     nothing if this version of Ray does not say it.
     """
     try:
-        if ray.util.client.ray.is_connected():
+        if is_ray_client():
             found: dict[str, float] = ray.get(ray.remote(num_cpus=0)(leaving).remote(), timeout=ANSWER_SECONDS)
             return found
         drained = ray._private.worker.global_worker.gcs_client.get_draining_nodes(timeout=ANSWER_SECONDS)

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import cloudpickle
-import msgspec
 
 from rayraft.errors import BadConfiguration, ClassNotLoadable, DiskFailed, RayraftError, StorageError, UpgradeFailed
 from rayraft.machine.code.border import OwnNames
@@ -66,11 +65,11 @@ class NodeMachine(ObjectMachine):
         if upgraded.version:
             vars(self).pop("apply", None)
             vars(self).pop("query", None)
-        if loaded.names.world is not None:
-            loaded.names.world.install()
+        if loaded.names.overlay is not None:
+            loaded.names.overlay.install()
 
 
-def load_machine(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
+def open_founding(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
     """Return the same as `load_founding`. Raises ClassNotLoadable."""
     try:
         return load_founding(founding)
@@ -84,7 +83,7 @@ def load_machine(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
 
 def make_founding(founding: bytes) -> NodeMachine:
     """Create the object that the log begins with. Raises ClassNotLoadable, BadConfiguration."""
-    cls, args, kwargs, names = load_machine(founding)
+    cls, args, kwargs, names = open_founding(founding)
     try:
         return NodeMachine(cls, args, kwargs, names)
     except RayraftError:
@@ -105,9 +104,9 @@ def store_founding(directory: str, founding: bytes) -> bytes:
     ``founding`` is the pickle of (class, args, kwargs); the text of their modules is added if it lacks that. Raises
     StorageError.
     """
-    kept = founding_machine(directory)
-    if kept is not None:
-        return kept
+    stored = founding_machine(directory)
+    if stored is not None:
+        return stored
     founding = with_sources(founding)
     path = Path(directory) / CLASS_FILE
     try:
@@ -154,21 +153,21 @@ def founding_machine(directory: str) -> bytes | None:
             continue
         except (OSError, UpgradeFailed) as error:
             raise StorageError(f"{path} cannot be read: {error}") from error
-        machine = found.pickle
-        if sources_attached(machine) is None:  # an old version has stored the class without the text of its modules
-            return with_attached(machine, first_keyvalue()) if found.python == PYTHON else None
-        return machine
+        founding = found.pickle
+        if sources_attached(founding) is None:  # an old version has stored the class without the text of its modules
+            return with_attached(founding, first_keyvalue()) if found.python == PYTHON else None
+        return founding
     return None
 
 
-def stand_in(kept: bytes, given: bytes) -> tuple[bytes, str]:
+def stand_in(stored: bytes, given: bytes) -> tuple[bytes, str]:
     """Return the class that `start` was given, in place of a founding class that is bytecode of another Python.
 
     Also returns why it must not be used: an empty text where the source of both classes is the same, or where there is
     no source to compare, as in a notebook.
     """
     cls, *_ = cloudpickle.loads(given)
-    old, new = sources_attached(kept), sources_attached(with_sources(given))
+    old, new = sources_attached(stored), sources_attached(with_sources(given))
     assert old is not None
     assert new is not None
     sources, script = unpack_sources(old.sources), unpack_sources(new.sources).get(MAIN)
@@ -178,21 +177,21 @@ def stand_in(kept: bytes, given: bytes) -> tuple[bytes, str]:
     return with_attached(given, sources | ({MAIN: script} if script is not None else {})), reason
 
 
-def machine_of_old(machine: bytes, identity: Identity) -> tuple[bytes, bool]:
+def guess_founding(given: bytes, identity: Identity) -> tuple[bytes, bool]:
     """Return what to run on a node whose group was founded by a version that kept no class.
 
-    It is ``machine``, which `start` was given, with `rayraft.KeyValue` as it was then. Also returns whether that is
+    It is ``given``, which `start` was given, with `rayraft.KeyValue` as it was then. Also returns whether that is
     known to be the founding class.
     """
-    machine = with_sources(machine)
-    kept = sources_attached(machine)
-    assert kept is not None
-    machine = with_attached(machine, unpack_sources(kept.sources) | first_keyvalue())
+    given = with_sources(given)
+    attached = sources_attached(given)
+    assert attached is not None
+    given = with_attached(given, unpack_sources(attached.sources) | first_keyvalue())
     founding = identity.founding
     if founding is None or founding.python != PYTHON or not founding.code:
-        return machine, False
-    cls, *_ = load_machine(machine)
-    return machine, (cls.__name__, code_digest(cls)) == (founding.name, founding.code)
+        return given, False
+    cls, *_ = open_founding(given)
+    return given, (cls.__name__, code_digest(cls)) == (founding.name, founding.code)
 
 
 # --- which class it was -----------------------------------------------------------------------------------------------
@@ -207,10 +206,6 @@ def describe(cls: type) -> FoundingClass:
         code=code_digest(cls),
         python=PYTHON,
     )
-
-
-def describe_kept(cls: type) -> FoundingClass:
-    return msgspec.structs.replace(describe(cls), kept=True)
 
 
 def check_founding(group: str, given: FoundingClass, founded: Iterable[FoundingClass]) -> bool:

@@ -1,98 +1,45 @@
-"""The node actor: the remote interface of one node, and how it starts from its disk."""
+"""The node actor: what other nodes, clients and operators can ask of one node."""
 
 from __future__ import annotations
 
 import contextlib
-import gc
-import os
-import shutil
-import sys
 import threading
-import time
-import traceback
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, TypeVar
 
 import cloudpickle
 import ray
-from msgspec import structs
 
 from rayraft.client.leader import View
 from rayraft.errors import (
-    ClassNotLoadable,
-    DamagedSnapshot,
-    DirectoryInUse,
-    DiskFailed,
-    DiskFull,
-    LostDisk,
-    NodeRemoved,
-    RayraftError,
-    StateDiverged,
     StorageError,
-    WrongDirectory,
 )
-from rayraft.machine.code.classes import load_class, runs_here, sources_with
+from rayraft.machine.code.classes import load_class, sources_with
 from rayraft.machine.code.fingerprint import Code, code_of
 from rayraft.machine.code.migration import NewAttributes, new_attributes
-from rayraft.machine.marks import marked_methods
-from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
-from rayraft.raft.types import NodeId, SnapshotMeta
+from rayraft.raft.types import NodeId
 from rayraft.ray.ends import which_ended
 from rayraft.ray.founding import (
-    FOUNDING_FILE,
-    NodeMachine,
-    describe_kept,
     expect_upgrades,
-    forget_founding,
-    founding_machine,
-    load_machine,
-    machine_of_old,
-    make_founding,
-    stand_in,
     store_founding,
 )
 from rayraft.ray.offers import Offer
-from rayraft.ray.placement import Place
-from rayraft.ray.process.backup_source import BACKUP_DIRECTORY, BackupSource
-from rayraft.ray.process.diskwatch import DiskWatch, snapshot_damaged
-from rayraft.ray.process.loop import RESTART_DELAY, RaftLoop
-from rayraft.ray.process.metrics import Metrics, WaitingMetrics, resident_bytes
-from rayraft.ray.process.observer import Observer
-from rayraft.ray.process.priority import set_niceness, use_few_heaps
+from rayraft.ray.process.backup_source import BackupSource
+from rayraft.ray.process.lifecycle import Lifecycle
 from rayraft.ray.process.runtime import InRay, Runtime
-from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.survey import create_symlink, read_places, write_places
-from rayraft.ray.wire import check_version, join
-from rayraft.replica import Replica, ReplicaStatus
-from rayraft.replica.divergence import Divergence
+from rayraft.ray.spec import NodeSpec, NodeState
+from rayraft.ray.wire import join
+from rayraft.replica import Replica
 from rayraft.replica.forked import Copy, CopyFailed, fork
 from rayraft.storage.backup import BackupHeader
-from rayraft.storage.files import forget_temporary
-from rayraft.storage.identity import (
-    FoundingClass,
-    Identity,
-    check_identity,
-    create_identity,
-    note_founding,
-    read_identity,
-    retire,
-    seal,
-)
-from rayraft.storage.journal import Journal, read_events
-from rayraft.storage.planting import finish_planting, plant_chunk
-from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
-from rayraft.storage.space import check_room
+from rayraft.storage.journal import read_events
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 WATCH_SECONDS = 30.0
 PRESENCE_SECONDS = 60.0
 DIGEST_SECONDS = 120.0  # a copy waits for its turn on the machine, for up to `forked.LONGEST_WAIT`
-COLLECT_AFTER = 10_000  # new containers: more than the open calls create; those are freed without the collector
-PRIVATE_UMASK = 0o077  # RocksDB creates its files with this, and they contain users' data
-MAX_OPEN_DELAY = 60.0  # between two attempts to open a disk that failed; whether it has room is checked more often
 
 
 def concurrency_groups(links: bool) -> dict[str, int]:
@@ -116,241 +63,15 @@ def answered_in(threads: str) -> Callable[[Method], Method]:
     return mark
 
 
-class Node:
+class Node(Lifecycle):
     """The remote interface. Every wait has a time limit, and no wait holds a slot that is needed to end it."""
 
     def __init__(self, spec: NodeSpec, runtime: Runtime | None = None) -> None:
-        self._spec = spec
-        self._runtime = runtime or InRay()
-        self._machine: NodeMachine | None = None
-        self._fresh: NodeMachine | None = None  # the object that the log begins with, while founding
-        self._needs = ""  # why the founding class cannot run here
-        self._state = NodeState.BLANK
-        self._error: RayraftError | None = None
-        self._identity: Identity | None = None
-        self._loop: RaftLoop | None = None
-        self._places = read_places(spec.directory)
-        self._backups: BackupSource | None = None
         self._watchers = 0
         # With more watches than this, answer new ones at once, so that the slots never run out.
         self._max_watchers = concurrency_groups(spec.links)["watch"] * 3 // 4
         self._watch_lock = threading.Lock()
-        self._watch: DiskWatch | None = None
-        self._journal: Journal | None = None
-        self._changing = threading.Lock()  # held to join, to open the disk again, to stop and to retire
-        _collect_seldom()
-        os.umask(PRIVATE_UMASK)
-        use_few_heaps()
-        if spec.niceness is not None:
-            set_niceness(spec.niceness)
-        self._open()
-        if self._may_recover():
-            threading.Thread(target=self._open_again, name="rayraft-open", daemon=True).start()
-
-    # --- coming up ----------------------------------------------------------------------------------------------------
-
-    def _open(self) -> None:
-        """Start as far as the disk allows. What is wrong with it is kept for `report`, not raised at Ray."""
-        try:
-            # Where this fails, Ray starts the process again, with the version that is installed by then.
-            check_version(self._spec.group, self._spec.protocol, self._spec.oldest_protocol)
-            identity = read_identity(self._spec.directory)
-            if identity is None:
-                if self._state is NodeState.FAILED:
-                    self._fail(_lost_disk(self._spec))
-                return
-            check_identity(
-                identity,
-                directory=self._spec.directory,
-                group=self._spec.group,
-                cluster_id=None,
-                node_id=self._spec.node_id,
-            )
-            self._identity = identity  # only now: this node must never seal or mark the disk of another one
-            if identity.removed:
-                self._on_removed()
-                return
-            self._state = NodeState.FORMATTED
-            if identity.sealed:
-                self._make_room()
-                self._use_founding_class(identity)
-                self._serve(self._open_log(identity, create=False), identity)
-        except Exception as error:
-            self._fail(error)
-
-    def _use_founding_class(self, identity: Identity) -> None:
-        """Run the class that the log began with, whichever one `start` was given."""
-        directory = self._spec.directory
-        machine = founding_machine(directory)
-        if machine is not None and not runs_here(machine):
-            machine, self._needs = stand_in(machine, self._spec.machine)
-        elif machine is None:
-            machine, same = machine_of_old(self._spec.machine, identity)
-            if same and identity.founding is not None:
-                machine = store_founding(directory, machine)
-                self._identity = note_founding(directory, structs.replace(identity.founding, kept=True))
-        upgraded = (Path(directory) / FOUNDING_FILE).exists()
-        self._spec = replace(self._spec, machine=machine, keep_class=upgraded)
-
-    def _open_log(self, identity: Identity, *, create: bool) -> RaftLoop:
-        machine, self._fresh = self._fresh or make_founding(self._spec.machine), None
-        if self._needs:
-            machine.serve_only_upgraded(self._needs)
-        try:
-            loop = RaftLoop(
-                self._spec,
-                identity,
-                ReplicatedMachine(machine),
-                create=create,
-                on_failure=self._fail,
-                on_removed=self._on_removed,
-                runtime=self._runtime,
-            )
-        except (DamagedSnapshot, NoSnapshot) as error:
-            raise snapshot_damaged(self._spec.directory, error) from error
-        forget_temporary(Path(self._spec.directory))  # no other process writes here: this one has the log's lock
-        self._machine = machine
-        return loop
-
-    def _serve(self, loop: RaftLoop, identity: Identity) -> None:
-        self._loop, self._error = loop, None
-        self._state = NodeState.RUNNING
-        self._backups = BackupSource(self._spec, identity.cluster_id, loop)
-        if self._spec.data_dir:
-            create_symlink(self._spec.data_dir, self._spec.home, self._spec.node_id, self._spec.directory)
-        loop.start()
-        self._watch = DiskWatch(self._spec.directory, loop, self._backups)
-        self._watch.start()
-        Metrics(self._spec, loop, self._runtime).start()
-        self._journal = Journal(self._spec.directory)
-        self._journal.note(f"has started on {os.uname().nodename}, as process {os.getpid()}")
-        Observer(loop, self._journal, self._warning, self._runtime.report_vitals).start()
-
-    def _may_recover(self) -> bool:
-        """Return whether opening the disk again may help: it was full or failed, or another process still held it."""
-        return self._state is NodeState.FAILED and isinstance(self._error, (DiskFailed, DirectoryInUse))
-
-    def _open_again(self) -> None:
-        delay = RESTART_DELAY
-        with WaitingMetrics(self._spec, self._runtime):
-            while self._may_recover():
-                time.sleep(delay)
-                with self._changing, contextlib.suppress(DiskFailed):
-                    if self._may_recover():  # else it was stopped or removed meanwhile
-                        self._make_room()
-                        self._open()
-                        delay = min(2 * delay, MAX_OPEN_DELAY)
-
-    def _make_room(self) -> None:
-        """If there is no room to open the log, delete a backup and partial snapshots.
-
-        Raises DiskFull if there is still none.
-        """
-        directory = Path(self._spec.directory)
-        try:
-            check_room(directory)
-        except DiskFull:
-            shutil.rmtree(directory / BACKUP_DIRECTORY, ignore_errors=True)
-            FileSnapshotStore(directory / "snapshots").forget_received()
-            check_room(directory)
-
-    def _fail(self, error: Exception) -> None:
-        if not isinstance(error, RayraftError):
-            error = StorageError("".join(traceback.format_exception(error)))
-        self._error, self._state = error, NodeState.FAILED
-        self._runtime.report_vitals(None)
-        if self._journal is not None and not isinstance(error, LostDisk):
-            self._journal.note(f"has failed: {error}")
-        print(
-            f"rayraft: node {self._spec.node_id} of {self._spec.group!r} failed: {error}", file=sys.stderr, flush=True
-        )
-
-    def _on_removed(self) -> None:
-        """Mark the disk, so that this node never takes part again: the group goes on without it."""
-        self._identity = retire(self._spec.directory)
-        self._state, self._loop = NodeState.REMOVED, None
-        self._runtime.report_vitals(None)
-        self._error = NodeRemoved(
-            f"node {self._spec.node_id} was removed from {self._spec.group!r}: its directory {self._spec.directory} is "
-            "no longer needed"
-        )
-
-    def format(
-        self, cluster_id: str, voters: tuple[NodeId, ...], witnesses: tuple[NodeId, ...] = (), awaiting: bool = False
-    ) -> NodeReport:
-        """First step of founding a group: create the object, and give the blank disk an identity."""
-        initial = b""
-        try:
-            if self._state in (NodeState.BLANK, NodeState.FORMATTED):
-                forget_founding(self._spec.directory)
-                self._fresh = make_founding(self._spec.machine)
-                self._fresh.check_saves()
-                initial = self._fresh.digest()
-            if self._state is NodeState.BLANK:
-                self._identity = create_identity(
-                    self._spec.directory,
-                    group=self._spec.group,
-                    cluster_id=cluster_id,
-                    node_id=self._spec.node_id,
-                    voters=voters,
-                    witnesses=witnesses,
-                    awaiting=awaiting,
-                )
-                self._state = NodeState.FORMATTED
-        except Exception as error:
-            self._fail(error)
-        return replace(self.report(), initial=initial)
-
-    def seal(self) -> NodeReport:
-        """Second step of founding a group: every node has its identity now, so take part."""
-        if self._state is NodeState.FORMATTED and self._identity is not None:
-            try:
-                if self._identity.awaiting:
-                    seal(self._spec.directory)  # raises an error that says why not
-                # Before sealing: a sealed disk without a log counts as lost, and one without its class may run another.
-                self._spec = replace(self._spec, machine=store_founding(self._spec.directory, self._spec.machine))
-                loop = self._open_log(self._identity, create=True)
-                self._identity = seal(self._spec.directory, self._describe())
-                self._serve(loop, self._identity)
-            except Exception as error:
-                self._fail(error)
-        return self.report()
-
-    def _describe(self) -> FoundingClass | None:
-        """Describe the founding class. None where a backup brought a class that its group was upgraded to."""
-        assert self._machine is not None
-        return None if self._machine.version else describe_kept(self._machine.cls)
-
-    def plant(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
-        """Store the next part of a backup's state, between `format` and `seal`. Returns how many bytes are stored."""
-        return plant_chunk(Path(self._spec.directory), meta, offset, data)
-
-    def planted(self, meta: SnapshotMeta) -> NodeReport:
-        """The whole backup is stored: let the log begin with it."""
-        if self._state is NodeState.FORMATTED and self._identity is not None:
-            try:
-                machine = ReplicatedMachine(self._fresh or make_founding(self._spec.machine))
-                bare = machine.save if self._spec.node_id in meta.configuration.witnesses else None
-                self._identity = finish_planting(Path(self._spec.directory), self._identity, meta, bare)
-            except Exception as error:
-                self._fail(error)
-        return self.report()
-
-    def join(self, cluster_id: str) -> NodeReport:
-        """Start on a blank disk, as a node that a running group will make its member.
-
-        A disk that was used before is refused: its content may stem from another node or another group.
-        """
-        with self._changing:
-            if self._state is not NodeState.BLANK:
-                used = WrongDirectory(f"{self._spec.directory} was used by a node before: choose an empty directory")
-                self._fail(self._error or used)
-                return self.report()
-            self.format(cluster_id, ())
-            report = self.seal()
-            if self._spec.keep_class:
-                expect_upgrades(self._spec.directory)
-            return report
+        super().__init__(spec, runtime or InRay())
 
     # --- calls of other nodes -----------------------------------------------------------------------------------------
 
@@ -359,7 +80,7 @@ class Node:
         """Receive messages from a node that has no link to this one. Returns messages for it."""
         if self._loop is None:
             if self._state is NodeState.BLANK:
-                self._fail(_lost_disk(self._spec))  # the sender takes this node for a member
+                self._fail_without_disk()  # the sender takes this node for a member
             return b""
         return self._loop.deliver(join(parts))
 
@@ -435,53 +156,6 @@ class Node:
 
     # --- calls of operators -------------------------------------------------------------------------------------------
 
-    def report(self) -> NodeReport:
-        """Return the state of this node, also when it does not serve."""
-        running = self._loop is not None and self._state is NodeState.RUNNING
-        replica: ReplicaStatus | None = self._running().run(Replica.status) if running else None
-        diverged = replica is not None and replica.diverged
-        return NodeReport(
-            node_id=self._spec.node_id,
-            state=NodeState.DIVERGED if diverged else self._state,
-            error=self._error or _divergence(self._spec.node_id, replica) or self._warning(),
-            identity=self._identity,
-            pid=os.getpid(),
-            directory=self._spec.directory,
-            methods=self._methods(),
-            sealed=self._machine.sealed if self._machine is not None else {},
-            host=os.uname().nodename,
-            rss_bytes=resident_bytes(),
-            disk_bytes=_directory_bytes(self._spec.directory),
-            replica=replica,
-            home=self._spec.home,
-            places=dict(self._places),
-            replaces=self._spec.replaces,
-            machine=self._machine.cls.__name__ if self._machine is not None else "",
-            version=self._machine.version if self._machine is not None else 0,
-            recovery=self._loop.recovery if self._loop is not None else None,
-            niceness=os.getpriority(os.PRIO_PROCESS, 0),
-            callers=self._loop.links if self._loop is not None else 0,
-        )
-
-    def note_places(self, places: Mapping[NodeId, Place]) -> None:
-        """Store on disk where the group's nodes live. A cold start needs that where a machine is away."""
-        known = {**self._places, **places}
-        if self._state is NodeState.RUNNING and known != self._places:
-            write_places(self._spec.directory, known)
-            self._places = known
-
-    def _warning(self) -> RayraftError | None:
-        return self._watch.warning if self._watch is not None and self._state is NodeState.RUNNING else None
-
-    def _methods(self) -> dict[str, bool]:
-        if self._machine is not None:
-            return self._machine.methods
-        try:
-            founding, *_ = load_machine(self._spec.machine)
-        except ClassNotLoadable:  # `format` reports that, or opening the disk did
-            return {}
-        return {name: mark.is_command for name, mark in marked_methods(founding).items()}
-
     def upgraded_class(self) -> bytes:
         """Return the present class as an upgrade has brought it. Empty: it is the founding one."""
         return self._machine.upgraded_class if self._machine is not None else b""
@@ -528,7 +202,7 @@ class Node:
 
         def between_turns(_: Replica) -> NewAttributes:
             loaded, state = load_class(packed, machine.cls), machine.state()
-            with loaded.in_place():
+            with loaded.installed():
                 return new_attributes(state, loaded, self._spec.machine)
 
         found: NewAttributes = self._running().run(between_turns)
@@ -616,35 +290,6 @@ class Node:
             raise StorageError(f"node {self._spec.node_id} is not running, so it has no backup")
         return self._backups
 
-    def retire(self, cluster_id: str | None = None) -> None:
-        """Stop, and mark the disk if it is of that cluster: this node is not a member, and may not know it."""
-        with self._changing:  # a join under way is finished first and then marked; a later one finds the node stopped
-            if self._state is NodeState.BLANK:
-                self._state = NodeState.STOPPED
-            if self._identity is None or self._state is NodeState.REMOVED:
-                return
-            if cluster_id in (None, self._identity.cluster_id):
-                if self._loop is not None:
-                    self._loop.stop()
-                self._on_removed()
-
-    def stop(self) -> None:
-        """Close the disk properly; then the process may end."""
-        with self._changing:
-            if self._loop is not None:
-                self._loop.stop()
-            self._state = NodeState.STOPPED
-
-    def _state_machine(self) -> NodeMachine:
-        if self._machine is None:
-            raise StorageError(f"node {self._spec.node_id} is {self._state.value}, not running")
-        return self._machine
-
-    def _running(self) -> RaftLoop:
-        if self._loop is None or self._state is not NodeState.RUNNING:
-            raise self._error or StorageError(f"node {self._spec.node_id} is {self._state.value}, not running")
-        return self._loop
-
 
 def _begin_digest(replica: Replica) -> tuple[int, Copy | bytes]:
     """Compute the digest in a forked copy of the process.
@@ -658,42 +303,3 @@ def _begin_digest(replica: Replica) -> tuple[int, Copy | bytes]:
         return index, fork(digest)
     except OSError:  # forking failed: compute it here
         return index, digest()
-
-
-def _collect_seldom() -> None:
-    """Have Python collect garbage rarely.
-
-    A full collection stops a node for 0.1 s, and all nodes at about the same command, since all do the same. So the
-    objects that Python and Ray have loaded are excluded for ever. Only a user's object that holds many others makes
-    collections worth their while.
-    """
-    gc.freeze()
-    _, *older = gc.get_threshold()
-    gc.set_threshold(COLLECT_AFTER, *older)
-
-
-def _lost_disk(spec: NodeSpec) -> LostDisk:
-    return LostDisk(
-        f"node {spec.node_id} of {spec.group!r} is a member, but its data directory {spec.directory} is missing or "
-        "empty, and a node that lost its data must not vote under its old id. Put the directory back, or replace the "
-        "node with a new one"
-    )
-
-
-def _divergence(node: NodeId, replica: ReplicaStatus | None) -> StateDiverged | None:
-    """Return what an operator must know if the nodes' states differ and this node may be wrong; else None."""
-    found: Divergence | None = replica.divergence if replica is not None else None
-    if replica is None or found is None or (found.over and not replica.diverged) or node not in found.nodes:
-        return None
-    now = "it does not serve, and is being rebuilt from another node's snapshot" if replica.diverged else "it serves"
-    return StateDiverged(f"{found}; node {node}: {now}")
-
-
-def _directory_bytes(directory: str) -> int:
-    total = 0
-    for folder, _, names in os.walk(directory):
-        for name in names:
-            with contextlib.suppress(OSError):  # a running database creates and deletes files
-                found = os.stat(os.path.join(folder, name))
-                total += min(found.st_size, 512 * found.st_blocks)  # the end of a write-ahead log takes no room
-    return total

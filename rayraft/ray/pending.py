@@ -15,6 +15,8 @@ from typing import Any, TypeAlias
 import ray
 from ray.exceptions import GetTimeoutError
 
+from rayraft.ray.context import is_ray_client
+
 OnEnd: TypeAlias = Callable[[Any], None]  # gets the answer or the error
 
 # After so long a thread of Ray's takes the answer: one that waits in Ray learns of nothing else meanwhile.
@@ -59,11 +61,6 @@ class PendingCall:
             self.detach()
             raise
         self._on_end(answer)
-
-
-def is_ray_client() -> bool:
-    """Return whether this process uses Ray Client (``ray://``): then it has neither a Ray nor Ray's shared memory."""
-    return bool(ray.util.client.ray.is_connected())
 
 
 @functools.cache

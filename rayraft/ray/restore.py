@@ -65,7 +65,7 @@ def restore(
     spread = path.is_dir() or shards is not None or path == backup_files(path.parent, 1)[0]
     header, *_ = [verify_backup(file) for file in files]
     if machine is None:
-        machine, args, kwargs = _machine_of(header, path)
+        machine, args, kwargs = _class_in(header, path)
     voters = tuple(range(1, nodes + 1))
     configuration = Configuration(voters=voters, witnesses=voters[nodes - witnesses :])
 
@@ -85,16 +85,16 @@ def restore(
     return handle
 
 
-def _machine_of(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], Mapping[str, Any]]:
+def _class_in(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], Mapping[str, Any]]:
     try:
-        machine, args, kwargs = cloudpickle.loads(header.machine)
+        cls, args, kwargs = cloudpickle.loads(header.machine)
     except Exception as error:
         raise BadConfiguration(
             f"the class {header.machine_name} in {path} cannot be loaded here ({type(error).__name__}: {error}): "
             "restore it where its module can be imported, or pass the class, with rayraft.restore(path, Class, ...) or "
             "`rayraft restore --class MODULE:CLASS`"
         ) from error
-    return machine, args, kwargs
+    return cls, args, kwargs
 
 
 def _plant(cluster: Cluster, path: Path, configuration: Configuration) -> None:

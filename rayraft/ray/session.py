@@ -12,7 +12,7 @@ from typing import Any
 import ray
 
 from rayraft.errors import NoSuchGroup, RayraftError
-from rayraft.ray.context import check_reachable, refuse_a_fork
+from rayraft.ray.context import check_reachable, is_ray_client, refuse_a_fork
 from rayraft.ray.ground import SESSION
 from rayraft.ray.operate.actors import QUICK_DEATHS
 
@@ -83,7 +83,7 @@ def find_ray(group: str) -> None:
 
 def is_connected() -> bool:
     """Return whether this process is connected to a Ray cluster. If it is not, calls of Ray may start one."""
-    return bool(ray.is_initialized() or ray.util.client.ray.is_connected())
+    return bool(ray.is_initialized()) or is_ray_client()
 
 
 def is_own_ray() -> bool:
@@ -103,7 +103,7 @@ def session_name() -> str:
 def ensure_ray() -> None:
     """Connect to Ray if that is not done: at RAY_ADDRESS, to a cluster on this machine, or to a new one."""
     refuse_a_fork()
-    if ray.util.client.ray.is_connected():
+    if is_ray_client():
         log.warning(
             "this driver is connected through Ray Client (ray://), which makes some 500 calls a second: run what sends "
             "many commands as a Ray task or actor"

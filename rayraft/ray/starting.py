@@ -101,9 +101,9 @@ def start(
 
 def bring_up(options: StartOptions, shards: int | None) -> Handle:
     """Do what `start` does, with arguments that are checked."""
-    for told in (class_state_warning(options.cls), faults_warning(options.cls)):
-        if told:
-            warn_once(told, told)
+    for warning in (class_state_warning(options.cls), faults_warning(options.cls)):
+        if warning:
+            warn_once(warning, warning)
     ensure_ray()
     rules = options.template.placement
     if not (rules.allow_colocated or rules.where or rules.machines) and is_own_ray():  # there is only one machine

@@ -19,6 +19,7 @@ from ray.exceptions import RayError
 
 from rayraft.errors import NoQuorum, StorageError
 from rayraft.raft.types import NodeId
+from rayraft.ray.context import is_ray_client
 from rayraft.ray.draining import leaving
 from rayraft.ray.founding import FOUNDING_FILE
 from rayraft.ray.ground import DirectoryUser, Ground, directory_user, ground_of
@@ -156,7 +157,7 @@ def survey(data_dir: str, machines: Sequence[Machine], timeout_s: float, *, stri
     unless ``strict``, it is left out, too.
     """
     begun = time.monotonic()
-    here = None if ray.util.client.ray.is_connected() else ray.get_runtime_context().get_node_id()
+    here = None if is_ray_client() else ray.get_runtime_context().get_node_id()
     answers: dict[Place, Answer] = {}
     asked: list[tuple[Machine, str, Any]] = []
     for machine in machines:

@@ -99,9 +99,9 @@ class Applying:
         return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
 
     def _why_stuck(self, entry: Entry) -> Stuck:
-        place = self._deaths.place
-        command = "a command (which one is not known)" if place is None else format_call(call_at(entry, place))
-        return Stuck(entry.index, place, command, self._deaths.count, self._deaths.reached)
+        position = self._deaths.position
+        command = "a command (which one is not known)" if position is None else format_call(call_at(entry, position))
+        return Stuck(entry.index, position, command, self._deaths.count, self._deaths.reached)
 
     # --- going on -----------------------------------------------------------------------------------------------------
 

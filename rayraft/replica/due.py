@@ -23,7 +23,7 @@ class DueCalls:
     """
 
     def __init__(self, replica: Replica) -> None:
-        self._replica, self._liveness = replica, replica.living
+        self._replica, self._liveness = replica, replica.liveness
         self.timers = replica.machine.services.timers
         self._entry = 0  # the last one of this kind
         self._nothing_at = (0, 0)  # `Timers.orders` and `Liveness.news` when nothing was due

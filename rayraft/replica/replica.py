@@ -121,7 +121,7 @@ class Replica:
         self._watching = Watching(self, cluster_id)
         self._administration = Administration(self.raft, self.applying)
         self.log_time = self.raft.log_time = LogTime(self, wall_clock, founded_at(cluster_id))
-        self.living = Liveness(config.silence)
+        self.liveness = Liveness(config.silence)
         self._due_calls = DueCalls(self)
         self._tracing = Tracing(self.raft, store, clock, transport.send)
         timeout = config.raft.election_timeout
@@ -246,12 +246,12 @@ class Replica:
 
     def processes_ended(self, processes: Collection[str]) -> None:
         """Note that the processes of these names have certainly ended (`rayraft.client.identity`)."""
-        self.living.have_ended(processes)
+        self.liveness.have_ended(processes)
 
     def process_shows(self, process: str, *, asks: bool = False) -> None:
         """Note that the process of this name lives at this moment. ``asks``: it asks for news."""
-        self.living.tick(self.raft.term, self.clock())
-        self.living.show(process, awaited=self._due_calls.awaits(process), asks=asks)
+        self.liveness.tick(self.raft.term, self.clock())
+        self.liveness.show(process, awaited=self._due_calls.awaits(process), asks=asks)
 
     def order(self, order: bytes, answer: Answer) -> None:
         """Take in an operator's order (`rayraft.replica.administration`)."""

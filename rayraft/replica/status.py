@@ -34,7 +34,7 @@ class Stuck:
     """An entry that a node does not apply again, because its process has ended there too often."""
 
     index: int
-    # The place of the command in the entry: (request, call); None: not known.
+    # The position of the command in the entry: (request, call); None: not known.
     place: tuple[int, int] | None
     command: str
     deaths: int

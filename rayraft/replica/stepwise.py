@@ -16,18 +16,18 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import RequestKey, decode_batch, pack, request_commands, request_packet, unpack
 from rayraft.raft.types import Entry
 
-Place = tuple[int, int]  # (request, call) in an entry, counted from 0
+Position = tuple[int, int]  # (request, call) in an entry, counted from 0
 
 
 class CallByCall:
     """Stands for a machine while it applies one entry, and passes the calls on one at a time, with the same results.
 
-    ``begin`` gets the place of each call before the call is made. The calls at ``skipped`` are not made: their callers
-    get a CommandFailed that says so.
+    ``begin`` gets the position of each call before the call is made. The calls at ``skipped`` are not made: their
+    callers get a CommandFailed that says so.
     """
 
     def __init__(
-        self, machine: ObjectMachine, entry: Entry, skipped: Collection[Place], begin: Callable[[int, int], None]
+        self, machine: ObjectMachine, entry: Entry, skipped: Collection[Position], begin: Callable[[int, int], None]
     ) -> None:
         self._machine = machine
         self._packets = [request_packet(request) for request in decode_batch(entry.data).requests]
@@ -55,7 +55,7 @@ class CallByCall:
 
 
 def apply_call_by_call(
-    machine: ReplicatedMachine, entry: Entry, skipped: Collection[Place], begin: Callable[[int, int], None]
+    machine: ReplicatedMachine, entry: Entry, skipped: Collection[Position], begin: Callable[[int, int], None]
 ) -> list[tuple[RequestKey, bytes]]:
     """Do what ``machine.apply(entry)`` does, through `CallByCall`."""
     whole = machine.machine
@@ -71,9 +71,9 @@ def upgrade(machine: ObjectMachine, packed: bytes) -> None:
     machine.apply(pack([encode_call(UPGRADE, (machine.version, packed), {})]))
 
 
-def call_at(entry: Entry, place: Place) -> bytes:
-    """Return the encoded call at ``place``."""
-    request, number = place
+def call_at(entry: Entry, position: Position) -> bytes:
+    """Return the encoded call at ``position``."""
+    request, number = position
     return request_commands(decode_batch(entry.data).requests[request])[number]
 
 

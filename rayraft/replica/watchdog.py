@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-REST = 5  # windows
+BACKOFF = 5  # windows
 
 
 class Watchdog:
@@ -14,7 +14,7 @@ class Watchdog:
     unfit to lead. A stall longer than an election timeout ends its leadership anyway, because no heartbeats are sent.
 
     1. Where all nodes are slow, as on a busy machine, leadership is not passed on and on: after it was handed over,
-       neither of the two nodes hands over again for `REST` windows.
+       neither of the two nodes hands over again for `BACKOFF` windows.
     2. Only turns of the present leadership count: as a follower the node may have had other work.
     """
 
@@ -47,4 +47,4 @@ class Watchdog:
     def handed_over(self, now: float) -> None:
         """Note that this node has handed over, or has tried to."""
         self.slow_turns.clear()
-        self._backoff_until = now + REST * self._window
+        self._backoff_until = now + BACKOFF * self._window

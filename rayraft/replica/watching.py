@@ -73,7 +73,7 @@ class Watching:
         elif self._newest.has_news(feed, poll):
             answer(self._news(feed, poll, _wanted(poll, feed.since(poll.after))))
         else:
-            hold = self._replica.living.sign_every if process else HOLD_SECONDS
+            hold = self._replica.liveness.sign_every if process else HOLD_SECONDS
             self._add(WaitingPoll(poll, answer, link, self._replica.now + hold))
 
     def _anew(self, feed: Feed, poll: Poll) -> bytes:
@@ -92,7 +92,7 @@ class Watching:
         replica, leading = self._replica, self._replica.raft.leading
         if leading is None or not leading.established:
             return 0.0
-        return replica.living.trust(process, replica.clock() - leading.lease_start())
+        return replica.liveness.trust(process, replica.clock() - leading.lease_start())
 
     def _news(self, feed: Feed, poll: Poll, events: Iterable[Numbered]) -> bytes:
         """Encode events, as many as fit into one answer. The next poll gets the others."""

@@ -319,7 +319,7 @@ class Router:
             together = None if None in slots else frozenset[int]().union(*filter(None, slots))
             return [Refused(reads, packet, together, client)]
         packets = split(packet, dict(enumerate(calls)))
-        return [Refused(reads, packets[place], self._slots(call), client) for place, call in enumerate(calls)]
+        return [Refused(reads, packets[position], self._slots(call), client) for position, call in enumerate(calls)]
 
     def _slots(self, call: bytes) -> frozenset[int] | None:
         name, args, kwargs = decode_call(call)
@@ -338,7 +338,7 @@ class Router:
 def split(
     whole: Packet, calls: Mapping[int, bytes], join: Callable[[list[Any]], Any] | None = None
 ) -> dict[int, Packet]:
-    """Return a packet for each call, by its place, with the time of ``whole``. That ends when all of them have.
+    """Return a packet for each call, by its position, with the time of ``whole``. That ends when all of them have.
 
     They are the calls of ``whole``; or the parts of its only call, whose answers ``join`` makes one.
     """
@@ -356,9 +356,9 @@ def split(
             results = [*map(result, packets.values())] if join is None else [result(*packets.values())]
             whole.complete(Reply(decoded=results))
 
-    for place, call in calls.items():
-        packets[place] = Packet(order=(*whole.order, place), deadline=whole.deadline, then=on_end)
-        packets[place].add(call, whole.patience)
+    for position, call in calls.items():
+        packets[position] = Packet(order=(*whole.order, position), deadline=whole.deadline, then=on_end)
+        packets[position].add(call, whole.patience)
     return packets
 
 

@@ -18,7 +18,7 @@ _PAGE = 4096  # the file has the whole page: writing to a part that a full disk 
 
 
 class DeathNotes(ctypes.Structure):
-    """The notes in the order of the file. Places count from 1 here, and 0 means none."""
+    """The notes in the order of the file. Positions count from 1 here, and 0 means none."""
 
     applying: int  # the entry that is being applied, or was the last one
     applied: int  # the last entry that was applied
@@ -88,7 +88,7 @@ class Deaths:
         return self.notes.deaths
 
     @property
-    def place(self) -> tuple[int, int] | None:
+    def position(self) -> tuple[int, int] | None:
         """(request, call) in the suspect, counted from 0, or None if that is not known."""
         request, call = self.notes.suspect_request, self.notes.suspect_call
         return (request - 1, call - 1) if request else None

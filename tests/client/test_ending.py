@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
+from rayraft.client import client as client_module
 from rayraft.client import ending
-from rayraft.client.client import Client
-from rayraft.client.ending import wait_for_open_commands
+from rayraft.client.client import Client, wait_for_open_commands
 from rayraft.client.results import Packet
 from rayraft.errors import ClientClosed
 from tests.client.support import PATIENCE, Call, Scripted, Story, story_in_session
@@ -21,7 +22,7 @@ from tests.client.support import PATIENCE, Call, Scripted, Story, story_in_sessi
 def made(monkeypatch: pytest.MonkeyPatch) -> Iterator[Story]:
     monkeypatch.setattr(ending, "SILENT_SECONDS", 0.0)
     with story_in_session(attempt_timeout=PATIENCE) as s:
-        monkeypatch.setattr(ending, "clients", [s.client])
+        monkeypatch.setattr(client_module, "clients", weakref.WeakSet([s.client]))
         yield s
 
 
@@ -103,4 +104,4 @@ def test_a_forked_child_and_a_closed_client_wait_for_nothing(made: Story, caplog
 
 def test_every_client_of_the_process_is_known() -> None:
     client = Client(Scripted())
-    assert client in ending.clients
+    assert client in client_module.clients

@@ -156,7 +156,7 @@ def test_a_scrub_reads_every_entry(disk: Path, tmp_path: Path, monkeypatch: pyte
 
 @pytest.mark.parametrize("gone", ["", "log", "log/rocksdb", "log/acknowledged", "snapshots", IDENTITY_FILE])
 def test_a_deleted_directory_is_found(disk: Path, tmp_path: Path, gone: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(diskwatch, "LOOK_SECONDS", 1_000.0)
+    monkeypatch.setattr(diskwatch, "POLL_SECONDS", 1_000.0)
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
     with node_on(Order(directory=str(copy))) as node:

@@ -7,12 +7,12 @@ import msgspec
 from rayraft.raft.types import Heartbeat, HeartbeatResponse, RequestVote
 from tests.harness import Group
 
-REST = 2.0
+SILENCE = 2.0
 
 
 def idle_group(size: int = 3, **settings: object) -> Group:
     """Return a group that node 1 leads and whose leader rests: it has sent heartbeats just now."""
-    group = Group(size, idle_after=1.0, idle_heartbeat_interval=REST, **settings)  # type: ignore[arg-type]
+    group = Group(size, idle_after=1.0, idle_heartbeat_interval=SILENCE, **settings)  # type: ignore[arg-type]
     group.elect(1)
     group.propose(b"a")
     group.run(1.5)
@@ -34,13 +34,13 @@ def test_an_idle_leader_sends_heartbeats_seldom_and_leads_on() -> None:
 
 
 def test_a_group_of_one_node_rests_too() -> None:
-    group = Group(1, idle_after=0.0, idle_heartbeat_interval=REST)
+    group = Group(1, idle_after=0.0, idle_heartbeat_interval=SILENCE)
     group.elect(1)
     group.run(1.0)
     assert group[1].next_deadline > group.now + 0.5
 
 
-def test_a_command_ends_the_rest_and_followers_expect_the_leader_as_soon_as_usual() -> None:
+def test_a_command_ends_the_silence_and_followers_expect_the_leader_as_soon_as_usual() -> None:
     group = idle_group()
     group.run(0.5)
     group.propose(b"b")
@@ -52,7 +52,7 @@ def test_a_command_ends_the_rest_and_followers_expect_the_leader_as_soon_as_usua
     assert group.leader in (2, 3)
 
 
-def test_a_read_in_the_rest_is_confirmed_at_once() -> None:
+def test_a_read_in_the_silence_is_confirmed_at_once() -> None:
     group = idle_group()
     group.run(0.5)
     group.read("r")
@@ -60,19 +60,19 @@ def test_a_read_in_the_rest_is_confirmed_at_once() -> None:
     assert [state.tokens for state in group.nodes[1].reads] == [["r"]]
 
 
-def test_a_leader_that_ends_in_silence_is_missed_after_the_rest() -> None:
+def test_a_leader_that_ends_in_silence_is_missed_after_the_silence() -> None:
     group = idle_group()
     group.isolate(1)
-    group.run(REST)
+    group.run(SILENCE)
     assert group.leader == 1
     group.run(2.5)
     assert group.leader in (2, 3)
 
 
-def test_a_leader_without_a_quorum_steps_down_after_the_rest() -> None:
+def test_a_leader_without_a_quorum_steps_down_after_the_silence() -> None:
     group = idle_group()
     group.isolate(1)
-    group.run(REST + 2.5)
+    group.run(SILENCE + 2.5)
     assert not group[1].is_leader
 
 
@@ -103,7 +103,7 @@ def test_a_follower_that_has_lost_its_leader_hears_from_it_at_once() -> None:
 def test_nobody_rests_while_a_member_is_away_or_has_not_agreed() -> None:
     group = idle_group()
     group.crash(3)
-    group.run(REST + 0.1)
+    group.run(SILENCE + 0.1)
     group.sent.clear()
     group.run(1.0)
     assert group.count_sent(Heartbeat, dst=2) >= 9
@@ -119,15 +119,15 @@ def test_nobody_rests_while_a_member_is_away_or_has_not_agreed() -> None:
         group.deliver(Heartbeat)
         for answer in group.pick(HeartbeatResponse):
             group.wire.remove(answer)
-            group.receive(msgspec.structs.replace(answer, rest=0.0) if answer.src == 3 else answer)
+            group.receive(msgspec.structs.replace(answer, silence=0.0) if answer.src == 3 else answer)
     assert group.count_sent(Heartbeat, dst=3) >= 18
 
 
-def test_the_rest_counts_from_when_a_heartbeat_comes_not_from_the_last_look_at_the_clock() -> None:
+def test_the_silence_counts_from_when_a_heartbeat_comes_not_from_the_last_look_at_the_clock() -> None:
     """An idle node looks at its clock only when something comes, so the time that it knows is seconds old."""
     group = idle_group()
     for _ in range(5):
-        group.now += REST
+        group.now += SILENCE
         group[1].tick(group.now)
         group.turn(1)
         for beat in group.pick(Heartbeat):
@@ -135,5 +135,5 @@ def test_the_rest_counts_from_when_a_heartbeat_comes_not_from_the_last_look_at_t
             group.step(beat)
             group[beat.dst].tick(group.now)
             group.turn(beat.dst)
-            assert group[beat.dst].next_deadline >= group.now + REST + 1.0
+            assert group[beat.dst].next_deadline >= group.now + SILENCE + 1.0
         group.settle()

@@ -48,7 +48,7 @@ def test_a_directory_that_cannot_be_asked_now_is_none(watch: DiskWatch, monkeypa
 def test_a_node_that_is_stopped_in_the_middle_of_a_look_ends_the_watch_quietly(
     watch: DiskWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(diskwatch, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(diskwatch, "POLL_SECONDS", 0.0)
 
     def stop() -> None:
         watch._loop.stopped.set()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import socket
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,7 +23,6 @@ class StandIn:
         self.asked: list[Any] = []
         self.session = "session_2026-01-02_03-04-05_678901_23"
         self.machines = 1
-        self.util = SimpleNamespace(client=SimpleNamespace(ray=SimpleNamespace(is_connected=lambda: False)))
 
     def is_initialized(self) -> bool:
         return self.connected

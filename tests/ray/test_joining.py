@@ -9,8 +9,8 @@ import cloudpickle
 import pytest
 
 from rayraft.raft.ready import RaftConfig
-from rayraft.ray import node as node_module
 from rayraft.ray.node import Node
+from rayraft.ray.process import lifecycle
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
 from rayraft.storage.identity import create_identity, read_identity
@@ -23,7 +23,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 
 
 def new_node(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
-    monkeypatch.setattr(node_module, "_collect_seldom", lambda: None)  # it changes the whole process
+    monkeypatch.setattr(lifecycle, "_collect_seldom", lambda: None)  # it changes the whole process
     config = ReplicaConfig(RaftConfig(4))
     return Node(NodeSpec("g", 4, str(directory), cloudpickle.dumps((Ledger, (), {})), config, niceness=None))
 

@@ -20,9 +20,9 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import UPGRADE
 from rayraft.machine.requests import Status, encode_opening, encode_request
 from rayraft.raft.ready import RaftConfig
-from rayraft.ray import node as node_module
 from rayraft.ray.founding import CLASS_FILE, FOUNDING_FILE
 from rayraft.ray.node import Node
+from rayraft.ray.process import lifecycle
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
 from rayraft.storage.identity import read_identity, rewrite_identity
@@ -90,11 +90,11 @@ class Alone:
         return found
 
     def upgrade(self, cls: type) -> int:
-        world = modules._places.world
+        overlay = modules.Overlay.current
         use_files()  # as in the process that orders the upgrade
         packed = pack_class(cls)
-        if world is not None:
-            world.install()
+        if overlay is not None:
+            overlay.install()
         packed = with_values(packed, self.node.new_attributes(packed).values)
         version: int = self.run(UPGRADE, self.node.prepare_upgrade(packed), packed)
         return version
@@ -110,7 +110,7 @@ Start = Callable[[type], Alone]
 @pytest.fixture
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Ends the node that runs, and starts it anew on its disk."""
-    monkeypatch.setattr(node_module, "_collect_seldom", lambda: None)  # it changes the whole process
+    monkeypatch.setattr(lifecycle, "_collect_seldom", lambda: None)  # it changes the whole process
     running: list[Alone] = []
 
     def end() -> None:
@@ -152,8 +152,8 @@ def test_a_log_is_applied_by_the_code_that_it_was_written_with(start: Start) -> 
 
 
 def test_a_class_that_is_not_kept_is_noticed(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_module, "founding_machine", lambda directory: None)
-    monkeypatch.setattr(node_module, "store_founding", lambda directory, machine: machine)
+    monkeypatch.setattr(lifecycle, "founding_machine", lambda directory: None)
+    monkeypatch.setattr(lifecycle, "store_founding", lambda directory, machine: machine)
     start(tally(SCRIPT)).run("add", 5)
     with pytest.raises(AssertionError):
         assert start(tally(EDITED)).run("add", 0) == 5

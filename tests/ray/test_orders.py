@@ -324,7 +324,7 @@ def test_a_node_that_is_stopped_while_it_waits_for_its_disk_stays_so(
         assert node.join("c1").state is NodeState.RUNNING
         node.stop()
         node._fail(DiskFailed("the disk is away"))
-        monkeypatch.setattr("rayraft.ray.node.time", SimpleNamespace(sleep=lambda _: node.stop()))
+        monkeypatch.setattr("rayraft.ray.process.lifecycle.time", SimpleNamespace(sleep=lambda _: node.stop()))
         node._open_again()
         assert node.report().state is NodeState.STOPPED
 

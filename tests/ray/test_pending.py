@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from concurrent.futures import Future
 from queue import SimpleQueue
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,7 +33,6 @@ class Ray:
         self.timeouts: list[float] = []
         self.runs = True
         self.is_client = False
-        self.util = SimpleNamespace(client=SimpleNamespace(ray=SimpleNamespace(is_connected=lambda: self.is_client)))
 
     def is_initialized(self) -> bool:
         return self.runs
@@ -57,6 +55,7 @@ class Ray:
 def ray(monkeypatch: pytest.MonkeyPatch) -> Ray:
     ray = Ray()
     monkeypatch.setattr(pending, "ray", ray)
+    monkeypatch.setattr(pending, "is_ray_client", lambda: ray.is_client)
     return ray
 
 

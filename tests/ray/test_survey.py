@@ -356,7 +356,7 @@ class Workers:
         self.up = True
         monkeypatch.setattr(survey_module, "ray", self)
         monkeypatch.setattr(survey_module, "_task", lambda function, place: SimpleNamespace(remote=self._start))
-        self.util = SimpleNamespace(client=SimpleNamespace(ray=SimpleNamespace(is_connected=lambda: True)))
+        monkeypatch.setattr(survey_module, "is_ray_client", lambda: True)
 
     def _start(self, path: str) -> int:
         self.tasks.append(self.answers.pop(0) if self.answers else None)

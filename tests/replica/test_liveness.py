@@ -18,7 +18,7 @@ class Leader:
     """A node that leads, or still believes so. Its clock goes up to 10 % faster than that of the process."""
 
     def __init__(self, dice: random.Random) -> None:
-        self.living = Liveness(SILENCE)
+        self.liveness = Liveness(SILENCE)
         self.rate, self.offset = dice.uniform(1.0, 1.1), dice.uniform(0.0, 1e6)
         self.term = self.confirmed = 0.0
 
@@ -26,7 +26,7 @@ class Leader:
         return self.offset + now * self.rate
 
     def look(self, now: float) -> None:
-        self.living.tick(int(self.term), self.clock(now))
+        self.liveness.tick(int(self.term), self.clock(now))
 
 
 def run(seed: int) -> int:
@@ -50,17 +50,17 @@ def run(seed: int) -> int:
         if now > silent_until:
             asked = dice.choice([leader for leader in leaders if now - leader.confirmed < 20 or leader is real])
             asked.look(now)
-            asked.living.show(ME, awaited=True, asks=True)
-            trust = asked.living.trust(ME, (now - asked.confirmed) * asked.rate)
+            asked.liveness.show(ME, awaited=True, asks=True)
+            trust = asked.liveness.trust(ME, (now - asked.confirmed) * asked.rate)
             if (trust and now < trusted) or not trusted:
                 trusted = now + trust
             if dice.random() < 0.1:
                 silent_until = now + dice.uniform(0, 250)
-        real.living.give_up([ME])
-        if ME in real.living.over:
+        real.liveness.give_up([ME])
+        if ME in real.liveness.over:
             assert now >= trusted, f"seed {seed}: given up at {now:.1f}, trusts until {trusted:.1f}"
             given_up += 1
-            real.living.over.clear()  # the calls for its end are made, and it begins anew
+            real.liveness.over.clear()  # the calls for its end are made, and it begins anew
             trusted = silent_until = 0.0
     return given_up
 

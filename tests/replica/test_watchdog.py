@@ -330,7 +330,7 @@ def test_a_watchdog_that_sleeps_is_caught(stall: Stall, monkeypatch: pytest.Monk
 
 
 def test_a_watchdog_that_never_rests_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watchdog_module, "REST", 0)
+    monkeypatch.setattr(watchdog_module, "BACKOFF", 0)
     with pytest.raises(AssertionError):
         check_leadership_is_not_passed_on_and_on()
 

@@ -27,7 +27,7 @@ def test_a_killed_process_leaves_its_place(tmp_path: Path) -> None:
         assert ended.returncode == -signal.SIGKILL
         if count == 2:
             deaths = Deaths.on_disk(tmp_path / "applying")
-            assert (deaths.suspect, deaths.count, deaths.place, deaths.reached) == (7, 2, (2, 1), 6)
+            assert (deaths.suspect, deaths.count, deaths.position, deaths.reached) == (7, 2, (2, 1), 6)
 
 
 @pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="maps are looked up in /proc")

@@ -70,6 +70,6 @@ def _event(group: str, event: dict[str, Any]) -> dict[str, Any]:
 def _point(points: Iterable[Sequence[float | None] | None]) -> list[float | None]:
     """Add up the rates of all groups at about the same time. Of the times, the longest counts."""
     known = [point for point in points if point is not None]
-    rates = [sum(point[place] or 0.0 for point in known) for place in (1, 2)]
-    times = [max((point[place] or 0.0 for point in known), default=0.0) or None for place in (3, 4)]
+    rates = [sum(point[column] or 0.0 for point in known) for column in (1, 2)]
+    times = [max((point[column] or 0.0 for point in known), default=0.0) or None for column in (3, 4)]
     return [known[0][0], *rates, *times]

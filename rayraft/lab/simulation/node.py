@@ -307,11 +307,11 @@ class Node:
     def give_up(self) -> int:
         """Learn that nobody can say whether the awaited processes live. Return how many were given up."""
         assert self.replica is not None
-        living = self.replica.living
-        before = living.news
-        living.give_up(self.replica.awaited_processes)
+        liveness = self.replica.liveness
+        before = liveness.news
+        liveness.give_up(self.replica.awaited_processes)
         self._plan_wake()
-        return living.news - before
+        return liveness.news - before
 
     # --- work ---------------------------------------------------------------------------------------------------------
 

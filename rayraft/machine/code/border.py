@@ -20,7 +20,7 @@ import cloudpickle
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former import Name, former_names, here, how_to_find
-from rayraft.machine.code.modules import MAIN, World
+from rayraft.machine.code.modules import MAIN, Overlay
 from rayraft.machine.foreign import OLD_HANDLE, old_builtin, open_if_possible
 
 _MADE = b"_make_skeleton_"  # in every pickle that has a class by value
@@ -39,19 +39,19 @@ def full_name(cls: type) -> str:
 class OwnNames(dict[Name, type]):
     """The classes that came by value with the group's class, and those of the modules that are kept with it."""
 
-    def __init__(self, made: Mapping[Name, type] = {}, world: World | None = None) -> None:
+    def __init__(self, made: Mapping[Name, type] = {}, overlay: Overlay | None = None) -> None:
         super().__init__(made)
-        self.world = world
-        self.update(former_names([*made.values(), *(world.members() if world is not None else ())]))
+        self.overlay = overlay
+        self.update(former_names([*made.values(), *(overlay.members() if overlay is not None else ())]))
 
     def __bool__(self) -> bool:
         """Return whether an ordinary unpickler would lack any of these classes."""
-        return bool(len(self)) or (self.world is not None and not self.world.is_in_place)
+        return bool(len(self)) or (self.overlay is not None and not self.overlay.is_installed)
 
     def get(self, name: Name, default: Any = None) -> Any:
         found = super().get(name)
-        if found is None and self.world is not None:
-            found = self.world.find(*name)
+        if found is None and self.overlay is not None:
+            found = self.overlay.find(*name)
         return default if found is None else found
 
 

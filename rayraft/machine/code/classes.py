@@ -35,10 +35,10 @@ from rayraft.machine.code.modules import (
     Sources,
     first_keyvalue,
     main_source,
+    overlay_of,
     pack_sources,
     sources_of,
     unpack_sources,
-    world_of,
 )
 from rayraft.machine.code.travelling import by_value, dumps_visiting
 from rayraft.machine.code.unpicklable import stays_behind
@@ -97,9 +97,9 @@ class LoadedClass:
     names: OwnNames = field(default_factory=OwnNames)
     values: bytes = b""
 
-    def in_place(self) -> AbstractContextManager[None]:
+    def installed(self) -> AbstractContextManager[None]:
         """While the context is open, imports and pickles find the modules of the class."""
-        return self.names.world.in_place() if self.names.world is not None else nullcontext()
+        return self.names.overlay.installed() if self.names.overlay is not None else nullcontext()
 
 
 _sources: WeakKeyDictionary[type, Sources] = WeakKeyDictionary()  # the text that came with each class
@@ -239,12 +239,12 @@ def needs_python(name: str, python: tuple[int, int]) -> str:
 
 
 def _load(data: bytes, sources: Sources) -> LoadedClass:
-    world = world_of(sources)
+    overlay = overlay_of(sources)
     unpickler = BorderUnpickler(io.BytesIO(data))
-    with world.in_place():
+    with overlay.installed():
         cls = unpickler.load()
     _sources[cls] = sources
-    return LoadedClass(cls, OwnNames(unpickler.made, world))
+    return LoadedClass(cls, OwnNames(unpickler.made, overlay))
 
 
 def sources_with(cls: type) -> Sources:
@@ -261,16 +261,16 @@ def load_founding(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
     If the text of their modules follows the pickle, it is used in place of the files until the process ends or the
     class is upgraded.
     """
-    kept, unpickler = sources_attached(founding), BorderUnpickler(io.BytesIO(founding))
-    if kept is None:
+    attached, unpickler = sources_attached(founding), BorderUnpickler(io.BytesIO(founding))
+    if attached is None:
         cls, args, kwargs = unpickler.load()
         return cls, args, kwargs, OwnNames(unpickler.made)
-    sources = unpack_sources(kept.sources)
-    world = world_of(sources)
-    world.install()
+    sources = unpack_sources(attached.sources)
+    overlay = overlay_of(sources)
+    overlay.install()
     cls, args, kwargs = unpickler.load()
     _sources[cls] = sources
-    return cls, args, kwargs, OwnNames(unpickler.made, world)
+    return cls, args, kwargs, OwnNames(unpickler.made, overlay)
 
 
 def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
@@ -289,8 +289,8 @@ def with_attached(founding: bytes, sources: Sources) -> bytes:
     """Return ``founding`` with ``sources`` behind it, in place of any that were there."""
     if (old := sources_attached(founding)) is not None:
         founding = founding[: -_END.size - len(msgspec.msgpack.encode(old))]
-    kept = msgspec.msgpack.encode(AttachedSources(PYTHON, pack_sources(sources)))
-    return founding + kept + _END.pack(len(kept), _MARK)
+    attached = msgspec.msgpack.encode(AttachedSources(PYTHON, pack_sources(sources)))
+    return founding + attached + _END.pack(len(attached), _MARK)
 
 
 def sources_attached(founding: bytes) -> AttachedSources | None:
@@ -303,5 +303,5 @@ def sources_attached(founding: bytes) -> AttachedSources | None:
 
 def runs_here(founding: bytes) -> bool:
     """Whether this version of Python can run a founding class: only the version that made bytecode can run it."""
-    kept = sources_attached(founding)
-    return kept is None or kept.python == PYTHON or _CODE not in founding
+    attached = sources_attached(founding)
+    return attached is None or attached.python == PYTHON or _CODE not in founding

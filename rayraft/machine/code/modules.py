@@ -23,7 +23,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 import msgspec
 
@@ -191,32 +191,34 @@ def _hash(text: str) -> str:
 # --- in the place of the files ----------------------------------------------------------------------------------------
 
 
-class World:
+class Overlay:
     """The modules of one version of a class, made of their kept text and used in place of the files.
 
-    1. One world at a time is in place in a process: imports and pickles find its modules.
-    2. Each world makes a module once, when it is first imported.
+    1. One overlay at a time is installed in a process: imports and pickles find its modules.
+    2. Each overlay makes a module once, when it is first imported.
     3. Modules that this process has imported already are used as they are, if all of them were made of the same text.
 
     A process for each version would not do. An upgrade is an entry of the log: all nodes would restart at the same
     moment, and again at each replay. And a migration that fails must leave the old object as it was.
     """
 
+    current: ClassVar[Overlay | None] = None  # the one that is installed
+
     def __init__(self, sources: Mapping[str, Source]) -> None:
         self.sources = {name: source for name, source in sources.items() if name != MAIN}
         self._modules: dict[str, ModuleType] | None = None  # its own, while they are not in `sys.modules`
-        self._displaced: dict[str, ModuleType] = {}  # those of the files, while it is in place
+        self._displaced: dict[str, ModuleType] = {}  # those of the files, while it is installed
 
     @property
-    def is_in_place(self) -> bool:
-        return _places.world is self
+    def is_installed(self) -> bool:
+        return Overlay.current is self
 
     def install(self) -> None:
-        """Put this world in place until another one is."""
-        if _places.world is self:
+        """Install this overlay until another one is."""
+        if Overlay.current is self:
             return
         use_files()
-        _places.world = self
+        Overlay.current = self
         self._displaced = self._imported()
         if self._modules is None:
             same = all(_is_made_of(module, self.sources[name]) for name, module in self._displaced.items())
@@ -227,13 +229,13 @@ class World:
     def uninstall(self) -> None:
         sys.meta_path.remove(self)
         self._modules = self._imported()
-        _places.world = None
+        Overlay.current = None
         self._exchange(self._displaced)
 
     @contextlib.contextmanager
-    def in_place(self) -> Iterator[None]:
-        """Put this world in place while the context is open. No other thread may import or unpickle meanwhile."""
-        before = _places.world
+    def installed(self) -> Iterator[None]:
+        """Install this overlay while the context is open. No other thread may import or unpickle meanwhile."""
+        before = Overlay.current
         self.install()
         try:
             yield
@@ -249,7 +251,7 @@ class World:
             return None
         found: Any = self._module(module)
         if found is None:
-            with self.in_place():
+            with self.installed():
                 found = importlib.import_module(module)
         for part in name.split("."):
             found = getattr(found, part, None)
@@ -261,7 +263,7 @@ class World:
             yield from list(vars(module).values())
 
     def _module(self, name: str) -> ModuleType | None:
-        return (sys.modules if _places.world is self else self._modules or {}).get(name)
+        return (sys.modules if Overlay.current is self else self._modules or {}).get(name)
 
     def _imported(self) -> dict[str, ModuleType]:
         return {name: sys.modules[name] for name in self.sources if name in sys.modules}
@@ -301,22 +303,15 @@ class World:
         )
 
 
-class _Places:
-    world: World | None = None  # the one that is in place in this process
-
-
-_places = _Places()
-
-
 def use_files() -> None:
     """Make imports find the files again, and the modules that were imported from them."""
-    if _places.world is not None:
-        _places.world.uninstall()
+    if Overlay.current is not None:
+        Overlay.current.uninstall()
 
 
-def world_of(sources: Mapping[str, Source]) -> World:
-    """Return the world in place if it has the same text, else a new one."""
-    new, now = World(sources), _places.world
+def overlay_of(sources: Mapping[str, Source]) -> Overlay:
+    """Return the installed overlay if it has the same text, else a new one."""
+    new, now = Overlay(sources), Overlay.current
     return now if now is not None and now.sources == new.sources else new
 
 

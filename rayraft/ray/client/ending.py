@@ -14,11 +14,10 @@ from typing import Any
 
 import ray
 
-from rayraft.client.ending import wait_for_open_commands
+from rayraft.client.client import wait_for_open_commands
 from rayraft.coordination.mailbox import give_back_all
 from rayraft.ray.client.cancelling import notice_in_a_worker
-from rayraft.ray.context import ray_goes_down
-from rayraft.ray.pending import is_ray_client
+from rayraft.ray.context import is_ray_client, ray_goes_down
 
 log = logging.getLogger("rayraft")
 _is_outside = False  # whether this program may run outside of the Ray cluster, where nobody can see that it has ended
@@ -38,10 +37,10 @@ def wait_at_every_end() -> None:
     _is_outside |= is_ray_client()
     atexit.unregister(_at_exit)
     atexit.register(_at_exit)  # the last one registered runs first: before those that Ray has registered by now
-    for place, name in ((ray, "shutdown"), (getattr(ray.util, "client_connect", None), "disconnect")):
-        shutdown = getattr(place, name, None)
+    for module, name in ((ray, "shutdown"), (getattr(ray.util, "client_connect", None), "disconnect")):
+        shutdown = getattr(module, name, None)
         if shutdown is not None and not hasattr(shutdown, "waits"):
-            setattr(place, name, _waiting(shutdown))
+            setattr(module, name, _waiting(shutdown))
 
 
 def _waiting(shutdown: Callable[..., None]) -> Callable[..., None]:

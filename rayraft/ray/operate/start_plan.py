@@ -122,9 +122,9 @@ def _founding_class(options: StartOptions, found: Survey) -> bytes:
     for disk in disks:
         if disk.identity and disk.identity.founding and disk.identity.founding.kept:
             task = ray.remote(num_cpus=0)(founding_machine).options(**disk.place.options())
-            machine: bytes | None = ray.get(task.remote(disk.directory), timeout=seconds_left())
-            if machine is not None:
-                return machine
+            founding: bytes | None = ray.get(task.remote(disk.directory), timeout=seconds_left())
+            if founding is not None:
+                return founding
     raise NoQuorum(f"the class of {options.name!r} was kept by a node that is away by now: start it again")
 
 

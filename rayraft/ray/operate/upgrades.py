@@ -34,8 +34,8 @@ def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) 
     ``founding`` is what `start` would send. Returns nothing if they cannot be compared: the nodes may run an older
     rayraft.
     """
-    kept = sources_attached(founding)
-    sources = unpack_sources(kept.sources) if kept is not None else {}
+    attached = sources_attached(founding)
+    sources = unpack_sources(attached.sources) if attached is not None else {}
     answer = _ask(cluster, node, "code", list(sources))
     if isinstance(answer, Exception):
         log.debug("what %r runs could not be compared with %s: %s", cluster.name, full_name(cls), answer)
@@ -48,8 +48,8 @@ def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) 
 def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
     """Upgrade the group, as `Cluster.upgrade` does. Returns the version of the class: 1 after the first upgrade."""
     marked_methods(cls)
-    if told := faults_warning(cls):
-        warn_once(told, told)
+    if warning := faults_warning(cls):
+        warn_once(warning, warning)
     leader = cluster.leader(seconds_left())
     packed = with_new_attributes(cluster, cls, leader)
     _check_moved(cluster, cls, packed, leader)

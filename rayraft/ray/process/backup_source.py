@@ -7,7 +7,6 @@ import shutil
 import threading
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from rayraft.errors import StorageError
 from rayraft.machine.code.border import full_name
@@ -15,15 +14,13 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack
 from rayraft.machine.sessions import SessionTable
 from rayraft.raft.types import SnapshotMeta
+from rayraft.ray.process.loop import RaftLoop
+from rayraft.ray.spec import NodeSpec
 from rayraft.replica.replica import Replica
 from rayraft.replica.snapshotter import ForkSnapshotter, SnapshotNotSaved
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.snapshots import FileSnapshotStore
 from rayraft.versions import __version__
-
-if TYPE_CHECKING:
-    from rayraft.ray.process.loop import RaftLoop
-    from rayraft.ray.spec import NodeSpec
 
 BACKUP_DIRECTORY = "backup"  # in the node's directory
 CHUNK_BYTES = 1 << 20
@@ -47,7 +44,7 @@ class BackupSource:
         self._used = 0.0
         self._meta = SnapshotMeta()
         self._taken_at = 0.0
-        self._machine_name = ""
+        self._class_name = ""
         self._clear()
 
     def begin(self) -> str:
@@ -82,7 +79,7 @@ class BackupSource:
         if replica.halted is not None or term is None:
             raise StorageError(f"node {self._spec.node_id} is being rebuilt, so its state cannot be backed up")
         meta = SnapshotMeta(index, term)
-        self._machine_name = full_name(replica.machine.machine.cls)  # this need not be the founding class
+        self._class_name = full_name(replica.machine.machine.cls)  # this need not be the founding class
         sessions = SessionTable()
         sessions.advance(replica.machine.time)
         self._snapshotter.begin(meta, ReplicatedMachine(replica.machine.machine, sessions).save)
@@ -103,7 +100,7 @@ class BackupSource:
                 index=self._meta.index,
                 term=self._meta.term,
                 taken_at=self._taken_at,
-                machine_name=self._machine_name,
+                machine_name=self._class_name,
                 machine=self._spec.machine,
                 rayraft=__version__,
                 snapshot_bytes=self._store.size(self._meta),

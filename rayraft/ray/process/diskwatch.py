@@ -14,7 +14,6 @@ import os
 import threading
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from rayraft.errors import (
     CommandFailed,
@@ -24,16 +23,14 @@ from rayraft.errors import (
     LostDisk,
     RayraftError,
 )
+from rayraft.ray.process.backup_source import BackupSource
+from rayraft.ray.process.loop import RaftLoop
 from rayraft.replica import Replica
 from rayraft.storage.identity import IDENTITY_FILE
 from rayraft.storage.snapshots import NoSnapshot
 from rayraft.storage.space import check_room, is_there
 
-if TYPE_CHECKING:
-    from rayraft.ray.process.backup_source import BackupSource
-    from rayraft.ray.process.loop import RaftLoop
-
-LOOK_SECONDS = 2.0
+POLL_SECONDS = 2.0
 SNAPSHOT_SECONDS = 600.0
 HAND_OVER_SECONDS = 60.0  # between two attempts: where every disk is full, leadership would go round and round
 _FIXED = ("", "log", "log/acknowledged", "log/rocksdb", "snapshots")  # never replaced while a node runs
@@ -64,7 +61,7 @@ class DiskWatch:
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._loop.wait(LOOK_SECONDS):
+        while not self._loop.wait(POLL_SECONDS):
             try:
                 self.check_disk()
             except (DamagedLog, LostDisk) as error:

@@ -19,7 +19,7 @@ FIRST_BACKOFF, LONGEST_BACKOFF = 0.001, 1.0
 # Between two questions to another machine about a process whose connection was closed, and about one that is silent.
 ASK_AFTER, ASK_SECONDS = (0.0, 0.05, 0.5, 2.0), 10.0
 KNOWN_SECONDS = 3 * ASK_SECONDS  # for which the word of its machine that a process lives is believed
-REST = 50  # times as long as a look has taken, the node does something else
+BACKOFF = 50  # times as long as a look has taken, the node does something else
 
 
 @dataclass(slots=True)
@@ -60,13 +60,13 @@ class FailureDetector:
         """Look whether processes without a connection have ended. Only a leader needs that."""
         begun = time.monotonic()
         connected = set(self._names.values())
-        living = self._replica.living
-        names = [name for name in self._replica.awaited_processes if name not in connected or living.is_overdue(name)]
+        liveness = self._replica.liveness
+        names = [name for name in self._replica.awaited_processes if name not in connected or liveness.is_overdue(name)]
         self.missed = {name: self.missed.get(name) or Suspect() for name in names}
         found = {name: has_ended(name) for name in names}
         self._replica.processes_ended([name for name, ended in found.items() if ended])
         self._probe_other_machines([name for name, ended in found.items() if ended is None], now)
-        self.next_probe = now + max(self._backoff(), REST * (time.monotonic() - begun))
+        self.next_probe = now + max(self._backoff(), BACKOFF * (time.monotonic() - begun))
 
     def _backoff(self) -> float:
         backoff = LONGEST_BACKOFF
@@ -76,20 +76,20 @@ class FailureDetector:
         return backoff
 
     def _probe_other_machines(self, names: Collection[str], now: float) -> None:
-        living = self._replica.living
+        liveness = self._replica.liveness
         asked = []
         for name in names:
             missed = self.missed[name]
             if missed.asks < len(ASK_AFTER):
                 is_due = now >= missed.asked + ASK_AFTER[missed.asks]
             else:
-                is_due = now >= missed.asked + ASK_SECONDS and living.silent_for(name) > 1.5 * living.sign_every
+                is_due = now >= missed.asked + ASK_SECONDS and liveness.silent_for(name) > 1.5 * liveness.sign_every
             if is_due:
                 missed.asks, missed.asked = missed.asks + 1, now
                 asked.append(name)
         if asked:
             self._ask(asked)
-        living.give_up([name for name in names if now > self.missed[name].alive + KNOWN_SECONDS])
+        liveness.give_up([name for name in names if now > self.missed[name].alive + KNOWN_SECONDS])
 
     def answered(self, answers: Mapping[str, bool], now: float) -> None:
         """Take what other machines say: whether these processes have ended."""

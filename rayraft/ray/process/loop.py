@@ -168,7 +168,7 @@ class RaftLoop:
         """Have the node's thread do ``work`` between two turns. If it has stopped, ``refuse`` gets the reason."""
         self._inbox.append((work, refuse))
         if self.stopped.is_set():
-            self._refuse_rest()
+            self._refuse_posted()
         else:
             self._hub.wake()
 
@@ -297,7 +297,7 @@ class RaftLoop:
         except BaseException as error:  # a user's object may raise anything, and the turn is only half done
             self._die(_as_exception(error))
         self._hub.close()
-        self._refuse_rest()
+        self._refuse_posted()
 
     def _on_frames(self, link: Connection, frames: list[Frame]) -> None:
         replica = self._replica
@@ -450,12 +450,12 @@ class RaftLoop:
                 self._transport.close()
                 self._watchers.answer_all(self.view)
                 self._hub.close()
-            self._refuse_rest()
+            self._refuse_posted()
             time.sleep(RESTART_DELAY)  # calls that come meanwhile are refused in their own threads
         finally:  # always end: if this process stayed, nothing would start the node again
             os._exit(1)
 
-    def _refuse_rest(self) -> None:
+    def _refuse_posted(self) -> None:
         """Refuse all posted work that will not be run.
 
         May run in any thread: whoever posts work after the node has stopped calls this, too.

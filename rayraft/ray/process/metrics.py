@@ -10,18 +10,16 @@ import logging
 import os
 import threading
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rayraft.errors import RayraftError
 from rayraft.raft.types import NO_NODE, NodeId
+from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import NodeSpec
 from rayraft.replica import Replica
 from rayraft.replica.durations import BOUNDS, Durations
 from rayraft.storage.space import room
-
-if TYPE_CHECKING:
-    from rayraft.ray.process.loop import RaftLoop
 
 log = logging.getLogger(__name__)
 REPORT_SECONDS = 5.0  # Ray sends metrics every 10 s, and drops a gauge that was not set for 20

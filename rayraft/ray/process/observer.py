@@ -6,18 +6,15 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from rayraft.errors import RayraftError
+from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import Vitals
 from rayraft.replica import Replica, ReplicaStatus
 from rayraft.storage.journal import Journal
 
-if TYPE_CHECKING:
-    from rayraft.ray.process.loop import RaftLoop
-
-LOOK_SECONDS = 1.0
-LONGEST_REST = 30.0  # after which an idle node is asked although nothing seems to have changed
+POLL_SECONDS = 1.0
+REFRESH_SECONDS = 30.0  # after which an idle node is asked although nothing seems to have changed
 
 
 class Observer:
@@ -45,7 +42,7 @@ class Observer:
         threading.Thread(target=self._run, name="rayraft-observer", daemon=True).start()
 
     def _run(self) -> None:
-        while not self._loop.wait(LOOK_SECONDS):
+        while not self._loop.wait(POLL_SECONDS):
             with contextlib.suppress(RayraftError):  # the node has ended, or its disk hangs
                 self.record_changes()
 
@@ -59,7 +56,7 @@ class Observer:
         if (
             idle_state is not None
             and idle_state == self._idle_state
-            and time.monotonic() - self._read_at < LONGEST_REST
+            and time.monotonic() - self._read_at < REFRESH_SECONDS
         ):
             self._report(self._vitals)
             return

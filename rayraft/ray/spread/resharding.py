@@ -12,7 +12,7 @@ from rayraft.client.client import Client
 from rayraft.errors import NoQuorum, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.moving import TABLE
-from rayraft.ray.founding import describe, load_machine
+from rayraft.ray.founding import describe, open_founding
 from rayraft.ray.names import list_groups, shard_name
 from rayraft.ray.operate.actors import gather, side_by_side
 from rayraft.ray.operate.deadlines import expired, seconds_left
@@ -86,7 +86,7 @@ def _start_like_first(name: str, numbers: Iterable[int]) -> None:
     spec, packed = gather({0: leader.spec.remote(), 1: leader.upgraded_class.remote()}).values()
     if not isinstance(spec, NodeSpec) or not isinstance(packed, bytes):
         raise NoQuorum(f"the leader of {first.name!r} does not answer")
-    cls, *_ = load_machine(spec.machine)
+    cls, *_ = open_founding(spec.machine)
     nodes, witnesses = len(status.configuration.voters), len(status.configuration.witnesses)
     whole = StartOptions(spec, cls, describe(cls), nodes, witnesses)
     whole = whole.with_template(group=name, data_dir=str(Path(spec.data_dir).parent), keep_class=False)

@@ -198,7 +198,7 @@ def test_an_upgrade_is_loaded_beside_what_is_imported(project: Project) -> None:
     assert loaded.cls not in (old, new)
     assert importlib.import_module("bank").Ledger is new, "imports find what they found"
     assert (loaded.cls().late(), new().late()) == (700, 700)
-    with loaded.in_place():
+    with loaded.installed():
         assert loaded.cls().late() == 7
 
 
@@ -209,7 +209,7 @@ def test_an_upgrade_takes_over_values_of_the_edited_modules(project: Project) ->
     use_files()
     project.edit("bank/ledger.py", "name.upper()", "name.title()")
     packed = pack_class(project.ledger())
-    founded._founding.names.world.install()  # type: ignore[attr-defined]
+    founded._founding.names.overlay.install()  # type: ignore[attr-defined]
     founded.rehearse(founded.pickled_state(), packed)
     assert run(founded, UPGRADE, 0, packed) == 1
     assert founded._object.items[0].shout() == "Tea"
