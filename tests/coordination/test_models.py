@@ -150,6 +150,12 @@ def in_coroutine(method: Waiting) -> Waiting:
     return run_it if isinstance(method, Both) else method
 
 
+@pytest.fixture(autouse=True)
+def no_prefetching(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whether the end of a task brings the next one goes by the clock, which no model knows: see `test_tasks.py`."""
+    monkeypatch.setattr("rayraft.coordination.tasks.SOON", 0.0)
+
+
 class Programs(RuleBasedStateMachine):
     """Two processes use a queue, a ledger, a lock and a latch. Nothing here waits for others."""
 
