@@ -10,6 +10,8 @@ STAMP := $(VENV)/.installed
 # Of `make chaos`: how long, and the seed of its schedule (default: a new one).
 MINUTES ?= 5
 SEED ?=
+# Of `make test`: one more than processors, because some tests wait for a disk or a process.
+WORKERS ?= $(shell expr $$(nproc) + 1)
 
 .venv: $(STAMP)
 
@@ -22,7 +24,7 @@ demo: $(STAMP)
 	$(BIN)/rayraft demo
 
 test: $(STAMP)
-	$(BIN)/python -m pytest -m 'not slow and not long and not cluster' -n auto --dist loadscope
+	$(BIN)/python -m pytest -m 'not slow and not long and not cluster' -n $(WORKERS) --dist loadscope
 	$(BIN)/python -m pytest -m 'not slow and not long and cluster' -n 2 --dist loadfile
 
 # What would make `make test` longer than ten minutes on two cores.

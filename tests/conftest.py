@@ -22,6 +22,15 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell has it for w
 # A busy machine must not fail a test, and each run has the same examples.
 settings.register_profile("rayraft", deadline=None, derandomize=True)
 settings.load_profile("rayraft")
+# For the Ray of the tests, which has the processors of one small machine.
+LIGHT_RAY = {
+    "RAY_worker_niceness": "5",  # at 15 a node that starts again waits for the load of the test
+    "RAY_task_events_report_interval_ms": "0",
+    "RAY_enable_timeline": "0",
+    "RAY_event_stats": "0",
+    "RAY_memory_monitor_refresh_ms": "0",
+    "RAY_raylet_report_resources_period_milliseconds": "1000",
+}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -37,7 +46,10 @@ def pytest_collection_finish() -> None:
 def ray_cluster() -> Iterator[None]:
     import ray
 
+    os.environ.update(LIGHT_RAY)
     ray.init(address="local", num_cpus=4, include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
+    with contextlib.suppress(AttributeError):  # it opens the logs of all past workers ten times a second, for nobody
+        ray._private.worker._global_node.kill_log_monitor()
     yield
     ray.shutdown()
 

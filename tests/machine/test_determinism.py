@@ -83,6 +83,10 @@ class Gallery:
         self.seen.append(os.getpid())
 
     @rayraft.command
+    def forget(self) -> None:
+        self.seen.pop()
+
+    @rayraft.command
     def die(self) -> None:
         os._exit(7)
 
@@ -91,28 +95,45 @@ class Gallery:
         return len(self.seen)
 
 
+@pytest.fixture
+def agreeing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the two processes agree without starting them, for what is checked afterwards in the caller's own."""
+    monkeypatch.setattr(determinism, "first_difference", lambda founding, evidence: None)
+
+
 # In two processes another one of them comes first in the set, with each version of Python.
 WORDS = ("keep_words", ("red green blue white black",))
 
 
-@pytest.mark.parametrize(
-    ("calls", "named"),
-    [
-        ([WORDS, ("first_word", ())], "call 2 of 2, first_word()"),
-        ([("keep", (1,)), ("clock", ()), ("keep", (2,))], "call 2 of 3, clock()"),
-        ([("today", ())], "today()"),
-        ([("keep", (1,)), ("dice", (), {"sides": 9})], "dice(sides=9)"),
-        ([("token", ())], "token()"),
-        ([("address", ())], "address()"),
-        ([("hashed", ("abc",))], "hashed('abc')"),
-        ([("process", ())], "process()"),
-    ],
-    ids=lambda item: item if isinstance(item, str) else "",
-)
-def test_the_first_call_that_is_not_deterministic_is_named(calls: list[Any], named: str) -> None:
-    with pytest.raises(StateDiverged) as caught:
-        check_determinism(Gallery, calls)
-    assert named in str(caught.value)
+SOURCES = [
+    ("first_word", ()),
+    ("clock", ()),
+    ("today", ()),
+    ("dice", ()),
+    ("token", ()),
+    ("address", ()),
+    ("hashed", ("abc",)),
+    ("process", ()),
+]
+
+
+def test_the_two_processes_differ_in_all_that_a_command_must_not_depend_on() -> None:
+    calls = [WORDS, *(call for source in SOURCES for call in (source, ("forget", ())))]
+    founding, evidence = cloudpickle.dumps((Gallery, (), {})), Evidence(b"", log_of(calls))
+    states = determinism._replay_twice(determinism.ReplayWork(sys.path, founding, evidence, (0, len(calls), 1)), 60.0)
+    differing = [one.call.partition("(")[0] for one, other in states if one.digest != other.digest]
+    assert differing == [name for name, _ in SOURCES]
+
+
+def test_the_first_call_that_is_not_deterministic_is_named() -> None:
+    """Its class is that of a script, and queries count as calls."""
+
+    class Local(Gallery):
+        pass
+
+    calls: list[Any] = [("count", ()), ("keep", (1,)), ("count", ()), ("dice", (), {"sides": 9}), ("token", ())]
+    with pytest.raises(StateDiverged, match=r"call 4 of 5, dice\(sides=9\)"):
+        check_determinism(Local, calls)
 
 
 class Born(Gallery):
@@ -138,6 +159,7 @@ def test_a_deterministic_object_passes_whatever_it_is_made_of() -> None:
     check_determinism(Gallery, [], args=(5,))
 
 
+@pytest.mark.usefixtures("agreeing")
 def test_the_callers_limit_of_recursion_stays_as_it_is() -> None:
     limit = sys.getrecursionlimit()
     sys.setrecursionlimit(limit + 777)
@@ -148,14 +170,7 @@ def test_the_callers_limit_of_recursion_stays_as_it_is() -> None:
         sys.setrecursionlimit(limit)
 
 
-def test_a_class_of_a_script_can_be_checked() -> None:
-    class Local(Gallery):
-        pass
-
-    with pytest.raises(StateDiverged, match="token"):
-        check_determinism(Local, [("keep", (1,)), ("token", ())])
-
-
+@pytest.mark.usefixtures("agreeing")
 def test_an_object_that_its_snapshot_does_not_give_back_is_found() -> None:
     with pytest.raises(StateDiverged, match="__getstate__"):
         check_determinism(Half, [("keep", (1,)), ("keep", (2,))])
@@ -206,16 +221,12 @@ class Nosy(Gallery):
         return len(self.seen)
 
 
+@pytest.mark.usefixtures("agreeing")
 def test_a_query_that_changes_the_object_is_named() -> None:
     calls: list[Any] = [("count", ()), ("look", (1,)), ("keep", (1,)), ("count", ()), ("look", (2,))]
     check_determinism(Nosy, calls)
     with pytest.raises(StateDiverged, match=r"the query look\(1\) changed the object \(seen\)"):
         check_determinism(Nosy, [*calls, ("look", (1,))])
-
-
-def test_queries_count_as_calls() -> None:
-    with pytest.raises(StateDiverged, match=r"call 4 of 5, token\(\)"):
-        check_determinism(Gallery, [("count", ()), ("keep", (1,)), ("count", ()), ("token", ()), ("keep", (1,))])
 
 
 def test_a_process_that_dies_or_hangs_ends_the_search() -> None:

@@ -14,7 +14,7 @@ from rayraft.lab.history import Kind, Recording
 from rayraft.ray.spec import NodeReport
 from tests.ray.recorded import Recorded
 
-READ_EVERY = 5  # tokens
+READ_EVERY = 5  # tokens at first, and a fiftieth of all later: a read brings all of them
 
 
 class Ledger:
@@ -50,13 +50,14 @@ def wait_until(condition: Callable[[], Any], timeout_s: float = 60.0, what: str 
 
     Raise AssertionError after ``timeout_s`` seconds.
     """
-    deadline = time.monotonic() + timeout_s
+    deadline, pause = time.monotonic() + timeout_s, 0.01
     while True:
         value = condition()
         if value:
             return value
         assert time.monotonic() < deadline, f"{what} did not come true within {timeout_s} s"
-        time.sleep(0.05)
+        time.sleep(pause)
+        pause = min(1.5 * pause, 0.2)  # each question takes a processor from the nodes that are starting
 
 
 def report(handle: rayraft.Handle, node: int) -> NodeReport | None:
@@ -125,7 +126,7 @@ class Marker:
             number += 1
             token = f"{self._prefix}-{number}"
             try:
-                if number % READ_EVERY == 0:
+                if number % max(READ_EVERY, number // 50) == 0:
                     self._ledger.seen()
                 self._ledger.mark(token)
             except rayraft.RayraftError as error:

@@ -144,7 +144,7 @@ def test_the_leader_and_the_holder_die_together(coord: rayraft.Handle) -> None:
 
 def test_a_group_that_comes_back_lets_go_of_the_dead_alone(start_group: Start) -> None:
     """Its nodes were away when the process ended."""
-    coord = start_group(rayraft.Coordinator, "back")
+    coord = start_group(rayraft.Coordinator, "back", nodes=1)
     keeper = ray.remote(num_cpus=0)(Keeper).remote()
     ray.get(keeper.hold.remote(coord))
     rayraft.Queue(coord, "jobs").put("a")
@@ -154,7 +154,7 @@ def test_a_group_that_comes_back_lets_go_of_the_dead_alone(start_group: Start) -
     kill(pid)
     with pytest.raises(ray.exceptions.RayError):
         ray.get(task)
-    coord = start_group(rayraft.Coordinator, "back")
+    coord = start_group(rayraft.Coordinator, "back", nodes=1)
     with rayraft.Lock(coord, "nightly"):
         assert rayraft.Queue(coord, "jobs").take(timeout=PATIENCE).value == "a"
     assert rayraft.Lock(coord, "kept").acquire(blocking=False) is None

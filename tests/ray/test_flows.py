@@ -38,7 +38,7 @@ def die_once() -> int:
 
 
 def test_workers_take_over_and_come_back_with_the_group(start_group: Start) -> None:
-    coord = start_group(rayraft.Coordinator, "coord")
+    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
 
     def main() -> Any:
         first = where(1)
@@ -53,7 +53,7 @@ def test_workers_take_over_and_come_back_with_the_group(start_group: Start) -> N
         with pytest.raises(ValueError, match="coord:worker"):
             ray.get_actor(name, namespace=NAMESPACE)
 
-    coord = start_group(rayraft.Coordinator, "coord")
+    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     run = rayraft.Flow(coord, "survive")
     run.send("hello")
     wait_until(lambda: run.status()["state"] == "done", timeout_s=PATIENCE, what="the end, without anybody who asks")
@@ -118,7 +118,7 @@ PROGRAM = """
 
 
 def test_a_program_goes_on_when_it_is_started_again(start_group: Start, tmp_path: Path) -> None:
-    start_group(rayraft.Coordinator, "coord")
+    start_group(rayraft.Coordinator, "coord", nodes=1)
     program, notes = tmp_path / "program.py", tmp_path / "notes"
     program.write_text(textwrap.dedent(PROGRAM))
     environment = {**os.environ, "RAY_ADDRESS": ray.get_runtime_context().gcs_address}

@@ -346,13 +346,20 @@ def test_a_directory_is_for_its_own_group_alone(start_group: Start, tmp_path: Pa
         start_group(Ledger, "mine", nodes=3)
 
 
+FOUNDERS: dict[str, Any] = {"cluster_id": "c0ffee", "voters": (1, 2, 3)}
+
+
+def sealed_disk(directory: Path, group: str, node: int) -> None:
+    """Make the disk of a founder without starting its process."""
+    identity = create_identity(directory, group=group, node_id=node, **FOUNDERS)
+    RocksLogStore(directory / "log", identity.configuration, owner=identity.disk_id).close()
+    seal(directory)
+
+
 def test_a_founding_that_was_interrupted_between_two_seals_is_completed(start_group: Start, tmp_path: Path) -> None:
-    for node in (1, 2, 3):
-        directory = tmp_path / "halfway" / f"node-{node}"
-        identity = create_identity(directory, group="halfway", cluster_id="c0ffee", node_id=node, voters=(1, 2, 3))
-        if node == 1:
-            RocksLogStore(directory / "log", identity.configuration, owner=identity.disk_id).close()
-            seal(directory)
+    sealed_disk(tmp_path / "halfway" / "node-1", "halfway", 1)
+    for node in (2, 3):
+        create_identity(tmp_path / f"halfway/node-{node}", group="halfway", node_id=node, **FOUNDERS)
     ledger = start_group(Ledger, "halfway")
     assert ledger.deposit("ann", 1) == 1
     assert running_nodes(ledger) == [1, 2, 3]
@@ -402,9 +409,7 @@ def test_one_lost_disk_never_votes_and_the_others_go_on(start_group: Start, tmp_
 
 
 def test_a_majority_of_lost_disks_is_refused(start_group: Start, tmp_path: Path) -> None:
-    start_group(Ledger, "two-lost").cluster.shutdown()
-    for node in (1, 2):
-        shutil.rmtree(tmp_path / "two-lost" / f"node-{node}")
+    sealed_disk(tmp_path / "two-lost" / "node-3", "two-lost", 3)
     with pytest.raises(rayraft.LostDisk, match="node-1"):
         start_group(Ledger, "two-lost")
 

@@ -9,8 +9,8 @@ from rayraft.lab.simulation.campaign import Setting, Totals, run_seeds
 from rayraft.lab.simulation.plan import Cut, Fault, Operation
 from rayraft.machine.requests import Consistency
 
-QUICK = 150  # the known bugs of `tests/museum.md` need 42 at most
-LONG = 300
+QUICK = 100  # the known bugs of `tests/museum.md` need 42 at most
+LONG = 350
 SLOW = 20_000
 CHUNK = 1_000
 SETTING = Setting(seconds=15.0)

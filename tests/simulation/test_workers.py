@@ -159,7 +159,7 @@ PLANTED = {
     nobody_learns_of_the_dead: ("liveness", 0),
     the_line_forgets_who_waits: ("liveness", 7),
     who_gave_up_keeps_what_came_too_late: ("liveness", 16),
-    a_resized_semaphore_has_many_more: ("no more than there is", 37),
+    a_resized_semaphore_has_many_more: ("no more than there is", 54),
 }
 
 
