@@ -37,6 +37,7 @@ MAY_IMPORT = {
     "ray": {"raft", "links", "storage", "machine", "replica", "client", "coordination", "spread"},
     "console": set[str](),
     "lab": set[str](),
+    "chaos": {"lab"},  # an old place, for the tests of users
 }
 MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "console", "rayraft"}
 

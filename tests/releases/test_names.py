@@ -197,6 +197,12 @@ def test_names_between_versions_are_defined_where_they_were(module: str) -> None
     assert found == dict.fromkeys(BETWEEN_VERSIONS[module], module)
 
 
+@pytest.mark.parametrize("module", ["damage", "disks", "group", "machines"])
+def test_the_machines_that_a_release_offered_for_tests_are_where_they_were(module: str) -> None:
+    old = importlib.import_module(f"rayraft.chaos.{module}")
+    assert old is importlib.import_module(f"rayraft.lab.chaos.{module}")
+
+
 @pytest.mark.parametrize("module", ACTORS)
 def test_actors_of_released_versions_start_with_this_code(module: str) -> None:
     name, methods = ACTORS[module]

@@ -18,7 +18,7 @@ from rayraft.lab.bench.compare import Comparison, compare
 from rayraft.lab.bench.figures import Series, surroundings
 from rayraft.lab.bench.plan import PUT_BYTES, Plan
 from rayraft.lab.bench.results import Results, as_text
-from rayraft.lab.bench.session import file_system
+from rayraft.ray.ground import file_system
 
 FORMAT: Final = 2  # version of the JSON
 MUCH_STEAL: Final = 0.05  # of the processors' time
@@ -198,7 +198,7 @@ def settings_of(plan: Plan) -> dict[str, Any]:
         "workloads": [workload.name for workload in plan.workloads],
         "peers_alone": True,  # a name that the JSON has promised
         "data_dir": disks["data_dir"],
-        "file_system": file_system(directory),
+        "file_system": file_system(directory.resolve())[0],
     }
 
 

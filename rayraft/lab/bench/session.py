@@ -91,18 +91,6 @@ def store(disks: Disks, cls: type = KeyValue, **options: Any) -> Iterator[Handle
             handle.cluster.shutdown()
 
 
-def file_system(path: Path) -> str:
-    """Return the type of the file system of ``path``. On tmpfs, which is in memory, a sync costs nothing."""
-    path = path.resolve()
-    best, found = "", "unknown"
-    with contextlib.suppress(OSError):
-        for line in Path("/proc/mounts").read_text().splitlines():
-            _, mount, kind = line.split()[:3]
-            if path.is_relative_to(mount) and len(mount) > len(best):
-                best, found = mount, kind
-    return found
-
-
 def reports_of(handle: Handle) -> list[NodeReport]:
     """Return the reports of the nodes that answer."""
     return [report for report in handle.cluster.reports().values() if isinstance(report, NodeReport)]
