@@ -32,6 +32,7 @@ class ScriptedGroup:
         self.stuck, self.absent = dict(stuck), absent
         self.orders: list[Order] = []
         self.saved = False
+        self.behind: tuple[NodeId, ...] = ()
 
     def look_again(self) -> None:
         pass
@@ -58,6 +59,7 @@ class ScriptedGroup:
                 serves=node == 1 and stuck is None,
                 term=3,
                 last_index=9,
+                commit=6 if node in self.behind else 9,
                 stuck=stuck,
             )
             found[node] = NodeReport(node, NodeState.RUNNING, None, None, 1, "", {}, "", 0, 0, replica)
@@ -120,6 +122,19 @@ def test_each_node_tries_its_own_entry_again() -> None:
     group: Any = ScriptedGroup({1: BROKEN, 2: Stuck(5, (0, 0), "a", 3)})
     assert retry_command(group, timeout_s=0.0) == BROKEN
     assert TryAgain(7) in group.orders
+
+
+def test_a_node_that_may_lack_a_repair_does_not_try_again() -> None:
+    group: Any = ScriptedGroup({1: BROKEN, 2: BROKEN, 3: Stuck(5, (0, 0), "a", 3)})
+    group.behind = (3,)
+    assert retry_command(group, timeout_s=0.0) == BROKEN
+    assert group.orders == [TryAgain(7)] * 2
+
+    group = ScriptedGroup({1: None, 2: None, 3: BROKEN})
+    group.behind = (3,)
+    with pytest.raises(NoQuorum, match=r"nothing was tried again: node 3 .* lacks entries"):
+        retry_command(group, timeout_s=0.0)
+    assert not group.orders
 
 
 def test_a_witness_alone_is_not_stuck() -> None:

@@ -20,6 +20,7 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import Status, unpack
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
+from rayraft.ray.operate import repairing
 from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
 from rayraft.replica.status import Stuck
 
@@ -106,7 +107,7 @@ class Deadly(Simulation):
     def _decide(self, nodes: list[Node], found: list[Stuck]) -> None:
         """Skip the fatal command at which the most advanced node is stuck, unless a node has applied it.
 
-        In all other cases let every node try again.
+        In all other cases let the nodes try again, as `rayraft retry` does.
         """
         stuck = max(found, key=lambda one: one.index)
         applied = any(one.reached >= stuck.index for one in found)
@@ -118,8 +119,9 @@ class Deadly(Simulation):
                 self.went_on_at = self.scheduler.now
             self._order(leader, RepairEntry(repair))
             return
-        for node, own in zip(nodes, found, strict=True):
-            self._order(node, TryAgain(own.index))
+        statuses = {node.id: node.replica.status() for node in nodes if node.replica is not None}
+        for id, own in repairing.may_retry(statuses, max(status.commit for status in statuses.values())).items():
+            self._order(self.world.nodes[id], TryAgain(own.index))
 
     def _order(self, node: Node, order: Order) -> None:
         self.world.story.fault(f"surgeon: {type(order).__name__}", "{}, at node {}", order, node.id)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from rayraft.machine.calls import Raised
+from rayraft.ray.operate import repairing
 from rayraft.replica import stepwise
 from rayraft.replica.applying import Applying
 from tests.simulation.killers import Killing, simulate
@@ -30,6 +31,13 @@ def test_a_group_goes_on_after_fatal_commands(killing: Killing) -> None:
 def test_many_seeds(killing: Killing) -> None:
     for seed in range(SEEDS, SEEDS + MANY):
         simulate(seed, killing)
+
+
+def test_a_node_that_is_cut_off_does_not_retry_what_the_others_have_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulate(882, Killing.SOME)
+    may_retry = repairing.may_retry
+    monkeypatch.setattr(repairing, "may_retry", lambda nodes, commit: may_retry(nodes, 0))
+    assert first_failure(simulate, [882], killing=Killing.SOME).violation.name == "state machine safety"
 
 
 # --- planted bugs -----------------------------------------------------------------------------------------------------

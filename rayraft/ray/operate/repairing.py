@@ -7,6 +7,7 @@ when it applies its log again much later.
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 
 from rayraft.errors import NoQuorum, RayraftError
 from rayraft.machine.code.border import full_name
@@ -19,7 +20,7 @@ from rayraft.ray.operate.deadlines import FOREVER, expired, own_deadline, poll, 
 from rayraft.ray.operate.group import GroupActors, Reports, newest_leader, newest_log, running, serving_leader
 from rayraft.ray.operate.upgrades import full_members, refusal, with_new_attributes
 from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
-from rayraft.replica.status import Stuck
+from rayraft.replica.status import ReplicaStatus, Stuck
 
 CHECK_SECONDS = 2.0  # between two checks whether the nodes are stuck
 ORDER_SECONDS = 10.0  # for one attempt to have an order carried out
@@ -108,16 +109,35 @@ def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool) -> i
     return int(max(versions.values())) + 1
 
 
+def may_retry(nodes: Mapping[NodeId, ReplicaStatus], commit: int) -> dict[NodeId, Stuck]:
+    """Return the stuck nodes that have all that was committed, up to ``commit``.
+
+    Another one may lack the repair that skips its command. It would apply that, and stale reads would show it.
+    """
+    return {node: status.stuck for node, status in nodes.items() if status.stuck and status.commit >= commit}
+
+
 @sets_deadline
 def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
-    """Have every stuck node try its command again, after a library or a machine was repaired. Returns the command.
+    """Have the stuck nodes try their commands again, after a library or a machine was repaired. Returns the command.
 
     If it still ends the processes, the nodes are stuck again after a few more attempts. Raises the same as
     `skip_command`.
     """
-    found = _stuck_nodes(cluster.reports())
-    if not found:
+    commit = max((status.commit for status in running(cluster.reports()).values()), default=0)
+    for _ in poll(CHECK_SECONDS):  # under load a follower is always a moment behind
+        reports = cluster.reports()
+        everyone, found = _stuck_nodes(reports), may_retry(running(reports), commit)
+        if found == everyone:
+            break
+    if not everyone:
         raise _nothing_stuck(cluster)
+    if not found:
+        raise NoQuorum(
+            f"nothing was tried again: node {', '.join(map(str, everyone))} of {cluster.name!r} is stuck, but lacks "
+            "entries that the others have, perhaps the decision to skip its command. Check that it reaches them: "
+            "then it takes over their state by itself"
+        )
     orders = {node: encode_order(TryAgain(stuck.index)) for node, stuck in found.items()}
     gather({node: cluster.actor(node).order.remote(order) for node, order in orders.items()}, ORDER_SECONDS)
     stuck = max(found.values(), key=lambda stuck: stuck.index)
