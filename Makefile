@@ -27,7 +27,7 @@ test: $(STAMP)
 	$(BIN)/python -m pytest -m 'not slow and not long and not cluster' -n $(WORKERS) --dist loadscope
 	$(BIN)/python -m pytest -m 'not slow and not long and cluster' -n 2 --dist loadfile
 
-# What would make `make test` longer than ten minutes on two cores.
+# What would make `make test` longer than eight minutes on two cores.
 test-long: $(STAMP)
 	$(BIN)/python -m pytest -m 'long and not slow' -n 2 --dist load
 
