@@ -131,7 +131,7 @@ def test_a_group_moves_to_the_next_version_while_it_serves(tmp_path: Path) -> No
     )
     for file, field in (("ray/spec.py", "initial: bytes"), ("replica/status.py", "saving: bool")):
         change(newer / "rayraft" / file, f"    {field}", f"    of_the_next: int = 7\n    {field}")
-    for last in ("    rest: float = 0.0\n", "    last_term: int = 0\n"):  # of a Heartbeat, of a VoteResponse
+    for last in ("    silence: float = 0.0\n", "    last_term: int = 0\n"):  # of a Heartbeat, of a VoteResponse
         change(newer / "rayraft/raft/types.py", last, f"{last}    of_the_next: int = 7\n")
     installed = tmp_path / "installed"
     installed.symlink_to(here.parent)
