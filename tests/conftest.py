@@ -42,6 +42,12 @@ def pytest_collection_finish() -> None:
     gc.set_threshold(20_000)  # simulations and models make many objects, and few cycles
 
 
+@pytest.fixture
+def with_links(pytestconfig: pytest.Config) -> None:
+    if pytestconfig.getoption("--no-links"):
+        pytest.skip("it is about links")
+
+
 @pytest.fixture(scope="session")
 def ray_cluster() -> Iterator[None]:
     import ray

@@ -217,6 +217,7 @@ def test_the_command_line(coord: rayraft.Handle) -> None:
     wait_until(lambda: not os.path.exists(f"/proc/{child}"), what="the end of the command")
 
 
+@pytest.mark.usefixtures("with_links")
 def test_a_closed_connection_is_no_death(coord: rayraft.Handle) -> None:
     keeper = ray.remote(num_cpus=0)(Keeper).remote()
     found = {

@@ -52,6 +52,7 @@ def test_what_has_changed_is_said_in_words() -> None:
 
 
 @pytest.mark.cluster
+@pytest.mark.usefixtures("with_links")
 def test_the_end_of_a_leader_is_told(start_group: Callable[..., rayraft.Handle]) -> None:
     kv = start_group(rayraft.KeyValue, "eventful")
     kv.put("a", 1)

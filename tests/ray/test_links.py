@@ -23,14 +23,8 @@ from rayraft.links.link import Link
 from rayraft.ray.spec import NodeReport
 from tests.ray.support import Ledger, assert_equal_states, signal_node, wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("with_links")]
 Start = Callable[..., rayraft.Handle]
-
-
-@pytest.fixture(autouse=True)
-def with_links(request: pytest.FixtureRequest) -> None:
-    if request.config.getoption("--no-links"):
-        pytest.skip("it is about links")
 
 
 def links(handle: rayraft.Handle) -> list[Link]:
