@@ -20,7 +20,7 @@ COLUMNS = ("place", "id", "failures", "again", "last error", "worker")
 jobs = subcommands(
     "jobs", COORDINATE, "Look at jobs and parts of batch jobs that have failed, try them again or drop them."
 )
-Structure = Annotated[
+Place = Annotated[
     str, typer.Argument(metavar="PLACE", help="A queue or a batch job, as in queue/jobs or progress/embed.")
 ]
 
@@ -78,7 +78,7 @@ def _cells(place: str, failure: Failure) -> tuple[object, ...]:
 @command(None, group=jobs)
 def retry(
     name: Group,
-    place: Structure,
+    place: Place,
     ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="Which ones. Default: all.")] = None,
     address: Address = None,
 ) -> None:
@@ -96,7 +96,7 @@ def retry(
 @command(None, group=jobs)
 def cancel(
     name: Group,
-    place: Structure,
+    place: Place,
     ids: Annotated[list[str], typer.Argument(metavar="ID", help="Which ones.")],
     address: Address = None,
 ) -> None:

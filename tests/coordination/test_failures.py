@@ -12,7 +12,7 @@ from rayraft.coordination.tasks import Tasks
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.coordination.ledgers import PATIENCE as ENOUGH
 from rayraft.machine.coordination.queues import Jobs
-from rayraft.machine.coordination.retries import AT_ONCE, FIRST_REST, MANY, REFRESH_SECONDS
+from rayraft.machine.coordination.retries import AT_ONCE, FIRST_REST, LONGEST_REST, MANY
 from tests.coordination.support import PATIENCE, Processes, Solo, Thread, until
 
 
@@ -71,7 +71,7 @@ def test_each_rest_is_longer(group: Solo, processes: Processes) -> None:
         until(jobs.qsize)
         work_off(group, jobs, {"bad"}, stop=1)
     assert rests == sorted(rests)
-    assert rests[-1] == pytest.approx(REFRESH_SECONDS, rel=0.1)
+    assert rests[-1] == pytest.approx(LONGEST_REST, rel=0.1)
     assert failure.failures == AT_ONCE + 15
 
 

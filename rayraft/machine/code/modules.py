@@ -215,7 +215,7 @@ class Overlay:
 
     def install(self) -> None:
         """Install this overlay until another one is."""
-        if Overlay.current is self:
+        if self.is_installed:
             return
         use_files()
         Overlay.current = self
@@ -263,7 +263,7 @@ class Overlay:
             yield from list(vars(module).values())
 
     def _module(self, name: str) -> ModuleType | None:
-        return (sys.modules if Overlay.current is self else self._modules or {}).get(name)
+        return (sys.modules if self.is_installed else self._modules or {}).get(name)
 
     def _imported(self) -> dict[str, ModuleType]:
         return {name: sys.modules[name] for name in self.sources if name in sys.modules}

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
 AT_ONCE: Final = 2  # so many failures are taken for accidents: the work comes back at once
-FIRST_REST, REFRESH_SECONDS = 0.25, 600.0  # seconds; each rest is twice as long as the one before
+FIRST_REST, LONGEST_REST = 0.25, 600.0  # seconds; each rest is twice as long as the one before
 # How much is kept of an error: so many characters at its end, and of its last line alone where that many have failed.
 MAX_ERROR, MAX_LINE, MANY = 2_000, 200, 1_000
 
@@ -22,7 +22,7 @@ Failure: TypeAlias = tuple[int, str, str, float]  # how often it has failed; the
 
 def backoff(failures: int) -> float:
     """Return for how many seconds work rests that has failed so often."""
-    return min(REFRESH_SECONDS, FIRST_REST * 2 ** min(failures - AT_ONCE - 1, 30)) if failures > AT_ONCE else 0.0
+    return min(LONGEST_REST, FIRST_REST * 2 ** min(failures - AT_ONCE - 1, 30)) if failures > AT_ONCE else 0.0
 
 
 class Retrying(NamedPlace, kw_only=True):  # which puts these fields behind those of a subclass
