@@ -22,11 +22,15 @@ def this_process() -> str:
     """
     global _named
     if _named[0] != os.getpid():
-        mark = f"{_machine()}{_started(os.getpid()) or 0:x}"
-        _named = os.getpid(), f"{os.uname().nodename}/{os.getpid()}/{mark}"
+        _named = os.getpid(), process_name()
         for callback in _when_named[:]:
             callback()
     return _named[1]
+
+
+def process_name() -> str:
+    """Return the same name as `this_process`, without announcing it to any group."""
+    return f"{os.uname().nodename}/{os.getpid()}/{_machine()}{_started(os.getpid()) or 0:x}"
 
 
 def is_named() -> bool:
@@ -59,9 +63,14 @@ def host_of(process: str) -> str:
     return process.partition("/")[0]
 
 
+def boot_id() -> str:
+    """Return an id of the running kernel, which all its containers share."""
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
 @cache
 def _machine() -> str:
-    boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+    boot = f"{boot_id()}\n"
     return hashlib.blake2b(f"{boot}{os.readlink('/proc/self/ns/pid')}".encode(), digest_size=_MARK // 2).hexdigest()
 
 

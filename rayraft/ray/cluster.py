@@ -24,12 +24,13 @@ from rayraft.ray.context import is_ray_client
 from rayraft.ray.names import (
     NAMESPACE,
     Groups,
+    actor_names,
     check_group_name,
     find_nodes,
     find_supervisor,
     is_shard,
+    is_worker_of,
     whole_of,
-    worker_names,
 )
 from rayraft.ray.operate import members, repairing, rolling, upgrades
 from rayraft.ray.operate.actors import end_actor, gather, result_of
@@ -396,7 +397,7 @@ def _end_all(name: str) -> list[str]:
         found["its supervisor"] = supervisor
     with contextlib.suppress(NoSuchGroup):
         found |= {f"node {node}": actor for node, actor in find_nodes(name).items()}
-    for worker in worker_names(name):
+    for worker in [actor for actor in actor_names() if is_worker_of(name, actor)]:
         with contextlib.suppress(ValueError):
             found[worker] = ray.get_actor(worker, namespace=NAMESPACE)
     for actor in found.values():

@@ -21,7 +21,8 @@ def leaving() -> dict[str, float]:
     """
     try:
         if is_ray_client():
-            found: dict[str, float] = ray.get(ray.remote(num_cpus=0)(leaving).remote(), timeout=ANSWER_SECONDS)
+            task = ray.remote(num_cpus=0, scheduling_strategy="DEFAULT")(leaving)
+            found: dict[str, float] = ray.get(task.remote(), timeout=ANSWER_SECONDS)
             return found
         drained = ray._private.worker.global_worker.gcs_client.get_draining_nodes(timeout=ANSWER_SECONDS)
         return {str(node): deadline / 1000 if deadline else math.inf for node, deadline in drained.items()}

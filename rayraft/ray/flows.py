@@ -21,7 +21,7 @@ from rayraft.errors import CommandTimeout, FlowStopped, LockLost, NoSuchGroup, O
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.ray.cluster import connect
 from rayraft.ray.context import ray_is_up
-from rayraft.ray.names import NAMESPACE, worker_names
+from rayraft.ray.names import NAMESPACE, Groups, worker_names
 from rayraft.ray.operate.actors import creating
 
 AT_ONCE = 64  # runs that one worker has under way
@@ -133,6 +133,21 @@ def ensure_workers(group: str) -> None:
                 scheduling_strategy="SPREAD",
                 enable_task_events=False,
             ).remote(group)
+
+
+class WorkerKeeper:
+    """The part of a group's supervisor that restores its workflow workers: after ``ray.kill`` Ray does not."""
+
+    def __init__(self, group: str) -> None:
+        self._group = group
+        self._has_workers = False
+
+    def reconcile(self, groups: Groups) -> None:
+        """Called at each inspection of the group."""
+        there = [name in groups.actors for name in worker_names(self._group)]
+        self._has_workers |= any(there)
+        if self._has_workers and not all(there):
+            ensure_workers(self._group)
 
 
 def resume_workers(coordinator: Handle) -> None:

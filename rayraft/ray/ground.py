@@ -22,6 +22,8 @@ _JOB = ("runtime_resources", "working_dir_files")  # below Ray's session folder:
 SESSION = re.compile(r"session_\d{4}-\d\d-\d\d_.*")
 MOUNTS = Path("/proc/self/mounts")
 _IN_MEMORY = {"tmpfs", "ramfs"}
+# File systems that only one kernel mounts at a time. Any other may be shared with other hosts.
+_LOCAL = {"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "overlay", *_IN_MEMORY}
 IN_CONTAINER = "it is in the container's own layer, which ends with the container: mount a volume"
 # In the command line of a raylet, whose children are the workers of that Ray node.
 _CLUSTER = re.compile(r"--gcs-address=(\S+)")
@@ -82,6 +84,11 @@ def file_system(path: Path) -> tuple[str, str]:
     return found
 
 
+def is_local_disk(path: str | Path) -> bool:
+    """Return whether ``path`` is on a file system that no other host can have mounted."""
+    return file_system(Path(path).resolve())[0] in _LOCAL
+
+
 def is_open_to_others(path: str | Path) -> bool:
     """Return whether others can create files there. A group with the user's own number counts as the user's alone."""
     with contextlib.suppress(OSError):
@@ -99,7 +106,7 @@ def directory_user(directory: str | Path) -> DirectoryUser | None:
         for line in Path("/proc/locks").read_text().splitlines():
             fields = line.split()
             if fields[1] == "POSIX" and fields[5].split(":")[-1] == inode and _has_open(fields[4], lock):
-                return _cluster_of(fields[4])
+                return ray_cluster_of(fields[4])
     return None
 
 
@@ -111,12 +118,13 @@ def _has_open(process: str, file: Path) -> bool:
     return False
 
 
-def _cluster_of(process: str) -> DirectoryUser | None:
+def ray_cluster_of(process: str) -> DirectoryUser | None:
     """Return the Ray cluster of a node's process, found by the raylet that started it or the actor above it."""
-    while int(process) > 1:
-        process = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1]
-        command = Path(f"/proc/{process}/cmdline").read_text().replace("\0", " ")
-        address, session = _CLUSTER.search(command), _CLUSTER_SESSION.search(command)
-        if address and session:
-            return DirectoryUser(address[1], session[1])
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        while int(process) > 1:
+            process = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1]
+            command = Path(f"/proc/{process}/cmdline").read_text().replace("\0", " ")
+            address, session = _CLUSTER.search(command), _CLUSTER_SESSION.search(command)
+            if address and session:
+                return DirectoryUser(address[1], session[1])
     return None

@@ -94,6 +94,11 @@ def worker_names(group: str) -> list[str]:
     return [f"{group}:worker-{number}" for number in (1, 2)]
 
 
+def is_worker_of(group: str, actor: str) -> bool:
+    """Return whether ``actor`` names an actor that serves the workflows of ``group``."""
+    return actor.startswith(f"{group}:worker-")
+
+
 def pauses(first_s: float, longest_s: float) -> Iterator[float]:
     """Yield how long to wait after each question that Ray's head did not answer: each time up to twice as long.
 

@@ -66,12 +66,13 @@ def answered_in(threads: str) -> Callable[[Method], Method]:
 class Node(Lifecycle):
     """The remote interface. Every wait has a time limit, and no wait holds a slot that is needed to end it."""
 
-    def __init__(self, spec: NodeSpec, runtime: Runtime | None = None) -> None:
+    def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
+        """``machine`` is ``spec.machine`` in parts, see `rayraft.ray.operate.actors.create_actor`."""
         self._watchers = 0
         # With more watches than this, answer new ones at once, so that the slots never run out.
         self._max_watchers = concurrency_groups(spec.links)["watch"] * 3 // 4
         self._watch_lock = threading.Lock()
-        super().__init__(spec, runtime or InRay())
+        super().__init__(replace(spec, machine=join(machine)) if machine else spec, runtime or InRay())
 
     # --- calls of other nodes -----------------------------------------------------------------------------------------
 

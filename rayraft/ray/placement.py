@@ -28,6 +28,7 @@ from rayraft.versions import between_versions
 MACHINE_LABEL = "rayraft.io/machine"  # ray start --labels rayraft.io/machine=NAME
 MACHINE_FIELD = "{machine}"  # stands for the machine's name in a data directory
 _SELECTOR = re.compile(r"(!?)(?:in\((.*)\)|(.*))")
+_LABEL = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")  # a name or value that Ray accepts
 
 
 @between_versions
@@ -38,10 +39,11 @@ class Place(msgspec.Struct, frozen=True):
     value: str
 
     def options(self) -> dict[str, Any]:
-        """Return the options of an actor or task that runs only there. Ray gives each address a resource of its own."""
+        """Return the options of an actor or task that runs only there, outside the caller's placement group."""
         if self.key:
-            return {"label_selector": {self.key: self.value}}
-        return {"resources": {f"node:{self.value}": 0.001}}
+            return {"label_selector": {self.key: self.value}, "scheduling_strategy": "DEFAULT"}
+        # Ray gives each address a resource of its own.
+        return {"resources": {f"node:{self.value}": 0.001}, "scheduling_strategy": "DEFAULT"}
 
     def __str__(self) -> str:
         return self.value
@@ -161,12 +163,30 @@ def eligible(machines: Iterable[Machine], rules: Placement) -> list[Machine]:
     return list(named.values())
 
 
+def label_selector(rules: Placement, machines: Iterable[Machine]) -> dict[str, str]:
+    """Return as much of ``rules`` as Ray's label selectors can express. Addresses and host names are not labels."""
+    terms = {key: _parse(selector) for key, selector in rules.where.items()}
+    named = [machine for machine in machines if not machine.names.isdisjoint(rules.machines)]
+    if rules.machines and all(machine.place.key and machine.name in rules.machines for machine in named):
+        terms[rules.label] = False, set(rules.machines)
+    return {
+        key: f"{'!' * negated}in({','.join(sorted(values))})"
+        for key, (negated, values) in terms.items()
+        if all(_LABEL.fullmatch(text) for text in (key.rpartition("/")[2], *values))
+    }
+
+
 def _selects(selector: str, value: str | None) -> bool:
+    negated, values = _parse(selector)
+    return (value in values) is not negated
+
+
+def _parse(selector: str) -> tuple[bool, set[str]]:
+    """Return whether a selector is negated, and its values."""
     parts = _SELECTOR.fullmatch(selector)
     assert parts is not None  # it matches any text
     negated, several, single = parts.groups()
-    wanted = {item.strip() for item in several.split(",")} if several is not None else {single}
-    return (value in wanted) is not bool(negated)
+    return bool(negated), {item.strip() for item in several.split(",")} if several is not None else {single}
 
 
 # --- who lives where --------------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, NoQuorum, NoSu
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.draining import leaving
-from rayraft.ray.flows import ensure_workers
+from rayraft.ray.flows import WorkerKeeper
 from rayraft.ray.names import (
     Groups,
     find_nodes,
@@ -30,7 +30,6 @@ from rayraft.ray.names import (
     list_groups,
     supervisor_name,
     whole_of,
-    worker_names,
 )
 from rayraft.ray.operate import members
 from rayraft.ray.operate.actors import DETACHED, create_actor, creating, gather, renew_process, spec_like
@@ -120,7 +119,7 @@ class GroupSupervisor:
         self._group, self._rules, self._listing = group, rules, listing
         self._knowledge = Knowledge()
         self._looks = 0
-        self._has_workers = False
+        self._workers = WorkerKeeper(group)
         self._decision = Decision()
         self._calm_until = 0.0
         self._machines: frozenset[str] = frozenset()  # those that were up at the last look
@@ -148,7 +147,8 @@ class GroupSupervisor:
             try:
                 groups = self._listing.groups()
                 inspection = Inspection(Cluster(self._group, find_nodes(self._group, groups)), self._knowledge)
-                self._replace_workers(groups)
+                if not self._stopped.is_set():
+                    self._workers.reconcile(groups)
                 self._decision = decide(inspection.view, self._rules, time.monotonic())
                 if (step := self._decision.step) is not None and not self._stopped.is_set():
                     self._steps.append(f"{time.strftime('%H:%M:%S')} {step}")
@@ -165,13 +165,6 @@ class GroupSupervisor:
                 self._error = f"{type(error).__name__}: {error}"
             self._looks += 1
             self._stopped.wait(self._listing.pause)
-
-    def _replace_workers(self, groups: Groups) -> None:
-        """Bring back the workers for runs of functions, if there were any: after ``ray.kill`` Ray does not."""
-        there = [name in groups.actors for name in worker_names(self._group)]
-        self._has_workers |= any(there)
-        if self._has_workers and not all(there) and not self._stopped.is_set():
-            ensure_workers(self._group)
 
     def _is_calm(self) -> bool:
         """Return whether nobody need ask the nodes: all was well lately, and still is as far as their hosts know."""

@@ -60,18 +60,20 @@ class RocksLogStore:
         owner: str = "",
         create: bool = True,
         fsync: bool = True,
+        fence: Callable[[], None] | None = None,
     ) -> None:
         """Open the log in the directory ``path`` and read all of it. What was read is durable then.
 
         ``initial`` is the configuration of a new log. ``owner`` names the disk (`Identity.disk_id`); a log that was
         made for another one is refused. With ``create=False`` the log must exist, as it must for a sealed identity.
         ``fsync=False`` leaves out every sync, so that a benchmark can show what they cost; a power loss then loses
-        data.
+        data. ``fence`` is called before each write and after each sync, and raises if another process may have taken
+        the directory over.
 
         Raises DamagedLog, LostDisk (no log, ``create=False``), WrongDirectory (``owner``), DirectoryInUse, DiskFailed.
         """
         self._path = Path(path)
-        self._fsync = fsync
+        self._fsync, self._fence = fsync, fence
         self._failure: str | None = None
         self._log_number = records.log_number(owner)
         self._anchor = Anchor(records.FORMAT, owner, SnapshotMeta(configuration=initial), 1, 0)
@@ -205,6 +207,8 @@ class RocksLogStore:
                 self._db.flush_wal(True)  # unlike a synced write, this does not hold the interpreter lock
         except Exception as error:
             raise self._fail("sync", error) from error
+        if self._fence is not None:
+            self._fence()
         if then is not None:  # callers wait for the disk only, not for the guard
             then()
         try:
@@ -362,6 +366,8 @@ class RocksLogStore:
         """Write ``batch`` with ``state`` as its last record, which `tail` looks for."""
         if self._failure is not None:
             self._refuse()
+        if self._fence is not None:
+            self._fence()
         mark = self._mark
         number = self._sequence + len(batch) + 1
         stored = StoredState(state.term, state.vote, state.commit, number, self._synced.number, self._log_number)

@@ -74,8 +74,8 @@ def test_a_machine_goes_by_its_label_or_else_by_its_address_and_the_dead_do_not_
         [ray_node("1.1", machine="m1"), ray_node("1.2"), ray_node("1.3", machine="m3", alive=False)], MACHINE_LABEL
     )
     assert [item.place for item in found] == [Place("", "1.2"), at("m1")]
-    assert found[0].place.options() == {"resources": {"node:1.2": 0.001}}
-    assert found[1].place.options() == {"label_selector": {MACHINE_LABEL: "m1"}}
+    assert found[0].place.options() == {"resources": {"node:1.2": 0.001}, "scheduling_strategy": "DEFAULT"}
+    assert found[1].place.options() == {"label_selector": {MACHINE_LABEL: "m1"}, "scheduling_strategy": "DEFAULT"}
 
 
 def test_two_ray_nodes_of_one_machine_are_one_machine() -> None:

@@ -22,6 +22,7 @@ from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import Host
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import directory_of
+from rayraft.ray.wire import split
 
 Item = TypeVar("Item")
 T = TypeVar("T")
@@ -45,6 +46,7 @@ DETACHED = {
     "max_restarts": -1,
     "max_task_retries": 0,
     "enable_task_events": False,
+    "scheduling_strategy": "DEFAULT",  # not the creator's placement group, which would end it
 }
 creating = threading.Lock()  # Ray cannot create one named actor from several threads
 
@@ -67,17 +69,17 @@ def _actor_class(links: bool) -> Any:
 def create_actor(spec: NodeSpec) -> Any:
     """Create the detached actor of a node. Ray starts it again on the same machine whenever its process dies.
 
-    Raises ValueError if the name is taken.
+    The class is passed in parts. Ray would put a large argument into the object store, where it lasts only as long as
+    the creating process, and the actor could not restart after that. Raises ValueError if the name is taken.
     """
     options = _actor_class(spec.links).options(
         name=actor_name(spec.group, spec.node_id),
         max_concurrency=8,
-        **DETACHED,
         **({} if spec.links else {"runtime_env": {"env_vars": WITHOUT_LINKS}}),
-        **spec.home.options(),
+        **DETACHED | spec.home.options(),
     )
     with creating:
-        return options.remote(spec)
+        return options.remote(replace(spec, machine=b""), None, *split(spec.machine))
 
 
 def create_host(specs: Sequence[NodeSpec]) -> dict[Key, HostedNode]:
@@ -86,9 +88,11 @@ def create_host(specs: Sequence[NodeSpec]) -> dict[Key, HostedNode]:
     Raises ValueError if the name is taken.
     """
     name = host_name((spec.group, spec.node_id) for spec in specs)
-    options = _host_class().options(name=name, **DETACHED, **specs[0].home.options())
+    options = _host_class().options(name=name, **DETACHED | specs[0].home.options())
     with creating:
-        host = options.remote(specs, secrets.token_hex(8))
+        machine = specs[0].machine
+        bare = [replace(spec, machine=b"") if spec.machine == machine else spec for spec in specs]
+        host = options.remote(bare, secrets.token_hex(8), *split(machine))
     return {(spec.group, spec.node_id): HostedNode(host, spec.group, spec.node_id) for spec in specs}
 
 

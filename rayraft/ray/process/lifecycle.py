@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -46,6 +46,7 @@ from rayraft.ray.founding import (
     stand_in,
     store_founding,
 )
+from rayraft.ray.leases import acquire_lease
 from rayraft.ray.placement import Place
 from rayraft.ray.process.backup_source import BACKUP_DIRECTORY, BackupSource
 from rayraft.ray.process.diskwatch import DiskWatch, snapshot_damaged
@@ -71,6 +72,7 @@ from rayraft.storage.identity import (
     seal,
 )
 from rayraft.storage.journal import Journal
+from rayraft.storage.lease import DirectoryLease
 from rayraft.storage.planting import finish_planting, plant_chunk
 from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
 from rayraft.storage.space import check_room
@@ -96,6 +98,7 @@ class Lifecycle:
         self._error: RayraftError | None = None
         self._identity: Identity | None = None
         self._loop: RaftLoop | None = None
+        self._lease: DirectoryLease | None = None  # held while the log is open
         self._places = read_places(spec.directory)
         self._backups: BackupSource | None = None
         self._watch: DiskWatch | None = None
@@ -136,10 +139,29 @@ class Lifecycle:
             self._state = NodeState.FORMATTED
             if identity.sealed:
                 self._make_room()
-                self._use_founding_class(identity)
-                self._serve(self._open_log(identity, create=False), identity)
+                with self._leasing():
+                    self._use_founding_class(identity)
+                    loop = self._open_log(identity, create=False)
+                self._serve(loop, identity)
         except Exception as error:
             self._fail(error)
+
+    @contextlib.contextmanager
+    def _leasing(self) -> Iterator[None]:
+        """Acquire the directory's lease, and keep it unless the block fails."""
+        lease = self._lease = acquire_lease(self._spec.directory)
+        lease.keep_alive(lambda error: self._loop.fail(error) if self._loop is not None else None)
+        try:
+            yield
+            lease.renew()  # replaying a long log may have outlasted it
+        except BaseException:
+            lease.release()
+            raise
+
+    def _release_lease(self) -> None:
+        """Release the lease, unless the node's thread hangs and may still write."""
+        if self._lease is not None and (self._loop is None or self._loop.stopped.is_set()):
+            self._lease.release()
 
     def _use_founding_class(self, identity: Identity) -> None:
         """Run the class that the log began with, whichever one `start` was given."""
@@ -168,6 +190,7 @@ class Lifecycle:
                 on_failure=self._fail,
                 on_removed=self._on_removed,
                 runtime=self._runtime,
+                fence=self._lease.ensure_valid if self._lease is not None and self._lease.shared else None,
             )
         except (DamagedSnapshot, NoSnapshot) as error:
             raise snapshot_damaged(self._spec.directory, error) from error
@@ -241,6 +264,7 @@ class Lifecycle:
     def _on_removed(self) -> None:
         """Mark the disk, so that this node never takes part again: the group goes on without it."""
         self._identity = retire(self._spec.directory)
+        self._release_lease()
         self._state, self._loop = NodeState.REMOVED, None
         self._runtime.report_vitals(None)
         self._error = NodeRemoved(
@@ -284,8 +308,9 @@ class Lifecycle:
                     seal(self._spec.directory)  # raises an error that says why not
                 # Before sealing: a sealed disk without a log counts as lost, and one without its class may run another.
                 self._spec = replace(self._spec, machine=store_founding(self._spec.directory, self._spec.machine))
-                loop = self._open_log(self._identity, create=True)
-                self._identity = seal(self._spec.directory, self._describe())
+                with self._leasing():
+                    loop = self._open_log(self._identity, create=True)
+                    self._identity = seal(self._spec.directory, self._describe())
                 self._serve(loop, self._identity)
             except Exception as error:
                 self._fail(error)
@@ -395,6 +420,7 @@ class Lifecycle:
         with self._changing:
             if self._loop is not None:
                 self._loop.stop()
+            self._release_lease()
             self._state = NodeState.STOPPED
 
     def _state_machine(self) -> NodeMachine:

@@ -91,6 +91,7 @@ class RaftLoop:
         on_failure: Callable[[Exception], None],
         on_removed: Callable[[], None],
         runtime: Runtime,
+        fence: Callable[[], None] | None = None,
     ) -> None:
         self._on_removed = on_removed
         self._runtime = runtime
@@ -112,7 +113,12 @@ class RaftLoop:
         self.recovery: float | None = None  # seconds until all that the disk knew to be committed was applied again
         self._opening = time.monotonic()
         store = RocksLogStore(
-            directory / "log", identity.configuration, owner=identity.disk_id, create=create, fsync=spec.fsync
+            directory / "log",
+            identity.configuration,
+            owner=identity.disk_id,
+            create=create,
+            fsync=spec.fsync,
+            fence=fence,
         )
         try:
             self.scrub = Scrub(store)

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any
 
 import ray
@@ -27,6 +28,7 @@ from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombston
 from rayraft.ray.process.priority import set_niceness
 from rayraft.ray.process.runtime import GREET_SECONDS
 from rayraft.ray.spec import NodeSpec, Vitals
+from rayraft.ray.wire import join
 from rayraft.versions import pickled_as
 
 LONGEST_PATH = 60  # of the directory with the socket of the fork server, whose path may have 107 characters
@@ -46,8 +48,11 @@ class Host:
     2. No call waits in a thread of this process for what a node does.
     """
 
-    def __init__(self, specs: Sequence[NodeSpec], name: str) -> None:
-        """``name`` is that of this actor alone, and stays when Ray starts it again."""
+    def __init__(self, specs: Sequence[NodeSpec], name: str, *machine: bytes) -> None:
+        """``name`` is unique to this actor, and stays when Ray restarts it. ``machine`` is as for a `Node`."""
+        if machine:
+            whole = join(machine)
+            specs = [replace(spec, machine=spec.machine or whole) for spec in specs]
         self._name = name
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["rayraft.ray.process.hosting.preload"])

@@ -1,0 +1,72 @@
+"""What the Ray cluster remembers of each group, also after it was shut down or all its machines are gone.
+
+The records live in the key-value store of Ray's head. That API is private: without it nothing is remembered, and
+callers rely on the nodes and their disks alone.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from rayraft.raft.types import NodeId
+from rayraft.ray.names import NAMESPACE, whole_of
+from rayraft.ray.placement import Machine, Place
+from rayraft.ray.spec import NodeSpec
+from rayraft.versions import between_versions
+
+log = logging.getLogger("rayraft")
+
+
+@between_versions
+@dataclass(frozen=True, slots=True)
+class GroupRecord:
+    """Where the members of a group last ran."""
+
+    template: NodeSpec  # of any member, without its class: each disk has that
+    places: Mapping[NodeId, Place]
+    ray_nodes: Mapping[NodeId, tuple[str, ...]]  # Ray's ids of each member's machine; they change when it restarts
+
+
+def record_group(template: NodeSpec, places: Mapping[NodeId, Place], machines: Iterable[Machine]) -> None:
+    """Remember that the group's members are at ``places``. ``machines`` are those that are up."""
+    machines = list(machines)
+    ray_nodes = {
+        node: tuple(ray_node for machine in machines if machine.is_at(place) for ray_node in machine.ray_nodes)
+        for node, place in places.items()
+    }
+    data = pickle.dumps(GroupRecord(replace(template, machine=b""), dict(places), ray_nodes))
+    for data_dir in ("", template.data_dir):
+        _store("put", _key(template.group, data_dir), data)
+
+
+def find_record(group: str, data_dir: str = "") -> GroupRecord | None:
+    """Return the record of the group that used ``data_dir``; by default that of the latest group of this name."""
+    data = _store("get", _key(group, data_dir))
+    record: GroupRecord | None = pickle.loads(data) if data else None
+    return record
+
+
+def forget_records(name: str) -> int:
+    """Delete the records of the object ``name`` and of its shards. Returns how many there were."""
+    keys = [key for key in _store("list", name.encode()) or () if whole_of(key.decode().partition(":")[0]) == name]
+    for key in keys:
+        _store("del", key)
+    return len(keys)
+
+
+def _key(group: str, data_dir: str) -> bytes:
+    return f"{group}:{data_dir}".encode(errors="backslashreplace")
+
+
+def _store(operation: str, *arguments: bytes) -> Any:
+    try:
+        from ray.experimental import internal_kv
+
+        return getattr(internal_kv, f"_internal_kv_{operation}")(*arguments, namespace=NAMESPACE)
+    except Exception as error:
+        log.debug("Ray's key-value store is not available: %s", error)
+        return None

@@ -1,0 +1,226 @@
+"""A lease on a node's directory, for file systems whose locks are not visible to other hosts.
+
+The holder creates ``lease-N`` exclusively and increments a heartbeat counter in it. A successor watches that counter,
+creates ``lease-N+1``, deletes ``lease-N`` and waits until the old lease has expired. This needs an atomic ``O_EXCL``
+and close-to-open consistency, but neither locks nor synchronised clocks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from rayraft.errors import DirectoryInUse, LostDisk, StorageError
+from rayraft.storage.files import private
+from rayraft.storage.space import disk_errors
+
+HEARTBEAT_SECONDS = 2.0
+WATCH_SECONDS = 5.0  # without a heartbeat before a lease is revoked
+LEASE_SECONDS = 5.0  # from the start of a renewal
+CLOCK_DRIFT = 1.1  # a successor's clock may run this much faster than the holder's
+POLL_SECONDS = 0.25
+_FILE = re.compile(r"lease-(\d+)")
+_PENDING, _RELEASED = b"pending", b"released"  # in place of the counter
+_WIDTH = 16  # of the first line, which is overwritten in place
+
+
+class LeaseOwner(msgspec.Struct, frozen=True):
+    """The process that holds a lease."""
+
+    host: str = ""
+    process: str = ""  # see `rayraft.this_process`
+    boot: str = ""  # the kernel's boot id
+    ray_address: str = ""
+
+
+class _Stored(LeaseOwner, frozen=True):
+    inode: int = 0  # of the lease file when it was created
+
+
+class LeaseState(NamedTuple):
+    """The newest lease of a directory."""
+
+    generation: int
+    heartbeat: bytes
+    owner: LeaseOwner
+    is_copy: bool  # the file was copied since it was created
+
+
+def read_lease(directory: Path) -> LeaseState | None:
+    """Return the newest lease of ``directory``, or None if it has none. Raises OSError."""
+    for generation in sorted(_generations(directory), reverse=True):
+        with contextlib.suppress(FileNotFoundError), open(_path(directory, generation), "rb") as file:
+            heartbeat, _, rest = file.read().partition(b"\n")
+            try:
+                owner = msgspec.json.decode(rest, type=_Stored)
+            except msgspec.DecodeError:  # it is being written, or was lost with the power
+                return LeaseState(generation, _PENDING, LeaseOwner(), False)
+            return LeaseState(generation, heartbeat.strip(), owner, owner.inode != os.fstat(file.fileno()).st_ino)
+    return None
+
+
+class DirectoryLease:
+    """Exclusive use of one directory.
+
+    1. At most one process has a valid lease: `acquire` returns only after every earlier lease has expired.
+    2. A lease is valid for `LEASE_SECONDS` from the start of its last successful renewal.
+    3. A renewal fails once a successor has deleted the file, and a deleted file is never created again by its holder.
+
+    On a local file system RocksDB's lock is authoritative, so `acquire` does not wait for expiry there.
+    """
+
+    def __init__(
+        self,
+        directory: str | Path,
+        owner: LeaseOwner,
+        has_ended: Callable[[str], bool | None],
+        *,
+        shared: bool,
+        clock: Callable[[], float] = time.monotonic,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        """``has_ended`` returns None for processes of other hosts. ``shared``: other hosts may mount the directory."""
+        self.shared = shared
+        self._directory, self._owner, self._has_ended = Path(directory), owner, has_ended
+        self._clock, self._sleep = clock, sleep
+        self._generation = self._heartbeats = 0
+        self._expires = float("-inf")
+        self._released = threading.Event()
+        self._writing = threading.Lock()
+
+    def acquire(self) -> None:
+        """Take the lease. Raises DirectoryInUse if its holder is alive, and DiskFailed."""
+        with disk_errors(self._directory, "taking its lease"):
+            previous = read_lease(self._directory)
+            may_be_valid = previous is not None and not self._is_void(previous)
+            if previous is not None and may_be_valid:
+                self._watch(previous)
+            self._create(previous.generation + 1 if previous is not None else 1)
+            for generation in _generations(self._directory):
+                if generation > self._generation:
+                    _path(self._directory, self._generation).unlink(missing_ok=True)
+                    raise self._in_use()
+            for generation in _generations(self._directory):
+                if generation < self._generation:
+                    _path(self._directory, generation).unlink(missing_ok=True)
+        if may_be_valid and self.shared:
+            self._sleep(LEASE_SECONDS * CLOCK_DRIFT)
+        self.renew()
+
+    def _is_void(self, lease: LeaseState) -> bool:
+        """Return whether neither the holder of ``lease`` nor a predecessor can still write."""
+        if lease.heartbeat == _PENDING:  # its holder may not have waited for the previous lease to expire
+            return not self.shared and not lease.owner.process
+        if lease.heartbeat == _RELEASED or self._has_ended(lease.owner.process):
+            return True
+        return not self.shared and (lease.is_copy or lease.owner.boot != self._owner.boot)
+
+    def _watch(self, lease: LeaseState) -> None:
+        """Raise DirectoryInUse if the holder of ``lease`` shows a sign of life."""
+        if self._has_ended(lease.owner.process) is False and not lease.is_copy:
+            raise self._in_use()
+        end = self._clock() + WATCH_SECONDS
+        while self._clock() < end:
+            self._sleep(POLL_SECONDS)
+            now = read_lease(self._directory)
+            if now == lease._replace(heartbeat=_RELEASED):
+                return
+            if now != lease:
+                raise self._in_use()
+
+    def _create(self, generation: int) -> None:
+        try:
+            with open(_path(self._directory, generation), "xb", opener=private) as file:
+                stored = _Stored(**msgspec.structs.asdict(self._owner), inode=os.fstat(file.fileno()).st_ino)
+                file.write(b"%s\n%s\n" % (_PENDING.ljust(_WIDTH), msgspec.json.encode(stored)))
+        except FileExistsError:
+            raise self._in_use() from None
+        self._generation = generation
+
+    def renew(self) -> None:
+        """Extend the lease. Raises DirectoryInUse if it was revoked, LostDisk if it is gone, and DiskFailed."""
+        with self._writing, disk_errors(self._directory, "renewing its lease"):
+            if self._released.is_set():
+                return
+            begun = self._clock()
+            self._heartbeats += 1
+            try:
+                self._write(b"%d" % self._heartbeats)
+            except FileNotFoundError:
+                raise self._lost() from None
+            self._expires = begun + LEASE_SECONDS
+
+    def ensure_valid(self) -> None:
+        """Return only if no other process can have taken the directory over. Raises as `renew`."""
+        while self._clock() >= self._expires and not self._released.is_set():
+            self.renew()
+
+    def keep_alive(self, on_lost: Callable[[StorageError], None]) -> None:
+        """Renew the lease in a background thread until it is released or lost."""
+
+        def run() -> None:
+            while not self._released.wait(HEARTBEAT_SECONDS):
+                try:
+                    self.renew()
+                except (DirectoryInUse, LostDisk) as error:
+                    on_lost(error)
+                    return
+                except StorageError:  # `ensure_valid` raises it if it lasts
+                    continue
+
+        threading.Thread(target=run, name="rayraft-lease", daemon=True).start()
+
+    def release(self) -> None:
+        """Let a successor start at once. The caller has closed the log."""
+        with self._writing, contextlib.suppress(OSError):
+            if not self._released.is_set():
+                self._released.set()
+                self._write(_RELEASED)
+
+    def check(self) -> None:
+        """Raise AssertionError unless the invariants hold."""
+        if self._clock() < self._expires and not self._released.is_set():
+            newest = read_lease(self._directory)
+            assert newest is not None, "3: only a successor deletes a lease"
+            assert newest.generation == self._generation or newest.heartbeat == _PENDING, "1: one valid lease"
+        assert self._expires <= self._clock() + LEASE_SECONDS, "2: a lease expires"
+
+    def _write(self, heartbeat: bytes) -> None:
+        # Opened each time: NFS revalidates a file on open and flushes it on close.
+        with open(_path(self._directory, self._generation), "r+b", buffering=0) as file:
+            file.write(heartbeat.ljust(_WIDTH))
+
+    def _lost(self) -> StorageError:
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            if max(_generations(self._directory), default=0) > self._generation:
+                return self._in_use()
+        return LostDisk(
+            f"the data directory {self._directory} was deleted or replaced while its node was running (its lease is "
+            "gone), so the node stops: what it acknowledged now would be lost. Replace it with a new one"
+        )
+
+    def _in_use(self) -> DirectoryInUse:
+        lease = read_lease(self._directory)
+        owner = lease.owner if lease is not None else LeaseOwner()
+        host = f" on host {owner.host}" if owner.host else ""
+        cluster = f", in the Ray cluster at {owner.ray_address}" if owner.ray_address else ""
+        return DirectoryInUse(
+            f"{self._directory} is in use by another process{host}{cluster}. Stop the group there with `rayraft "
+            "shutdown`, or give each group its own data_dir"
+        )
+
+
+def _generations(directory: Path) -> list[int]:
+    return [int(match[1]) for name in os.listdir(directory) if (match := _FILE.fullmatch(name))]
+
+
+def _path(directory: Path, generation: int) -> Path:
+    return directory / f"lease-{generation}"
