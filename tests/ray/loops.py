@@ -22,7 +22,7 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, encode_opening, encode_request
 from rayraft.raft.types import NodeId
 from rayraft.ray.process import loop as loop_module
-from rayraft.ray.process import runtime, transport
+from rayraft.ray.process import runtime
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
@@ -55,10 +55,17 @@ class Actor:
     """Replaces a node's actor handle."""
 
     def __init__(self, loop: RaftLoop) -> None:
+        self._loop = loop
         self.greet = Method(loop.greeted)
         self.deliver = Method(lambda *parts: loop.deliver(b"".join(parts)))
         self.presence = Method(loop.stopped.wait)
         self.__ray_ready__ = Method(lambda: None)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Actor) and other._loop is self._loop
+
+    def __hash__(self) -> int:
+        return hash(self._loop)
 
 
 class Loops:
@@ -76,7 +83,7 @@ class Loops:
             util=SimpleNamespace(get_node_ip_address=lambda: "127.0.0.1"),
         )
         monkeypatch.setattr(runtime, "ray", ray)
-        monkeypatch.setattr(transport, "PendingCall", Left)
+        monkeypatch.setattr(runtime, "PendingCall", Left)
         monkeypatch.setattr(runtime, "node_handle", lambda _, node: Actor(self.loops[node]))
         monkeypatch.setattr(loop_module, "RESTART_DELAY", 0.0)
         monkeypatch.setattr(loop_module.os, "_exit", self.ended.put)

@@ -120,6 +120,21 @@ def test_a_lookup_connects_to_the_processes_of_known_nodes_too(monkeypatch: pyte
     assert (known.greeted, new.greeted) == (2, 1)
 
 
+def test_a_failed_call_leads_to_the_new_actor_of_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No watch notices it: a client watches only three nodes."""
+    monkeypatch.setattr(endpoints, "REFRESH_AFTER", 0.0)
+    found, outcomes = RayEndpoints("bank", {1: Node(ConnectionError("the actor is dead"))}), list[Any]()
+    Head(monkeypatch, n1=Node())
+
+    def is_served() -> bool:
+        call = found.submit(1, b"request", outcomes.append)
+        assert call is not None
+        call.wait(1.0)
+        return bool(outcomes[-1] == b"yes")
+
+    until(is_served)
+
+
 def test_a_lookup_that_has_time_is_hurried_by_one_that_has_not(monkeypatch: pytest.MonkeyPatch) -> None:
     found = RayEndpoints("bank", {1: Node()})
     head = Head(monkeypatch, n1=Node(), n2=Node())

@@ -9,7 +9,7 @@ import signal
 import socket
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -114,6 +114,23 @@ def test_calls_go_both_ways_and_errors_come_back() -> None:
         ends.near.call("divide", 1, 0).result(60.0)
     with pytest.raises(rayraft.RayraftError, match="lock"):
         ends.near.call("lock").result(60.0)  # it cannot be pickled
+
+
+def test_a_function_may_answer_later_with_a_future() -> None:
+    later = Future[int]()
+    ends = Ends(later=lambda: later, now=lambda: 1)
+    waiting = ends.far.call("later")
+    assert ends.far.call("now").result(60.0) == 1
+    later.set_result(2)
+    assert waiting.result(60.0) == 2
+
+
+def test_a_process_that_does_not_read_blocks_no_caller() -> None:
+    near, far = multiprocessing.Pipe()
+    end = PipeEnd(near, lambda _: (None, print))
+    with ThreadPoolExecutor(1) as pool, far:
+        assert not pool.submit(end.call, "deliver", bytes(8 << 20)).result(20.0).done()
+    end.close()
 
 
 def test_who_waits_for_a_process_that_ends_is_told_so() -> None:

@@ -23,12 +23,12 @@ def test_a_process_without_links_shows_itself_by_remote_calls(monkeypatch: pytes
         asked.append(decode_poll(data))
         return SimpleNamespace(future=Future[bytes])
 
-    line = Lifeline(SimpleNamespace(poll=SimpleNamespace(remote=remote)), lambda: None)
+    line = Lifeline(("g", 1), SimpleNamespace(poll=SimpleNamespace(remote=remote)), lambda: None)
     for _ in range(31):
         line.reconnect()
         clock[0] += 1.0
     assert [poll.topic for poll in asked] == [f"@{rayraft.this_process()}"] * 3
-    line.is_open = True
+    line._link = SimpleNamespace(lost=False)  # type: ignore[assignment]
     clock[0] += 100.0
     line.reconnect()
     assert len(asked) == 3

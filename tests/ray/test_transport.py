@@ -17,7 +17,6 @@ from rayraft.ray.process.transport import (
     MAX_CALLS,
     MAX_LINKS,
     MAX_PROBE_SECONDS,
-    Peer,
     RayTransport,
 )
 
@@ -52,8 +51,9 @@ class Run:
         self.now = 100.0
         self.actor = Actor()
         self.transport = transport_of_first_node()
-        self.peer = self.transport._peers[2] = Peer()
-        self.peer.handle = self.actor
+        self.peer = self.transport._peer(2)
+        self.peer.actor.handle = self.actor
+        monkeypatch.setattr(self.peer.actor, "suspect", lambda: None)
         monkeypatch.setattr(transport.time, "monotonic", lambda: self.now)
 
     def go_on(self, seconds: float) -> int:
@@ -118,7 +118,7 @@ class Loop:
 
 
 def test_who_says_nothing_for_long_while_it_is_spoken_to_is_silent() -> None:
-    peer = Peer()
+    peer = transport_of_first_node()._peer(2)
     assert not any(peer.is_silent(0.1 * beat) for beat in range(4))
     assert peer.is_silent(0.6)
     assert not peer.is_silent(100.0), "it was left alone in between"
@@ -136,7 +136,7 @@ def test_a_peer_that_is_cut_off_is_knocked_at_until_it_opens(monkeypatch: pytest
     sender = transport_of_first_node(Offered(), loop)
     monkeypatch.setattr(sender._closed, "wait", lambda _: False)
     sender._members = frozenset({2})
-    peer = sender._peers[2] = Peer()
+    peer = sender._peer(2)
     peer.links.append(Any)  # type: ignore[arg-type]
     peer.unanswered_since = 0.0
     peer.offer = Offered(TimeoutError(), TimeoutError(), OSError(113, "no route to host"), None)  # type: ignore[assignment]
@@ -159,7 +159,7 @@ def test_a_peer_that_has_not_answered_yet_is_not_missing() -> None:
     """A message was just sent to it, so another connection is not needed."""
     sender = transport_of_first_node()
     sender._members = frozenset({2})
-    peer = Peer()
+    peer = sender._peer(2)
     peer.links.append(Any)  # type: ignore[arg-type]
     peer.is_silent(time.monotonic())
     assert not sender._is_missing(2, peer)

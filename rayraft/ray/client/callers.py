@@ -7,6 +7,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from ray.actor import ActorHandle
@@ -33,9 +34,10 @@ def why_lost(error: LinkLost) -> BaseException:
 class Caller:
     """Reaches one node. Every call is answered once, with an exception where its outcome is not known."""
 
-    def __init__(self, handle: ActorHandle, on_link: Callable[[Link], None] = lambda _: None) -> None:
+    def __init__(self, handle: ActorHandle, on_link: Callable[[Link], None], on_failure: Callable[[], None]) -> None:
+        """``on_failure`` is called whenever a remote call fails: the node may have another actor now."""
         self.handle = handle
-        self._on_link = on_link
+        self._on_link, self._on_failure = on_link, on_failure
         self.link: Link | None = None
         self._opening = threading.Lock()
         self._open_at, self._pause = 0.0, FIRST_PAUSE
@@ -50,11 +52,16 @@ class Caller:
         self.open()
         if not ray_is_up():
             raise shut_down()
-        call = PendingCall(self._remote(kind, data), lambda answer: done(_checked(answer)))
+        call = PendingCall(self._remote(kind, data), partial(self._on_answer, done))
         if threading.current_thread() is threading.main_thread():
             return call
         call.detach()
         return None
+
+    def _on_answer(self, done: Done, answer: Any) -> None:
+        done(_checked(answer))
+        if isinstance(answer, BaseException):
+            self._on_failure()
 
     def _remote(self, kind: Kind, data: bytes) -> Any:
         if kind is Kind.WATCH:
@@ -80,6 +87,8 @@ class Caller:
     def _on_offer(self, offer: Any) -> None:
         if not isinstance(offer, Offer):  # the node accepts no links, or cannot be reached
             self._opening.release()
+            if isinstance(offer, BaseException):
+                self._on_failure()
             return
         # Use a thread of its own: this one may be Ray's, which must not wait.
         threading.Thread(target=self._connect, args=(offer,), name="rayraft-connect", daemon=True).start()

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from rayraft.client.endpoints import Done, Pending
-from rayraft.client.leader import View
+from rayraft.client.leader import REFRESH_AFTER, View
 from rayraft.errors import NoSuchGroup
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
@@ -106,10 +106,13 @@ class RayEndpoints:
             found = self._find()
             for node, handle in found.items():  # keep those that are gone: calls to them may be under way
                 ask_for_address(handle)  # also if it is known already: its process may be new
-                if node in self._callers and self._callers[node].handle == handle:
-                    self._callers[node].handle = handle  # of Ray's present session
-                else:
-                    self._callers[node] = self._new_caller(node, handle)
+                known = self._callers.get(node)
+                if known is not None and known.handle == handle:
+                    known.handle = handle  # of Ray's present session
+                    continue
+                self._callers[node] = self._new_caller(node, handle)
+                if known is not None:  # the node has moved: calls on the old link are sent again at once
+                    known.close()
             self.nodes, self.gone = tuple(sorted(found)), None
             lifelines.lifelines.cover(self._group, found)
             wait_at_every_end()  # Ray may be in another session now
@@ -132,7 +135,7 @@ class RayEndpoints:
             raise
 
     def _new_caller(self, node: NodeId, handle: Any) -> Caller:
-        return Caller(handle, partial(self._watch_over, node))
+        return Caller(handle, partial(self._watch_over, node), partial(self.refresh, REFRESH_AFTER))
 
     def _watch_over(self, node: NodeId, link: Link) -> None:
         """Repeat open watches on the new link to ``node``: it brings news sooner than a remote call does."""

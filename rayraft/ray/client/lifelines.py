@@ -19,80 +19,125 @@ from rayraft.links.link import Link
 from rayraft.machine.feed import FROM_NOW, Poll, encode
 from rayraft.raft.types import NodeId
 from rayraft.ray.client.callers import Caller
-from rayraft.ray.context import ray_is_up
+from rayraft.ray.context import ray_is_up, shut_down
+from rayraft.ray.names import Key, node_handle
 from rayraft.ray.pending import PendingCall
+from rayraft.ray.resolver import ActorResolver
 
 log = logging.getLogger("rayraft")
 CHECK_SECONDS = 1.0  # between two checks whether a lifeline is missing
 SIGN_SECONDS = 10.0  # without one, after which a remote call shows that this process lives
+FORGET_SECONDS = 600.0  # without an actor, after which a node counts as removed and not as moving
 
 
 class Lifeline:
-    """The connection to one process of a node."""
+    """The connection to one node. It follows the node to a new actor by itself, because it outlives the clients."""
 
-    def __init__(self, handle: Any, on_end: Callable[[], None]) -> None:
-        self._handle = handle
-        self._caller = Caller(handle, self._on_link)
-        self._hurry = on_end
+    def __init__(self, key: Key, handle: Any, wake: Callable[[], None]) -> None:
+        self._key, self._wake = key, wake
+        self.actor = ActorResolver(self._find, wake, handle)
+        self._caller = self._new_caller()
+        self._link: Link | None = None
         self._next_sign = time.monotonic() + SIGN_SECONDS
-        self.is_open = False
+        self._missing_since: float | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return self._link is not None and not self._link.lost
+
+    @property
+    def is_obsolete(self) -> bool:
+        """Whether the node has had no actor for `FORGET_SECONDS`."""
+        since = self._missing_since
+        return since is not None and not self.is_open and time.monotonic() - since > FORGET_SECONDS
+
+    def follow(self, handle: Any) -> None:
+        """Use the handle that a client has just looked up."""
+        self._missing_since = None
+        self.actor.update(handle)
 
     def reconnect(self) -> None:
         """Begin to connect, unless it is connected or was tried just now."""
+        handle = self.actor.handle
+        if self._caller.handle != handle:
+            self._caller.close()
+            self._caller = self._new_caller()
         if self.is_open:
             return
+        self._caller.handle = handle  # of Ray's present session
+        if self._missing_since is not None:
+            self.actor.suspect()
         self._caller.open()
         if time.monotonic() >= self._next_sign:  # there are no links, or none from here
             self._next_sign = time.monotonic() + SIGN_SECONDS
             sign = encode(Poll("", FROM_NOW, f"@{this_process()}", exact=True, state=False))
-            PendingCall(self._handle.poll.remote(sign), lambda *_: None).detach()
+            PendingCall(handle.poll.remote(sign), self._on_sign_end).detach()
+
+    def _find(self) -> Any:
+        if not ray_is_up():  # a lookup would start a new Ray cluster
+            raise shut_down()
+        try:
+            handle = node_handle(*self._key)
+        except ValueError:
+            self._missing_since = self._missing_since or time.monotonic()
+            raise
+        self._missing_since = None
+        return handle
+
+    def _new_caller(self) -> Caller:
+        return Caller(self.actor.handle, self._on_link, self.actor.suspect)
+
+    def _on_sign_end(self, answer: Any) -> None:
+        if isinstance(answer, BaseException):
+            self.actor.suspect()
 
     def _on_link(self, link: Link) -> None:
-        self.is_open = True  # first, for it may end at once
-        if link.call(Kind.LIFELINE, this_process().encode(), self._on_end) is None:
-            self._on_end(b"")
-
-    def _on_end(self, _: bytes | BaseException) -> None:
-        self.is_open = False
-        self._hurry()
+        self._link = link
+        if link.call(Kind.LIFELINE, this_process().encode(), lambda _: self._wake()) is None:
+            self._wake()
 
 
 class Lifelines:
     """All lifelines of this process. A thread of its own replaces those that have ended, at once."""
 
     def __init__(self) -> None:
-        self._groups: dict[str, dict[NodeId, Any]] = {}  # the handles of the nodes, by group
+        self._lines: dict[Key, Lifeline] = {}
         self._hurry = threading.Event()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
     def cover(self, group: str, handles: Mapping[NodeId, Any]) -> None:
         """Keep lifelines to these nodes from now on, as soon as this process has a name."""
-        self._groups[group] = dict(handles)
+        with self._lock:
+            for node, handle in handles.items():
+                if (line := self._lines.get((group, node))) is not None:
+                    line.follow(handle)
+                else:
+                    self._lines[group, node] = Lifeline((group, node), handle, self._hurry.set)
         if is_named():
             self.begin()
 
     def begin(self) -> None:
         self._hurry.set()
         with self._lock:
-            if self._thread is None and self._groups:
+            if self._thread is None and self._lines:
                 self._thread = threading.Thread(target=self._run, name="rayraft-lifelines", daemon=True)
                 self._thread.start()
 
     def _run(self) -> None:
-        lines: dict[Any, Lifeline] = {}  # by handle
         while True:
             self._hurry.wait(CHECK_SECONDS)
             self._hurry.clear()
             if not ray_is_up():
                 continue
-            for handle in [handle for handles in list(self._groups.values()) for handle in handles.values()]:
+            with self._lock:
+                self._lines = {key: line for key, line in self._lines.items() if not line.is_obsolete}
+                lines = list(self._lines.items())
+            for key, line in lines:
                 try:
-                    if handle not in lines:
-                        lines[handle] = Lifeline(handle, self._hurry.set)
-                    lines[handle].reconnect()
+                    line.reconnect()
                 except Exception as error:  # Ray is shutting down, or the node is gone for good
-                    log.debug("no lifeline to %s: %s", handle, error)
+                    log.debug("no lifeline to %s: %s", key, error)
 
 
 lifelines = Lifelines()

@@ -423,23 +423,21 @@ class RaftLoop:
         """Hold a call open on the leader's process: Ray breaks it within milliseconds when the process dies."""
         self._presence_epoch += 1
         self._watched = leader
-        is_out_of_reach = not self._runtime.can_call or self._transport.is_linked(leader)
-        if leader in (NO_NODE, self._replica.raft.id) or is_out_of_reach:
-            return
-        handle = self._transport.handle(leader)
-        if handle is None:
-            self._watched = NO_NODE  # its actor is still being looked up: the next turn tries again
+        if leader in (NO_NODE, self._replica.raft.id) or self._transport.is_linked(leader):
             return
         epoch = self._presence_epoch
-        handle.presence.remote().future().add_done_callback(
-            lambda future: self.post(lambda _: self._on_presence_end(epoch, future.exception()))
-        )
 
-    def _on_presence_end(self, epoch: int, error: BaseException | None) -> None:
+        def on_end(broke: bool) -> None:
+            self.post(lambda _: self._on_presence_end(epoch, broke))
+
+        if not self._transport.watch_presence(leader, on_end):
+            self._watched = NO_NODE  # the next turn tries again
+
+    def _on_presence_end(self, epoch: int, broke: bool) -> None:
         if epoch != self._presence_epoch:
             return
         lost, self._watched = self._watched, NO_NODE
-        if error is not None:
+        if broke:
             self._replica.raft.report_down(lost, raft_time())
 
     # --- the end ------------------------------------------------------------------------------------------------------

@@ -10,8 +10,9 @@ from ray.util.metrics import Counter, Gauge
 
 from rayraft.raft.types import NodeId
 from rayraft.ray.ends import ask_machines
-from rayraft.ray.names import node_handle
+from rayraft.ray.names import ask_for_address, node_handle
 from rayraft.ray.offers import Offer
+from rayraft.ray.pending import OnEnd, PendingCall
 from rayraft.ray.spec import Vitals
 
 GREET_SECONDS = 10.0  # for the answer to a greeting: the process may be starting
@@ -19,9 +20,8 @@ Instrument = Callable[[str, str, tuple[str, ...]], Any]  # makes a metric of its
 
 
 class Runtime(Protocol):
-    """The surroundings of one node. Its methods may be called in any thread, and wait."""
+    """The surroundings of one node. Its methods may be called in any thread, and all but `call` may block."""
 
-    can_call: bool  # whether this process can call other nodes' actors; else it reaches them over links only
     gauge: Instrument
     counter: Instrument
 
@@ -31,6 +31,10 @@ class Runtime(Protocol):
 
     def find(self, group: str, node: NodeId) -> Any:
         """Return the actor of a node, asked of Ray's head. Raises ValueError if there is none."""
+        ...
+
+    def call(self, actor: Any, method: str, arguments: Sequence[Any], on_end: OnEnd) -> None:
+        """Call a method of another node. ``on_end`` gets the result or the error, in any thread."""
         ...
 
     def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
@@ -53,7 +57,6 @@ class Runtime(Protocol):
 class InRay:
     """The surroundings of a node whose process is one of Ray's workers."""
 
-    can_call = True
     gauge: Instrument = Gauge
     counter: Instrument = Counter
 
@@ -61,7 +64,10 @@ class InRay:
         return str(ray.util.get_node_ip_address())
 
     def find(self, group: str, node: NodeId) -> Any:
-        return node_handle(group, node)
+        return ask_for_address(node_handle(group, node))
+
+    def call(self, actor: Any, method: str, arguments: Sequence[Any], on_end: OnEnd) -> None:
+        PendingCall(getattr(actor, method).remote(*arguments), on_end).detach()
 
     def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
         found: Offer | None = ray.get(actor.greet.remote(node, offer), timeout=GREET_SECONDS)

@@ -6,7 +6,8 @@ import contextlib
 import errno
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
@@ -14,10 +15,9 @@ from rayraft.links.deadman import DeadManSwitch
 from rayraft.links.frames import FrameWriter, Kind
 from rayraft.links.hub import Connection
 from rayraft.raft.types import AnyMessage, NodeId
-from rayraft.ray.names import ask_for_address
 from rayraft.ray.offers import Offer
-from rayraft.ray.pending import PendingCall
 from rayraft.ray.process.runtime import Runtime
+from rayraft.ray.resolver import ActorResolver
 from rayraft.ray.wire import decode_messages, encode_messages, split
 from rayraft.replica import Replica
 
@@ -46,10 +46,10 @@ def receive_all(replica: Replica, messages: list[AnyMessage]) -> None:
 class Peer:
     """Another node: its actor once that is known, the links to its process, and the open remote calls to it."""
 
-    __slots__ = ("connecting", "deadman", "handle", "links", "offer", "opened", "spoken_to", "unanswered_since")
+    __slots__ = ("actor", "connecting", "deadman", "links", "offer", "opened", "spoken_to", "unanswered_since")
 
-    def __init__(self) -> None:
-        self.handle: Any = None
+    def __init__(self, actor: ActorResolver) -> None:
+        self.actor = actor
         self.offer: Offer | None = None  # where it listened when it last reported that
         self.links: list[Connection] = []  # the newest is used; others may be from before the network broke
         self.deadman: Connection | None = None  # ends as soon as its process does; the others end some ms later
@@ -95,7 +95,6 @@ class RayTransport:
     def __init__(self, group: str, node: NodeId, offer: Offer | None, runtime: Runtime, loop: RaftLoop) -> None:
         self._group, self._node, self._offer = group, node, offer
         self._runtime, self._loop = runtime, loop
-        self._can_call = runtime.can_call
         self._peers: dict[NodeId, Peer] = {}
         self._members: frozenset[NodeId] = frozenset()
         self.slots: dict[NodeId, list[SimpleQueue[bytes]]] = {}  # for the replies to remote calls that came in
@@ -109,6 +108,19 @@ class RayTransport:
         self._closed.set()
         if self._switch is not None:
             self._switch.close()
+
+    def _peer(self, node: NodeId) -> Peer:
+        if node not in self._peers:
+            find = partial(self._runtime.find, self._group, node)
+            self._peers[node] = Peer(ActorResolver(find, partial(self._on_new_actor, node)))
+        return self._peers[node]
+
+    def _on_new_actor(self, node: NodeId) -> None:
+        def resume(replica: Replica) -> None:
+            self._peers[node].opened.clear()  # calls to the previous actor must not throttle this one
+            replica.raft.report_reachable(node)
+
+        self._loop.post(resume)
 
     def send(self, messages: list[AnyMessage]) -> None:
         by_peer: dict[NodeId, list[AnyMessage]] = {}
@@ -137,7 +149,7 @@ class RayTransport:
         return peer is not None and bool(peer.links)
 
     def add_link(self, link: Connection) -> None:
-        link.peer = peer = self._peers.setdefault(link.node, Peer())
+        link.peer = peer = self._peer(link.node)
         links = peer.links
         links.append(link)
         if len(links) > MAX_LINKS:
@@ -157,7 +169,7 @@ class RayTransport:
     def watch_end(self, node: NodeId, link: Connection) -> None:
         """Note that ``link`` ends as soon as the process of ``node`` does."""
         link.node = node
-        self._peers.setdefault(node, Peer()).deadman = link
+        self._peer(node).deadman = link
 
     def remove_link(self, link: Connection, now: float) -> bool:
         """Remove a link that has ended.
@@ -187,14 +199,14 @@ class RayTransport:
 
     def greeted(self, node: NodeId, offer: Offer | None) -> None:
         """Note that the process of ``node`` is new, or has lost its link to this one."""
-        peer = self._peers.setdefault(node, Peer())
+        peer = self._peer(node)
+        if offer is None or offer != peer.offer:  # a new process, which may belong to a new actor
+            peer.actor.refresh()
         peer.offer = offer
-        if offer is None and peer.handle is not None and self._can_call:
-            ask_for_address(peer.handle)  # have Ray connect to the new process before an election needs it
 
     def _find_peer(self, node: NodeId) -> Peer:
         """Find the peer's actor and connect, in another thread, because Ray's head or the peer may be slow or away."""
-        peer = self._peers.setdefault(node, Peer())
+        peer = self._peer(node)
         if not peer.connecting and self._is_missing(node, peer):
             peer.connecting = True
             threading.Thread(
@@ -204,7 +216,7 @@ class RayTransport:
 
     def _is_missing(self, node: NodeId, peer: Peer) -> bool:
         is_reached = bool(peer.links) and time.monotonic() - peer.unanswered_since <= SILENT_SECONDS
-        return not is_reached and (node in self._members or peer.handle is None)
+        return not is_reached and (node in self._members or peer.actor.handle is None)
 
     def _reconnect(self, node: NodeId, peer: Peer) -> None:
         began, attempts = time.monotonic(), 0
@@ -230,13 +242,15 @@ class RayTransport:
                 return True
             except OSError as error:
                 cut_off = isinstance(error, TimeoutError) or error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
-                if peer.links or (cut_off and not insist):  # Ray would not reach it sooner
-                    return False
-        handle = peer.handle or self._runtime.find(self._group, node)
-        peer.offer = self._runtime.greet(handle, self._node, self._offer)
-        if peer.handle is None:
-            peer.handle = handle
-            self._loop.post(lambda replica: replica.raft.report_reachable(node))
+                if peer.links or (cut_off and not insist and peer.actor.handle is not None):
+                    return False  # Ray would not reach it sooner
+        if peer.actor.handle is None:
+            peer.actor.update(self._runtime.find(self._group, node))
+        try:
+            peer.offer = self._runtime.greet(peer.actor.handle, self._node, self._offer)
+        except Exception:
+            peer.actor.suspect()
+            raise
         if self._offer is None or peer.offer is None or peer.links:
             return False
         self._loop.add_link(node, *peer.offer.accept(self._node))
@@ -260,13 +274,14 @@ class RayTransport:
 
     def _call(self, node: NodeId, peer: Peer, messages: list[AnyMessage]) -> None:
         now = time.monotonic()
-        if peer.handle is None or not self._can_call or not peer.may_be_called(now):
+        if peer.actor.handle is None or not peer.may_be_called(now):
+            peer.actor.suspect()
             return
         self._next_call += 1
         call = self._next_call
         peer.opened[call] = now
-        reference = peer.handle.deliver.remote(*split(encode_messages(messages)))
-        PendingCall(reference, lambda answer: self._on_reply(node, peer, call, answer)).detach()
+        parts = split(encode_messages(messages))
+        self._runtime.call(peer.actor.handle, "deliver", parts, partial(self._on_reply, node, peer, call))
 
     def _on_reply(self, node: NodeId, peer: Peer, call: int, answer: Any) -> None:
         """Take the answer to a remote call, in a thread of Ray's."""
@@ -274,11 +289,25 @@ class RayTransport:
         try:
             messages = decode_messages(answer) if answer else []
         except Exception:  # an error of Ray's, or an answer that cannot be decoded
+            peer.actor.suspect()
             self._loop.post(lambda replica: replica.raft.report_unreachable(node))
             return
         if messages:
             self._loop.post(lambda replica: receive_all(replica, messages))
 
-    def handle(self, node: NodeId) -> Any:
-        """Return the peer's actor, or None while that is being looked up."""
-        return self._find_peer(node).handle
+    def watch_presence(self, node: NodeId, on_end: Callable[[bool], None]) -> bool:
+        """Hold a call open on the peer. ``on_end`` learns, in another thread, whether it broke.
+
+        Returns False, without a call, while the peer's actor is being looked up.
+        """
+        actor = self._find_peer(node).actor
+        if actor.handle is None:
+            return False
+
+        def ended(answer: Any) -> None:
+            if broke := isinstance(answer, BaseException):
+                actor.suspect()
+            on_end(broke)
+
+        self._runtime.call(actor.handle, "presence", (), ended)
+        return True

@@ -17,6 +17,7 @@ from typing import Any
 from rayraft.raft.types import NodeId
 from rayraft.ray.node import Node, concurrency_groups
 from rayraft.ray.offers import Offer
+from rayraft.ray.pending import OnEnd
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.runtime import GREET_SECONDS
 from rayraft.ray.process.runtime import Instrument as Make
@@ -43,8 +44,6 @@ class Instrument:
 class ThroughHost:
     """The surroundings of this process's node."""
 
-    can_call = False
-
     def __init__(self, host: PipeEnd, address: str) -> None:
         self._host, self._address = host, address
         self._rows: list[Any] = []
@@ -55,11 +54,15 @@ class ThroughHost:
     def address(self) -> str:
         return self._address
 
-    def find(self, group: str, node: NodeId) -> tuple[str, NodeId]:
-        return group, node
+    def find(self, group: str, node: NodeId) -> Any:
+        return self._host.call("find", group, node).result()
 
-    def greet(self, actor: tuple[str, NodeId], node: NodeId, offer: Offer | None) -> Offer | None:
-        found: Offer | None = self._host.call("greet", *actor, node, offer).result(2 * GREET_SECONDS)
+    def call(self, actor: Any, method: str, arguments: Sequence[Any], on_end: OnEnd) -> None:
+        relayed = self._host.call("relay", actor, method, *arguments)
+        relayed.add_done_callback(lambda done: on_end(done.exception() or done.result()))
+
+    def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
+        found: Offer | None = self._host.call("relay", actor, "greet", node, offer).result(GREET_SECONDS)
         return found
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:
@@ -84,7 +87,7 @@ def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
     node: Future[Node] = Future()
     pools = {
         kind: ThreadPoolExecutor(threads, f"rayraft-{kind}")  # they start as they are needed
-        for kind, threads in {**concurrency_groups(links=True), "": OTHER_CALLS}.items()
+        for kind, threads in {**concurrency_groups(links=False), "": OTHER_CALLS}.items()
     }
 
     def serve(method: str) -> tuple[Executor, Callable[..., Any]]:

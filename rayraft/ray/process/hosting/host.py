@@ -9,30 +9,26 @@ import os
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
 from dataclasses import replace
 from typing import Any
 
 import ray
-from ray.util.metrics import Counter, Gauge
 
 from rayraft.errors import NodeRemoved
 from rayraft.raft.types import NodeId
-from rayraft.ray.ends import ask_machines
-from rayraft.ray.names import Key, node_handle
-from rayraft.ray.offers import Offer
+from rayraft.ray.names import Key
 from rayraft.ray.process.hosting.guest import VITALS_SECONDS, be_node
 from rayraft.ray.process.hosting.pipe import PipeEnd
+from rayraft.ray.process.hosting.services import RayServices
 from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
 from rayraft.ray.process.priority import set_niceness
-from rayraft.ray.process.runtime import GREET_SECONDS
 from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.ray.wire import join
 from rayraft.versions import pickled_as
 
 LONGEST_PATH = 60  # of the directory with the socket of the fork server, whose path may have 107 characters
-THREADS = 8  # for what the nodes ask of Ray
 SHORT_LIFE, LONGEST_BACKOFF = 5.0, 30.0  # seconds: a process that ended sooner is started again after a pause
 FRESH_SECONDS = 3 * VITALS_SECONDS  # for which a node is taken to be as it was
 NO_FORK_SERVER = 255  # the exit code of a process whose fork server was killed, as `multiprocessing` gives it
@@ -121,7 +117,7 @@ class NodeProcess:
         return PipeEnd(here, self._serve)
 
     def _serve(self, method: str) -> tuple[Executor | None, Callable[..., Any]]:
-        return (None, self._on_vitals) if method == "vitals" else self._services.find(method)
+        return (None, self._on_vitals) if method == "vitals" else self._services.serve(method)
 
     def _on_vitals(self, vitals: Vitals | None) -> None:
         self._vitals, self._known_at = vitals, time.monotonic()
@@ -156,31 +152,3 @@ class NodeProcess:
 
 
 _starting = threading.Lock()  # `multiprocessing` starts one process at a time
-
-
-class RayServices:
-    """What the nodes ask of Ray, through their hosts."""
-
-    def __init__(self) -> None:
-        self._threads = ThreadPoolExecutor(THREADS, "rayraft-services")
-        self._metrics: dict[str, Any] = {}
-
-    def find(self, method: str) -> tuple[Executor | None, Callable[..., Any]]:
-        if method == "measure":
-            return None, self._measure
-        return self._threads, self._greet if method == "greet" else ask_machines
-
-    def _greet(self, group: str, other: NodeId, node: NodeId, offer: Offer | None) -> Offer | None:
-        answer = node_handle(group, other).greet.remote(node, offer)
-        found: Offer | None = answer.future().result(GREET_SECONDS)  # `ray.get` would warn: this actor has coroutines
-        return found
-
-    def _measure(self, rows: Iterable[tuple[str, str, str, tuple[str, ...], float, Mapping[str, str]]]) -> None:
-        for kind, name, text, keys, value, tags in rows:
-            metric = self._metrics.get(name)
-            if metric is None:  # two threads may make one: Ray takes both for the same
-                metric = self._metrics[name] = (Gauge if kind == "gauge" else Counter)(name, text, keys)
-            if kind == "gauge":
-                metric.set(value, dict(tags))
-            else:
-                metric.inc(value, dict(tags))

@@ -7,7 +7,9 @@ import itertools
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from functools import partial
 from multiprocessing.connection import Connection
+from queue import SimpleQueue
 from typing import Any
 
 import cloudpickle
@@ -27,16 +29,21 @@ class PipeEnd:
 
     1. Every call is answered once: with `PipeClosed` if the other process ends before.
     2. The thread in `run` waits for no call, except for those that ``serve`` gives no other threads.
+    3. Sending never blocks: a process that hangs must not stall the other one.
     """
 
     def __init__(self, pipe: Connection, serve: Serve) -> None:
-        """``serve`` returns, for the name of a call that has come, what to call and in which threads."""
+        """``serve`` returns, for the name of a call that has come, what to call and in which threads.
+
+        If that function returns a `Future`, the call is answered when the future is done.
+        """
         self._pipe = pipe
         self._serve = serve
         self._numbers = itertools.count()
         self._open: dict[int, Future[Any]] = {}
         self._ended = False
-        self._lock = threading.Lock()
+        self._outbox: SimpleQueue[bytes | None] = SimpleQueue()  # None closes the pipe
+        threading.Thread(target=self._write, name="rayraft-pipe", daemon=True).start()
 
     def call(self, method: str, *arguments: Any) -> Future[Any]:
         done: Future[Any] = Future()
@@ -68,7 +75,7 @@ class PipeEnd:
         self._fail_all()
 
     def close(self) -> None:
-        self._pipe.close()
+        self._outbox.put(None)
 
     def _on_answer(self, number: int, result: Any, error: BaseException | None) -> None:
         done = self._open.pop(number)
@@ -85,15 +92,26 @@ class PipeEnd:
             answer = None, error
         if number == _NO_ANSWER:
             return
+        if isinstance(answer[0], Future):
+            answer[0].add_done_callback(partial(self._answer_with, number))
+            return
         try:
             self._send((number, None, answer))
         except Exception as error:  # it cannot be pickled
             self._send((number, None, (None, RayraftError(f"{answer[1] or answer[0]!r} ({error})"))))
 
+    def _answer_with(self, number: int, done: Future[Any]) -> None:
+        self._answer(number, done.result, ())
+
     def _send(self, message: Any) -> None:
-        data = cloudpickle.dumps(message)
-        with self._lock, contextlib.suppress(OSError):  # its end is noticed in `run`
-            self._pipe.send_bytes(data)
+        if not self._ended:
+            self._outbox.put(cloudpickle.dumps(message))
+
+    def _write(self) -> None:
+        while (data := self._outbox.get()) is not None:
+            with contextlib.suppress(OSError):  # its end is noticed in `run`
+                self._pipe.send_bytes(data)
+        self._pipe.close()
 
     def _fail_all(self) -> None:
         while self._open:

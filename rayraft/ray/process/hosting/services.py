@@ -1,0 +1,67 @@
+"""What hosted nodes need of Ray, which only their host can use: lookups, calls to other nodes, and metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from typing import Any, NamedTuple
+
+from ray.util.metrics import Counter, Gauge
+
+from rayraft.raft.types import NodeId
+from rayraft.ray.ends import ask_machines
+from rayraft.ray.names import Key, ask_for_address, node_handle
+from rayraft.ray.pending import PendingCall
+
+THREADS = 8  # for each kind of request that blocks
+
+
+class ActorToken(NamedTuple):
+    """Stands for an actor handle in a process without Ray."""
+
+    key: Key
+    actor: int  # differs between two actors of one node
+
+
+class RayServices:
+    """Serves the requests of all nodes of one host. A relayed call occupies no thread while it is open."""
+
+    def __init__(self) -> None:
+        self._handles: dict[Key, Any] = {}
+        self._metrics: dict[str, Any] = {}
+        self._methods: dict[str, tuple[Executor | None, Callable[..., Any]]] = {
+            "find": (ThreadPoolExecutor(THREADS, "rayraft-lookups"), self._find),  # blocks while Ray's head is away
+            "ended": (ThreadPoolExecutor(THREADS, "rayraft-ends"), ask_machines),
+            "relay": (None, self._relay),
+            "measure": (None, self._measure),
+        }
+
+    def serve(self, method: str) -> tuple[Executor | None, Callable[..., Any]]:
+        """Return the function for a request and the threads that run it, as `PipeEnd` needs them."""
+        return self._methods[method]
+
+    def _find(self, group: str, node: NodeId) -> ActorToken:
+        handle = self._handles[group, node] = ask_for_address(node_handle(group, node))
+        return ActorToken((group, node), hash(handle))
+
+    def _relay(self, token: ActorToken, method: str, *arguments: Any) -> Future[Any]:
+        done: Future[Any] = Future()
+
+        def on_end(answer: Any) -> None:
+            if isinstance(answer, BaseException):  # Ray's own errors may not unpickle without Ray
+                done.set_exception(ConnectionError(str(answer)))
+            else:
+                done.set_result(answer)
+
+        PendingCall(getattr(self._handles[token.key], method).remote(*arguments), on_end).detach()
+        return done
+
+    def _measure(self, rows: Iterable[tuple[str, str, str, tuple[str, ...], float, Mapping[str, str]]]) -> None:
+        for kind, name, text, keys, value, tags in rows:
+            metric = self._metrics.get(name)
+            if metric is None:  # two threads may make one: Ray takes both for the same
+                metric = self._metrics[name] = (Gauge if kind == "gauge" else Counter)(name, text, keys)
+            if kind == "gauge":
+                metric.set(value, dict(tags))
+            else:
+                metric.inc(value, dict(tags))

@@ -1,0 +1,70 @@
+"""Keeps the handle of a node's actor current: a node that changes machines gets a new actor of the same name."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+log = logging.getLogger("rayraft")
+FIRST_BACKOFF, LONGEST_BACKOFF = 0.1, 5.0  # seconds between two lookups while calls keep failing
+
+
+class ActorResolver:
+    """The last known handle of one actor. Any thread may use it.
+
+    1. Lookups run in the background, one at a time, and the old handle stays in use meanwhile: Ray's head may be away.
+    """
+
+    def __init__(self, find: Callable[[], Any], on_change: Callable[[], None], handle: Any = None) -> None:
+        """``find`` looks the actor up, or raises. ``on_change`` is called after `handle` has changed."""
+        self.handle = handle
+        self._find, self._on_change = find, on_change
+        self._lock = threading.Lock()
+        self._running = self._requested = False
+        self._next_lookup, self._backoff = 0.0, FIRST_BACKOFF
+
+    def update(self, handle: Any) -> None:
+        """Use ``handle`` from now on."""
+        previous, self.handle = self.handle, handle
+        if previous != handle:
+            self._on_change()
+
+    def suspect(self) -> None:
+        """Look the actor up because a call has failed, with exponential backoff."""
+        now = time.monotonic()
+        if now < self._next_lookup:
+            return
+        if now > self._next_lookup + LONGEST_BACKOFF:  # a new series of failures
+            self._backoff = FIRST_BACKOFF
+        self._next_lookup, self._backoff = now + self._backoff, min(2 * self._backoff, LONGEST_BACKOFF)
+        self._request()
+
+    def refresh(self) -> None:
+        """Look the actor up now, because it is known to have a new process."""
+        self._next_lookup, self._backoff = 0.0, FIRST_BACKOFF
+        self._request()
+
+    def _request(self) -> None:
+        with self._lock:
+            self._requested = True
+            if not self._running:
+                try:
+                    threading.Thread(target=self._run, name="rayraft-resolve", daemon=True).start()
+                except RuntimeError:  # no more threads, as at the end of a process: the next failure tries again
+                    return
+                self._running = True
+
+    def _run(self) -> None:
+        while self._take_request():
+            try:
+                self.update(self._find())
+            except Exception as error:  # the next failed call tries again
+                log.debug("could not look up an actor: %s", error)
+
+    def _take_request(self) -> bool:
+        with self._lock:
+            self._running, self._requested = self._requested, False
+            return self._running
