@@ -59,6 +59,8 @@ class RunRow(NamedTuple):
         else:
             at = f"after {facts['last']}" if facts["last"] and state != "done" else ""
         who = facts["error"].strip().rpartition("\n")[2] or (facts["process"] if state == "working" else "")
+        if facts.get("environment_replaced"):
+            who = f"{who} (not in its original runtime environment)".lstrip()
         return cls(run, state, facts["since"], facts["until"], facts["steps"], at, who)
 
     def cells(self) -> tuple[object, ...]:

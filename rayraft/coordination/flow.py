@@ -38,11 +38,13 @@ from rayraft.machine.arguments import pickled
 from rayraft.machine.code.modules import MAIN, is_own
 from rayraft.machine.code.travelling import by_value
 from rayraft.machine.coordination.flows import DEATHS
+from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import CANCELLED, DONE, RUNS
 
 CODELESS: Final = b"-"  # stands for a function that only its own process can run
 _AGAIN: Final = object()  # the run is not over, and this process has it no longer
-_staffed: weakref.WeakSet[Handle] = weakref.WeakSet()  # for whose groups this process has asked Ray for workers
+RESTORE_SECONDS: Final = 10.0  # for Ray's head to answer; the command itself has taken effect
+_pools: weakref.WeakKeyDictionary[Handle, str] = weakref.WeakKeyDictionary()  # the worker pool of this process
 
 
 class Flow(Structure):
@@ -149,14 +151,21 @@ class Flow(Structure):
     def start(self, delay: float | timedelta | datetime = 0) -> Steps[Flow]:
         """Have it done by workers that Ray keeps, whatever becomes of this process. Return this run.
 
-        With a ``delay`` it begins so many seconds later, or at that moment.
+        The workers have the Ray runtime environment of this process. With a ``delay`` it begins so many seconds later,
+        or at that moment.
         """
         check_delay(delay := seconds_until(delay))
-        code, ensure_workers = self._packed(must=True), Either(lambda: workshop.ensure_workers(self._coordinator.name))
-        if self._coordinator not in _staffed:  # before the run: this process may end between the two
-            yield ensure_workers
-            _staffed.add(self._coordinator)
-        has_workers = yield Calling(self._coordinator.begin_run, self.name, code, time.time(), delay)
+        code, group = self._packed(must=True), self._coordinator
+        ensure_workers = Either(lambda: workshop.ensure_workers(group))
+        pool = _pools.get(group)
+        while True:
+            if pool is None:  # before the run: this process may end between the two
+                pool = _pools[group] = yield ensure_workers
+            in_pool = () if pool == SHARED_POOL else (pool,)  # an earlier coordinator takes no such argument
+            has_workers = yield Calling(group.begin_run, self.name, code, time.time(), delay, *in_pool)
+            if has_workers != CLOSED:
+                break
+            pool = None
         self._is_fresh = False
         if has_workers is None:
             yield from self._outcome()
@@ -171,6 +180,15 @@ class Flow(Structure):
         """Send the function a message, which it gets from `rayraft.receive`. It is kept until then."""
         if not (yield Calling(self._coordinator.send_to_run, self.name, pickled(message))):
             raise BadCall(f"nobody will read this: the run {self.name!r} has not begun, or is over")
+        yield from self._restore_workers()
+
+    def _restore_workers(self) -> Steps[None]:
+        """Make sure that the run gets a worker if it waits for one: without a supervisor, killed actors stay dead."""
+        group = self._coordinator
+        if "lacks_workers" in group._group.queries:
+            with suppress(Exception):  # the caller must not repeat a command that has taken effect
+                if (yield Calling(group.lacks_workers, self.name)):
+                    yield in_thread(partial(workshop.restore_workers, group)).within(RESTORE_SECONDS)
 
     @both
     def status(self) -> Steps[dict[str, Any]]:
@@ -198,7 +216,9 @@ class Flow(Structure):
             raise BadCall(f"step is a number from 1 on, as `rayraft flows steps` shows it, not {step!r}")
         if step is not None and not (yield from self._forget(step - 1)):
             raise BadCall(f"the run {self.name!r} cannot go back to step {step}: it is done, or somebody works on it")
-        return bool((yield Calling(self._coordinator.retry, RUNS, [self.name])))
+        retried = bool((yield Calling(self._coordinator.retry, RUNS, [self.name])))
+        yield from self._restore_workers()
+        return retried
 
     @both
     def forget(self) -> Steps[bool]:
@@ -266,9 +286,16 @@ def serve(group: Handle, limit: float | None, ticket: str = "") -> TakenRun | No
 
     With the ``ticket`` of another worker, take over the run that this one has.
     """
-    run: TakenRun | None = (
-        take_steps(_join(group, ticket, limit, command="adopt_run" if ticket else "join_run")) or None
-    )
+    return _taken_by_worker(_join(group, ticket, limit, command="adopt_run" if ticket else "join_run"))
+
+
+def serve_pool(group: Handle, limit: float, pool: str, generation: int) -> TakenRun | None:
+    """Return the next run of a worker pool, or None if there is none within ``limit`` seconds or the pool is closed."""
+    return _taken_by_worker(_join(group, pool, limit, generation, command="serve_pool"))
+
+
+def _taken_by_worker(joining: Steps[Any]) -> TakenRun | None:
+    run: TakenRun | None = take_steps(joining) or None
     if run is not None:
         run.is_kept = True
     return run

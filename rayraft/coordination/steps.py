@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
+from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import Arrival, Either, Steps, in_thread, task_or_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
@@ -66,7 +67,7 @@ async def launch_here(step: StepFunction[Any, Any], args: Any, kwargs: Any, this
     return await asyncio.to_thread(step.call_and_pack, args, kwargs, this)
 
 
-def _no_workers(group: str) -> None:
+def _no_workers(coordinator: Handle) -> str:
     raise BadCall("only Ray can keep workers for a run: call result() instead")
 
 
@@ -81,7 +82,9 @@ class Workshop:
         # Runs a step elsewhere. Raises what that raises, or FlowStopped if its process has died.
         self.launch: Callable[[StepFunction[Any, Any], Any, Any, ThisStep], Awaitable[bytes]] = launch_here
         self.references: tuple[type, ...] = ()  # stand for a value that is elsewhere, and are others in each process
-        self.ensure_workers: Callable[[str], None] = _no_workers
+        # Creates the worker pool for this process's runtime environment unless it exists, and returns its key.
+        self.ensure_workers: Callable[[Handle], str] = _no_workers
+        self.restore_workers: Callable[[Handle], None] = lambda coordinator: None  # for runs that were started before
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._process = 0

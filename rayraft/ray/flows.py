@@ -1,100 +1,116 @@
-"""Runs in a Ray cluster: steps as Ray tasks, and workers that Ray keeps."""
+"""Workflow workers: one pool of detached actors per runtime environment, and the dispatcher that reopens idle pools.
+
+The program that starts a run creates its pool's workers, which inherit its environment. They exit when the pool is
+idle. The dispatcher, one actor per coordinator, stays while any run is unfinished and creates workers again on demand.
+Programs and coordinators of earlier versions use one shared pool, whose workers never exit.
+"""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import logging
+import os
 import threading
 import time
+from collections.abc import Sequence
 from typing import Any
 
 import ray
-from ray.exceptions import RayError, RayTaskError
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import wait
-from rayraft.coordination.flow import serve, work
-from rayraft.coordination.journal import FREE_SLOT, TakenRun, ThisStep
-from rayraft.coordination.outcomes import RemoteTraceback, pack_error, traceback_of, unpack
-from rayraft.coordination.steps import StepFunction, launch_here, workshop
-from rayraft.errors import CommandTimeout, FlowStopped, LockLost, NoSuchGroup, Overloaded, SessionExpired
+from rayraft.client.waiting import ANSWER_SECONDS, wait
+from rayraft.coordination.flow import serve, serve_pool, work
+from rayraft.coordination.journal import FREE_SLOT, TakenRun
+from rayraft.coordination.steps import workshop
+from rayraft.errors import BadConfiguration, CommandTimeout, LockLost, Overloaded, RayraftError, SessionExpired
+from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.ray.cluster import connect
-from rayraft.ray.context import ray_is_up
-from rayraft.ray.names import NAMESPACE, Groups, worker_names
-from rayraft.ray.operate.actors import creating
+from rayraft.ray.context import require_ray
+from rayraft.ray.names import Groups, actor_names, is_worker_of, worker_names
+from rayraft.ray.operate.notices import warn_once
+from rayraft.ray.scheduling import beside_nodes
+from rayraft.ray.workflows.actors import create_actors, has_pools, is_misplaced, pool_actors, serve_group
+from rayraft.ray.workflows.dispatching import Dispatching
+from rayraft.ray.workflows.environment import Environment, find_environment, preserve
+from rayraft.ray.workflows.tasks import launch
+
+log = logging.getLogger("rayraft")
 
 AT_ONCE = 64  # runs that one worker has under way
 SUSPECT = 4  # the attempt at a step from which a run gets a process of its own
 APART, ONE_MORE_SECONDS = 4, 10.0  # such processes of a worker, and until one more: they may wait for other runs
-ASK_SECONDS = 600.0  # after which a worker asks anew, and tells the group the time of day
-AGAIN_SECONDS, GONE_SECONDS = 1.0, 180.0  # between two attempts to find the group, and in all
-
-
-async def launch(step: StepFunction[Any, Any], args: Any, kwargs: Any, this: ThisStep) -> bytes:
-    """Run a step as a Ray task. Raise FlowStopped if its process has died."""
-    if not ray_is_up():
-        return await launch_here(step, args, kwargs, this)
-    if step.task is None:  # once, because Ray sends each new one to the whole cluster
-
-        def perform(this: ThisStep, /, *args: Any, **kwargs: Any) -> tuple[bytes, str]:
-            try:
-                return step.call_and_pack(args, kwargs, this), ""
-            except Exception as error:  # Ray cannot bring back every class of errors
-                return pack_error(error), traceback_of(error)
-
-        perform.__name__ = perform.__qualname__ = step.name
-        step.task = ray.remote(**{"max_retries": 0, **step.resources})(perform)
-    task = step.task.remote(this, *args, **kwargs)
-    try:
-        data, trace = await task
-    except asyncio.CancelledError:
-        ray.cancel(task)
-        raise
-    except RayTaskError as error:
-        raise error.cause from error
-    except RayError as error:
-        raise FlowStopped(f"the process of {this.call} has ended: {error}") from error
-    if trace:
-        raise unpack(data) from RemoteTraceback(f"\n{trace}")
-    return data  # type: ignore[no-any-return]
+ASK_SECONDS = 600.0  # after which a worker of the shared pool asks anew, and tells the group the time of day
+IDLE_VARIABLE, IDLE_SECONDS = "RAYRAFT_WORKER_IDLE_S", 15.0  # the idle timeout of a pool
+POLL_SECONDS, MAINTENANCE_SECONDS = 0.5, 60.0  # of the dispatcher
+GROUP_AWAY = (CommandTimeout, LockLost, Overloaded, SessionExpired)
 
 
 class FlowWorker:
-    """An actor that works on the runs of one coordinator for which `rayraft.Flow.start` was called.
+    """An actor that works on the runs of one worker pool.
 
-    1. It lives as long as the group has actors, however long that does not serve.
+    1. It exits only when its pool is closed, its group has no actors, or it was restarted outside the placement.
     2. A run that may have killed its workers gets a process of its own, so that others do not fail with it.
+    3. It closes a pool with unfinished runs only if the dispatcher exists and can recreate the environment.
     """
 
-    def __init__(self, group: str) -> None:
-        self._group = group
+    def __init__(self, group: str, pool: str = SHARED_POOL, generation: int = 0) -> None:
+        self._group, self._pool, self._generation = group, pool, generation
         self._slots, self._processes = threading.Semaphore(AT_ONCE), threading.Semaphore(APART)
         self._next_apart = threading.Lock()
-        threading.Thread(target=self._main, name="rayraft-worker", daemon=True).start()
+        self._running: set[TakenRun] = set()
+        self._environment = Environment.current()
+        self._idle_s = idle_timeout(os.environ.get(IDLE_VARIABLE))
+        self._was_restarted = ray.get_runtime_context().was_current_actor_reconstructed
+        serve = self._serve_shared if pool == SHARED_POOL else self._serve_pool
+        threading.Thread(target=serve_group, args=(group, serve), name="rayraft-worker", daemon=True).start()
 
-    def _main(self) -> None:
-        misses = 0
-        while misses * AGAIN_SECONDS < GONE_SECONDS:
-            try:
-                coordinator, misses = connect(self._group), 0
-                self._serve(coordinator)
-            except Exception as error:
-                misses = misses + 1 if isinstance(error, NoSuchGroup) else 0
-            time.sleep(AGAIN_SECONDS)
-        ray.kill(ray.get_runtime_context().current_actor, no_restart=True)
-
-    def _serve(self, coordinator: Handle) -> None:
+    def _serve_shared(self, coordinator: Handle) -> None:
         while True:
-            with contextlib.suppress(CommandTimeout, LockLost, Overloaded, SessionExpired):  # the group is away
+            with contextlib.suppress(*GROUP_AWAY):
                 with self._slots:
                     run = serve(coordinator, ASK_SECONDS)
-                if run is not None:
-                    self._slots.acquire()
-                    threading.Thread(target=self._work, args=(run,), name=f"run {run.name}", daemon=True).start()
+                self._begin(run)
+
+    def _serve_pool(self, coordinator: Handle) -> None:
+        if self._was_restarted and is_misplaced(self._group) and self._hand_over(coordinator):
+            return
+        self._was_restarted = False
+        while has_pools(coordinator):
+            with contextlib.suppress(*GROUP_AWAY):
+                with self._slots:
+                    run = serve_pool(coordinator, self._idle_s / 2, self._pool, self._generation)
+                self._begin(run)
+                if run is None and self._running:  # a cancelled run finishes its step, also in a closed pool
+                    time.sleep(POLL_SECONDS if self._is_closed(coordinator) else 0)
+                elif run is None and self._close(coordinator):
+                    return
+
+    def _is_closed(self, coordinator: Handle) -> bool:
+        return bool(coordinator.worker_pools().get(self._pool, {}).get("generation") != self._generation)
+
+    def _close(self, coordinator: Handle) -> bool:
+        """Close the pool if it is idle, and return whether it is closed."""
+        if self._is_closed(coordinator):
+            return True
+        if_empty = not self._hand_over(coordinator)
+        return bool(coordinator.close_pool(self._pool, self._generation, self._idle_s, if_empty))
+
+    def _hand_over(self, coordinator: Handle) -> bool:
+        """Let the dispatcher replace this worker. Return whether it can."""
+        ensure_dispatcher(coordinator)
+        return preserve(self._group, self._pool, self._environment)
+
+    def _begin(self, run: TakenRun | None) -> None:
+        if run is not None:
+            self._slots.acquire()
+            self._running.add(run)
+            threading.Thread(target=self._work, args=(run,), name=f"run {run.name}", daemon=True).start()
 
     def _work(self, run: TakenRun) -> None:
-        with contextlib.suppress(Exception), contextlib.ExitStack() as slot:  # the group has the run's error
+        with contextlib.suppress(Exception), contextlib.ExitStack() as cleanup:  # the group has the run's error
+            cleanup.callback(self._running.discard, run)
+            slot = cleanup.enter_context(contextlib.ExitStack())
             slot.callback(self._slots.release)
             FREE_SLOT.set(slot.close)
             if run.begun < SUSPECT:
@@ -105,7 +121,7 @@ class FlowWorker:
                 if self._processes.acquire(timeout=ONE_MORE_SECONDS):
                     slot.callback(self._processes.release)
             try:
-                ray.get(_apart.remote(self._group, run.ticket))
+                ray.get(_apart.options(**beside_nodes(self._group, run.begun)).remote(self._group, run.ticket))
             finally:
                 run._end("fail", "Ray has started no process for it")  # which does nothing if that has taken it over
 
@@ -119,42 +135,148 @@ def work_apart(group: str, ticket: str) -> None:
 _apart = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(work_apart)
 
 
-def ensure_workers(group: str) -> None:
-    """Create the workers of a coordinator unless it has them. Ray keeps them, on any machine."""
-    with creating:
-        for name in worker_names(group):
-            ray.remote(num_cpus=0)(FlowWorker).options(
-                name=name,
-                namespace=NAMESPACE,
-                lifetime="detached",
-                get_if_exists=True,
-                max_restarts=-1,
-                max_task_retries=0,
-                scheduling_strategy="SPREAD",
-                enable_task_events=False,
-            ).remote(group)
+def idle_timeout(setting: str | None) -> float:
+    """Return the seconds that this value of `IDLE_VARIABLE` stands for. Raises BadConfiguration."""
+    with contextlib.suppress(ValueError):
+        if 1 <= (seconds := float(setting or IDLE_SECONDS)) <= 1e6:
+            return seconds
+    raise BadConfiguration(f"{IDLE_VARIABLE} is {setting!r}: set it to a number of seconds from 1 to 1000000")
 
 
-class WorkerKeeper:
-    """The part of a group's supervisor that restores its workflow workers: after ``ray.kill`` Ray does not."""
+class FlowDispatcher:
+    """An actor that creates workers for the runs of closed pools. It exits when no pool is left."""
 
-    def __init__(self, group: str) -> None:
-        self._group = group
-        self._has_workers = False
+    def __init__(self, group: str, generation: int) -> None:
+        self._group, self._generation = group, generation
+        self._was_restarted = ray.get_runtime_context().was_current_actor_reconstructed
+        threading.Thread(target=serve_group, args=(group, self._serve), name="rayraft-dispatcher", daemon=True).start()
 
-    def reconcile(self, groups: Groups) -> None:
-        """Called at each inspection of the group."""
-        there = [name in groups.actors for name in worker_names(self._group)]
-        self._has_workers |= any(there)
-        if self._has_workers and not all(there):
-            ensure_workers(self._group)
+    def _serve(self, coordinator: Handle) -> None:
+        dispatching, next_maintenance, next_clock = Dispatching(coordinator, create_workers), 0.0, 0.0
+        while has_pools(coordinator):
+            with contextlib.suppress(*GROUP_AWAY):
+                pools = coordinator.worker_pools()
+                if pools.get(DISPATCHER, {}).get("generation") != self._generation:
+                    restore_workers(coordinator)  # its successor, if it has moved
+                    return
+                dispatching.reconcile(pools)
+                if len(pools) == 1:
+                    dispatching.maintain_environments()
+                    coordinator.close_pool(DISPATCHER, self._generation, 0.0, True)
+                    continue
+                if time.monotonic() >= next_clock:  # the log's time stands still while there is no majority
+                    coordinator.open_pool(DISPATCHER, time.time())
+                    next_clock = time.monotonic() + ASK_SECONDS
+                if time.monotonic() >= next_maintenance:
+                    dispatching.maintain_environments()
+                    if (next_maintenance or self._was_restarted) and is_misplaced(self._group):
+                        coordinator.close_pool(DISPATCHER, self._generation)
+                    next_maintenance = time.monotonic() + MAINTENANCE_SECONDS
+            time.sleep(POLL_SECONDS)
+
+
+# --- creating them ----------------------------------------------------------------------------------------------------
+
+
+def create_workers(group: str, pool: str, generation: int = 0, runtime_env: dict[str, Any] | None = None) -> None:
+    """Create a pool's missing workers, in the runtime environment of this process merged with ``runtime_env``."""
+    args = () if pool == SHARED_POOL else (pool, generation)  # a machine may still have the earlier `FlowWorker`
+    create_actors(FlowWorker, group, pool_actors(group, pool, generation), args, runtime_env)
+
+
+def ensure_dispatcher(coordinator: Handle) -> None:
+    generation = coordinator.open_pool(DISPATCHER, time.time())
+    names = pool_actors(coordinator.name, DISPATCHER, generation)
+    if not {*names} <= {*actor_names()}:
+        create_actors(FlowDispatcher, coordinator.name, names, (generation,))
+
+
+def ensure_workers(coordinator: Handle, replaces: Sequence[str] = ()) -> str:
+    """Open the pool of this process's runtime environment, create its missing workers, and return its key.
+
+    It takes over the runs of the pools in ``replaces``.
+    """
+    require_ray()
+    group = coordinator.name
+    if not has_pools(coordinator):
+        warn_once(
+            f"shared workers of {group}",
+            f"{group!r} runs an earlier version of rayraft.Coordinator, whose workflows all run in the runtime "
+            "environment of the job that started the first one. To give each job its own, call "
+            f"handle.cluster.upgrade(rayraft.Coordinator), and rayraft.connect({group!r}) for a new handle",
+        )
+        create_workers(group, SHARED_POOL)
+        return SHARED_POOL
+    environment = Environment.current()
+    idle_timeout(environment.runtime_env.get("env_vars", {}).get(IDLE_VARIABLE))
+    pool = environment.key(group)
+    generation = coordinator.open_pool(pool, time.time(), [*replaces])
+    if not {*pool_actors(group, pool, generation)} <= {*actor_names()}:
+        preserve(group, pool, environment)
+        create_workers(group, pool, generation)
+    ensure_dispatcher(coordinator)
+    return pool
+
+
+def restore_workers(coordinator: Handle) -> None:
+    """Create the dispatcher if any pool needs one. It creates the workers."""
+    require_ray()
+    if has_pools(coordinator) and coordinator.worker_pools().keys() - {DISPATCHER}:
+        ensure_dispatcher(coordinator)
 
 
 def resume_workers(coordinator: Handle) -> None:
-    """Keep workers for a group that was started again, if there is something to do for them."""
-    if "begin_run" in coordinator._group.commands and (coordinator.look(RUNS) or {}).get("kept"):
-        ensure_workers(coordinator.name)
+    """Provide workers for the unfinished runs of a group that `rayraft.start` has resumed or found running.
+
+    Runs whose environment this Ray cluster lacks continue in the environment of this process, with a warning.
+    """
+    if "begin_run" not in coordinator._group.commands or not (kept := (coordinator.look(RUNS) or {}).get("kept")):
+        return
+    group = coordinator.name
+    if not has_pools(coordinator):
+        ensure_workers(coordinator)
+        return
+    pools, actors, own = coordinator.worker_pools(), {*actor_names()}, Environment.current().key(group)
+    pools[SHARED_POOL] = {"generation": 0, "runs": kept - sum(pool["runs"] for pool in pools.values())}
+    lost = {
+        key: pool["runs"]
+        for key, pool in pools.items()
+        if pool["runs"] > 0
+        and actors.isdisjoint(pool_actors(group, key, pool["generation"]))
+        and find_environment(group, key) is None
+    }
+    if lost or coordinator.displaced_runs(own):
+        ensure_workers(coordinator, [*lost])
+    else:
+        restore_workers(coordinator)
+    if count := sum(runs for key, runs in lost.items() if key != own):
+        log.warning(
+            f"{count} unfinished workflow run(s) of {group!r} continue in the runtime environment of this program: "
+            f"this Ray cluster does not have the one they were started in. `rayraft flows list {group}` marks them. "
+            "They move back when a program with their own environment calls rayraft.start or starts a workflow"
+        )
 
 
-workshop.launch, workshop.ensure_workers = launch, ensure_workers
+class WorkerKeeper:
+    """The part of a group's supervisor that restores its workflow actors: after ``ray.kill`` Ray does not."""
+
+    def __init__(self, group: str) -> None:
+        self._group = group
+        self._seen: set[str] = set()
+
+    def reconcile(self, groups: Groups) -> None:
+        """Called at each inspection of the group."""
+        actors = {name for name in groups.actors if is_worker_of(self._group, name)}
+        self._seen |= actors
+        shared = {*worker_names(self._group)}
+        if self._seen & shared and not shared <= actors:
+            create_workers(self._group, SHARED_POOL)
+        if gone := self._seen - actors - shared:
+            # A group that does not serve is tried again later: the supervisor must go on to repair it.
+            with contextlib.suppress(RayraftError), connect(self._group, timeout_s=ANSWER_SECONDS) as coordinator:
+                restore_workers(coordinator)
+                self._seen -= gone
+
+
+workshop.launch, workshop.ensure_workers, workshop.restore_workers = launch, ensure_workers, restore_workers
 workshop.references = ray.ObjectRef, ray.actor.ActorHandle

@@ -12,6 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.flows import Flows
+from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import MOMENT
@@ -22,6 +23,7 @@ from tests.stateful import run_machine
 
 PROCESSES = ("m/1/a", "m/2/b", "m/3/c")
 NAMES = ("x", "y")
+POOLS = (SHARED_POOL, "a", "b")
 
 
 class Model(RuleBasedStateMachine):
@@ -37,6 +39,8 @@ class Model(RuleBasedStateMachine):
         self.again: dict[str, list[str]] = {}  # what those that have failed do again
         self.has: dict[str, str] = {}  # the run that a ticket has
         self.waits: dict[str, str] = {}  # what a ticket waits for: a run, or "" for any
+        self.serves: dict[str, str] = {}  # the pool of each worker's ticket
+        self.generations: dict[str, int] = {}  # of the pools that are open
         self.last = self.seen = 0
 
     def teardown(self) -> None:
@@ -61,6 +65,7 @@ class Model(RuleBasedStateMachine):
         assert asked in ("", name)
         assert name not in self.has.values(), "one worker at a time"
         assert asked or name in self.kept, "Ray's workers do what they are kept for"
+        assert asked or self.serves[ticket] == ask(self.machine, "runs")[name]["environment"], "only in its own pool"
         assert begun >= 1
         self.has[ticket] = name
 
@@ -94,21 +99,44 @@ class Model(RuleBasedStateMachine):
             self.got(ticket, answer)
         self.hear()
 
-    @rule(name=st.sampled_from(NAMES), delay=st.sampled_from([0.0, 0.0, 5.0]))
-    def begin(self, name: str, delay: float) -> None:
+    @rule(name=st.sampled_from(NAMES), delay=st.sampled_from([0.0, 0.0, 5.0]), pool=st.sampled_from(POOLS))
+    def begin(self, name: str, delay: float, pool: str) -> None:
+        if pool and pool not in self.generations:
+            assert run(self.machine, "begin_run", name, b"code", self.clock, delay, pool) == CLOSED
+            self.open_pool(pool, [])
         if name not in self.steps:
             self.steps[name] = []
         if ask(self.machine, "runs").get(name, {}).get("state") == "failed":
             self.try_again(name)
         self.kept.add(name)
-        assert run(self.machine, "begin_run", name, b"code", self.clock, delay) is not None
+        assert run(self.machine, "begin_run", name, b"code", self.clock, delay, pool) in (True, False)
         self.hear()
 
-    @rule(process=st.sampled_from(PROCESSES))
-    def serve(self, process: str) -> None:
+    @rule(pool=st.sampled_from(POOLS[1:]), replaces=st.lists(st.sampled_from(POOLS), max_size=1))
+    def open_pool(self, pool: str, replaces: list[str]) -> None:
+        generation = run(self.machine, "open_pool", pool, self.clock, replaces)
+        assert self.generations.setdefault(pool, generation) == generation
+        self.hear()
+
+    @precondition(lambda self: self.generations)
+    @rule(data=st.data())
+    def close_pool(self, data: st.DataObject) -> None:
+        pool = data.draw(st.sampled_from([*self.generations]))
+        if run(self.machine, "close_pool", pool, self.generations[pool]):
+            del self.generations[pool]
+            states = {each["state"] for each in ask(self.machine, "runs").values() if each["environment"] == pool}
+            assert states.isdisjoint(("waiting", "working")), "a pool with work stays open"
+        self.hear()
+
+    @rule(process=st.sampled_from(PROCESSES), pool=st.sampled_from(POOLS))
+    def serve(self, process: str, pool: str) -> None:
         ticket = self.new_ticket(process)
-        self.waits[ticket] = ""
-        answer = run(self.machine, "join_run", RUNS, ticket, "", self.clock)
+        self.waits[ticket], self.serves[ticket] = "", pool
+        if pool:
+            answer = run(self.machine, "serve_pool", RUNS, ticket, pool, self.clock, self.generations.get(pool, 0))
+            assert (answer is False) == (pool not in self.generations)
+        else:
+            answer = run(self.machine, "join_run", RUNS, ticket, "", self.clock)
         if answer is not None:
             self.got(ticket, answer)
         self.hear()
@@ -209,7 +237,8 @@ class Model(RuleBasedStateMachine):
             # Somebody always goes on: who waits for a run has it, unless that rests or is worked on.
             if state in ("waiting", "left"):
                 assert name not in self.waits.values() or state == "waiting" or not self._would_work(name)
-                assert state == "left" or "" not in self.waits.values()
+                idle = {self.serves[ticket] for ticket, asked in self.waits.items() if not asked}
+                assert state == "left" or found[name]["environment"] not in idle
 
     def _would_work(self, name: str) -> bool:
         coordinator: Any = self.machine._object

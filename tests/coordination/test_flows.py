@@ -76,7 +76,7 @@ def anew(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def kept(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let `serve` do what the workers do that Ray keeps."""
-    monkeypatch.setattr(workshop, "ensure_workers", lambda coordinator: None)
+    monkeypatch.setattr(workshop, "ensure_workers", lambda coordinator: "")
 
 
 def serve(coord: Handle) -> None:

@@ -78,7 +78,7 @@ def test_a_run_goes_back_to_a_step(coord: rayraft.Handle) -> None:
 
 
 def test_a_run_gets_a_message_or_is_cancelled(coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.coordination.steps.workshop.ensure_workers", lambda _: None)
+    monkeypatch.setattr("rayraft.coordination.steps.workshop.ensure_workers", lambda _: "")
     runs = [rayraft.Flow(coord, name, approved).start() for name in ("a", "b")]
     assert flows("send", "coord", "a", "yes").exit_code == 0
     taken = flow.serve(coord, 30)

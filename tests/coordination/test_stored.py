@@ -13,6 +13,7 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.code.modules import use_files
+from rayraft.machine.coordination.pools import Pool
 from rayraft.machine.coordination.registry import KINDS
 from rayraft.machine.coordination.runs import Run
 from rayraft.machine.objects import LATER, UPGRADE, ObjectMachine
@@ -63,9 +64,10 @@ RETRYING = "aside deadlines failures limits resting rests"
 STORED_ORDER = {
     KINDS["queue"]: f"jobs last maxsize order putters taken takers ids names past past_before wanted {RETRYING}",
     KINDS["progress"]: f"doing done todo workers away replaced sizes {RETRYING}",
-    KINDS["flow"]: f"ahead asking line listeners runs taken workers {RETRYING}",
+    KINDS["flow"]: f"ahead asking line listeners runs taken workers {RETRYING} assigned displaced pools",
     KINDS["barrier"]: "parties waiting",
     KINDS["latch"]: "left waiting",
+    Pool: "generation last_active line size",
     Run: "again begun code doing former kept listens mail outcome since steps ticket token until",
 }
 

@@ -16,12 +16,16 @@ import ray
 
 import rayraft
 from rayraft.ray.flows import AT_ONCE, SUSPECT
-from rayraft.ray.names import NAMESPACE, worker_names
+from rayraft.ray.names import NAMESPACE, actor_names, is_worker_of
 from tests.ray.support import wait_until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
 PATIENCE = 120.0
+
+
+def workflow_actors() -> list[str]:
+    return [name for name in actor_names() if is_worker_of("coord", name)]
 
 
 @rayraft.step
@@ -49,9 +53,7 @@ def test_workers_take_over_and_come_back_with_the_group(start_group: Start) -> N
     run = rayraft.Flow(coord, "survive", main).start()
     wait_until(lambda: run.status()["state"] == "resting", timeout_s=PATIENCE, what="a run that waits for a message")
     coord.cluster.shutdown()
-    for name in worker_names("coord"):
-        with pytest.raises(ValueError, match="coord:worker"):
-            ray.get_actor(name, namespace=NAMESPACE)
+    assert not workflow_actors()
 
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     run = rayraft.Flow(coord, "survive")
@@ -90,7 +92,7 @@ def test_no_run_keeps_others_from_their_end(start_group: Start, tmp_path: Path) 
     child = rayraft.Flow(coord, "child", lambda: rayraft.receive()).start()
     parents = [rayraft.Flow(coord, f"parent {number}", parent).start() for number in range(2 * AT_ONCE + 1)]
     wait_until(lambda: parents[-1].status()["state"] == "working", timeout_s=PATIENCE, what="more runs than slots")
-    for name in worker_names("coord"):
+    for name in workflow_actors():
         ray.kill(ray.get_actor(name, namespace=NAMESPACE))  # for good: the supervisor makes new ones
     child.send("hello")
     assert {run.result(PATIENCE) for run in parents} == {"hello"}

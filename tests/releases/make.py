@@ -458,6 +458,25 @@ def runs() -> None:
     group.keep("runs of functions in each of their states, in a snapshot and in the log behind it")
 
 
+def worker_pools() -> None:
+    code = cloudpickle.dumps((len, ("monday",), {}))
+    group = Group("worker-pools", rayraft.Coordinator, nodes=1, settings=rayraft.Settings(snapshot_trailing=0))
+    for turn in (1, 2):
+        for pool in (f"open {turn}", f"closed {turn}", f"lost {turn}"):
+            group("open_pool", pool, 1e9)
+            group("begin_run", f"later in {pool}", code, 1e9, 1e8, pool)
+        for run in ("at work", "waits"):
+            group("begin_run", f"{run} {turn}", code, 1e9, 0.0, f"open {turn}")
+        generations = {pool: summary["generation"] for pool, summary in group.handle.worker_pools().items()}
+        group("serve_pool", "flow/runs", f"m/1/a#{turn}", f"open {turn}", 1e9, generations[f"open {turn}"])
+        group("close_pool", f"closed {turn}", generations[f"closed {turn}"])
+        group("open_pool", f"open {turn}", 1e9, [f"lost {turn}"])
+        group("serve_pool", "flow/runs", f"m/2/b#{turn}", f"lost {turn}", 1e9, generations[f"lost {turn}"])
+        if turn == 1:
+            group.snapshot()
+    group.keep("worker pools that are open, closed or replaced, in a snapshot and in the log behind it")
+
+
 class Shard(Group):
     """The only group of a spread object. Its directory lies deeper, so ``data`` is a link to it."""
 
@@ -510,6 +529,7 @@ GROUPS = (
     watched,
     coordination,
     runs,
+    worker_pools,
     spread,
     resharded,
 )

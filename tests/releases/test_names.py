@@ -99,7 +99,7 @@ BETWEEN_VERSIONS = {
     "rayraft.machine.sealed": ["number", "same"],
     "rayraft.machine.travelling": ["make_cached"],
     "rayraft.ray.ends": ["which_ended"],
-    "rayraft.ray.flows": ["FlowWorker", "work_apart"],
+    "rayraft.ray.flows": ["FlowDispatcher", "FlowWorker", "work_apart"],
     "rayraft.ray.founding": ["founding_machine"],
     "rayraft.ray.ground": ["Ground", "Holder"],
     "rayraft.ray.hosting.handle": ["HostedNode"],

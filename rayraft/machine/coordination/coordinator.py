@@ -10,6 +10,7 @@ from rayraft.machine.coordination.flows import Flows
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
 from rayraft.machine.coordination.locks import Line, Wish
 from rayraft.machine.coordination.places import NamedPlace, process_of
+from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.registry import KINDS, Places
 from rayraft.machine.coordination.retries import Retrying
@@ -435,11 +436,62 @@ class Coordinator:
         return answer
 
     @command
-    def begin_run(self, run: str, code: bytes, clock: float, delay: float = 0.0) -> bool | None:
-        """Have workers that Ray keeps do a run. Return whether there are any; None if it is not known what to do."""
+    def begin_run(
+        self, run: str, code: bytes, clock: float, delay: float = 0.0, pool: str = SHARED_POOL
+    ) -> bool | str | None:
+        """Submit a run to a worker pool. Return whether that has workers; None if it is not known what to do.
+
+        A closed pool refuses it with `CLOSED`: a caller that dies before it creates workers must leave no run behind.
+        """
         flows = self._flows(clock)
-        known = flows.plan(run, code, True, delay, self)
-        return self._settled(bool(flows.workers or flows.taken) if known else None)
+        if pool != SHARED_POOL and not flows.generation_of(pool):
+            return self._settled(CLOSED)
+        known = flows.plan(run, code, True, delay, self, pool)
+        return self._settled(flows.has_workers(pool) if known else None)
+
+    @command
+    def open_pool(self, pool: str, clock: float, replaces: Sequence[str] = ()) -> int:
+        """Open a worker pool unless it is open, and return its generation. See `Flows.open_pool`."""
+        if pool == SHARED_POOL:
+            raise ValueError("the key of a worker pool is a non-empty string: use rayraft.Flow(...).start()")
+        return self._settled(self._flows(clock).open_pool(pool, replaces, self))
+
+    @command
+    def serve_pool(self, name: str, ticket: str, pool: str, clock: float, generation: int) -> list[Any] | bool | None:
+        """Take the next run of a pool, or wait for one. See `Flows.serve`."""
+        self._register(ticket, name)
+        answer = self._flows(clock).serve(ticket, pool, generation, self)
+        if answer is False:
+            self.end(ticket)
+        return self._settled(answer)
+
+    @command
+    def close_pool(self, pool: str, generation: int, idle_s: float = 0.0, if_empty: bool = False) -> bool:
+        """Close an idle pool. Return whether the actors of this generation may exit. See `Flows.close_pool`."""
+        return self._settled(self._flows().close_pool(pool, generation, idle_s, if_empty, self))
+
+    @command
+    def fail_pool(self, pool: str, data: bytes, error: str) -> int:
+        """Fail the runs that wait in a pool whose workers cannot start. Return how many there were."""
+        return self._settled(self._flows().fail_pool(pool, data, error, self))
+
+    @query
+    def worker_pools(self) -> dict[str, dict[str, int]]:
+        """Return a summary of each worker pool but the shared one."""
+        flows = self._places.get(RUNS)
+        return flows.pool_summaries() if isinstance(flows, Flows) else {}
+
+    @query
+    def displaced_runs(self, pool: str) -> int:
+        """Return how many runs that were started in this pool are assigned to another one."""
+        flows = self._places.get(RUNS)
+        return [*flows.displaced.values()].count(pool) if isinstance(flows, Flows) else 0
+
+    @query
+    def lacks_workers(self, run: str) -> bool:
+        """Return whether a run waits in a pool that has no workers."""
+        flows = self._places.get(RUNS)
+        return isinstance(flows, Flows) and run in flows.line and not flows.has_workers(flows.pool_of(run))
 
     @command
     def join_run(

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import astuple, replace
 
 from rayraft.machine.coordination.places import process_of
-from rayraft.machine.coordination.retries import Retrying
+from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL, Pool, Pooling
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, WAITING, WORKING, Run
 from rayraft.machine.moment import new_token, now
 
@@ -21,13 +22,14 @@ FAR: Final = 9e8  # seconds: for ever
 DRIFT: Final = 1.0  # seconds by which the end of a rest may be off before it is set right
 
 
-class Flows(Retrying):
+class Flows(Pooling):
     """The runs of a coordinator, by name.
 
     1. A run is worked on under one ticket, waits for a worker that Ray keeps, is left to who asks for it, rests, or is
        over. Only what Ray keeps no workers for is left.
     2. Nobody waits to work on a run that waits or is left.
     3. Nobody waits for a message that is there.
+    4. A worker gets only runs of its own pool, and only while that pool is open.
     """
 
     ahead: float = 0.0  # of the log's time is the time of day, as a caller has last said
@@ -36,7 +38,7 @@ class Flows(Retrying):
     listeners: dict[str, tuple[str, str, str, bytes]] = {}  # for whose step they wait for a message
     runs: dict[str, Run] = {}
     taken: dict[str, str] = {}  # by ticket
-    workers: dict[str, None] = {}  # tickets of workers that take any run that waits
+    workers: dict[str, str | None] = {}  # tickets of idle workers, with their pools; None is the shared pool
 
     def state(self, name: str) -> str:
         run = self.runs[name]
@@ -48,20 +50,26 @@ class Flows(Retrying):
 
     # --- to ask for one -----------------------------------------------------------------------------------------------
 
-    def plan(self, name: str, code: bytes, keep: bool, delay: float, coord: Coordinator) -> bool:
+    def plan(
+        self, name: str, code: bytes, keep: bool, delay: float, coord: Coordinator, pool: str = SHARED_POOL
+    ) -> bool:
         """Make a run known, or let one that nobody works on go on with other code. Return whether it is known.
 
-        Without ``code``, one that was stopped by an edit goes on with what it had before.
+        Without ``code``, one that was stopped by an edit goes on with what it had before. The ``pool`` changes
+        together with the code.
         """
         run = self.runs.get(name)
         if run is None:
             if code:
                 self.runs[name] = Run(code=code, kept=keep, since=now())
+                self._assign(name, pool)
                 if delay:
                     self._suspend(name, self.ahead + now() + delay, False)
                 else:
                     self._offer(name, coord)
             return bool(code)
+        if keep and self.state(name) != DONE and (not run.kept or (code and not run.ticket)):
+            self._move(name, pool, coord)
         if code and self.state(name) not in (WORKING, DONE) and code != run.code:
             run.code, run.former = code, (run.former or run.code) if run.steps else b""
         elif not code and self.state(name) == FAILED and run.former and not run.again[1]:
@@ -81,10 +89,7 @@ class Flows(Retrying):
         tried again.
         """
         if not name:
-            if self.line:
-                return self._give(ticket, next(iter(self.line)), coord)
-            self.workers[ticket] = None
-            return None
+            return self.serve(ticket, SHARED_POOL, 0, coord)
         if again and name in self.runs and self._has_failed(name):
             self._try_again(name, coord, told=False)
         if name not in self.runs or self.runs[name].outcome is not None:
@@ -92,6 +97,16 @@ class Flows(Retrying):
         if works and self.state(name) == LEFT:
             return self._give(ticket, name, coord)
         self.asking[ticket] = name, works
+        return None
+
+    def serve(self, ticket: str, key: str, generation: int, coord: Coordinator) -> list[Any] | bool | None:
+        """Return the `answer` with a pool's next run, None if the ticket waits, or False if the pool was closed."""
+        if key != SHARED_POOL and not self.is_current(key, generation):
+            return False
+        line = self.pools[key].line if key in self.pools else (name for name in self.line if name not in self.assigned)
+        if (name := next(iter(line), None)) is not None:
+            return self._give(ticket, name, coord)
+        self.workers[ticket] = key or None
         return None
 
     def adopt(self, ticket: str, former: str, coord: Coordinator) -> list[Any] | bool:
@@ -107,7 +122,7 @@ class Flows(Retrying):
         run = self.runs[name]
         run.since = now()
         if run.kept:
-            ticket = next(iter(self.workers), None)
+            ticket = next(self._idle_workers(self.pool_of(name)), None)
         else:
             ticket = next((each for each, asked in self.asking.items() if asked == (name, True)), None)
         if ticket is not None:
@@ -116,15 +131,104 @@ class Flows(Retrying):
             coord.tell(ticket, self._give(ticket, name, coord))
         elif run.kept:
             self.line[name] = None
+            if name in self.assigned:
+                self.pools[self.assigned[name]].line[name] = None
+
+    def _leave_line(self, name: str) -> None:
+        self.line.pop(name, None)
+        if name in self.assigned:
+            self.pools[self.assigned[name]].line.pop(name, None)
 
     def _give(self, ticket: str, name: str, coord: Coordinator) -> list[Any]:
-        self.line.pop(name, None)
+        self._leave_line(name)
         run = self.runs[name]
         run.ticket, run.token, run.since, run.begun = ticket, new_token(), now(), run.begun + 1
         self.taken[ticket] = name
         self.limits[ticket] = DEATHS
         coord.begin(ticket, None)
         return self.answer(ticket) or []
+
+    # --- worker pools -------------------------------------------------------------------------------------------------
+
+    def open_pool(self, key: str, replaces: Sequence[str], coord: Coordinator) -> int:
+        """Open a pool and return its generation. It takes over the runs of ``replaces``, and gets its own back."""
+        generation = self._open(key)
+        for name in [name for name, origin in self.displaced.items() if origin == key]:
+            self._move(name, key, coord)
+        if lost := {*replaces} - {key}:
+            for name in [name for name in self._unfinished() if self.pool_of(name) in lost]:
+                origin = self.displaced.get(name, self.pool_of(name))
+                self._move(name, key, coord)
+                self.displaced[name] = origin
+        return generation
+
+    def close_pool(self, key: str, generation: int, idle_s: float, if_empty: bool, coord: Coordinator) -> bool:
+        """Close a pool that has no work within ``idle_s`` of now. Return whether this generation is over.
+
+        With ``if_empty`` it stays open while it has any run; the dispatcher's, while there is any other pool.
+        """
+        if not self.is_current(key, generation):
+            return True
+        pool = self.pools[key]
+        in_use = len(self.pools) > 1 if key == DISPATCHER else pool.size > 0
+        if pool.line or (if_empty and in_use) or now() - pool.last_active < idle_s or key in self._working_pools():
+            return False
+        horizon = now() + idle_s
+        if pool.size and any(due < horizon and self.pool_of(name) == key for name, due in self.resting.items()):
+            return False
+        for ticket in [*self._idle_workers(key)]:
+            del self.workers[ticket]
+            coord.tell(ticket, False)
+            coord.end(ticket)
+        pool.generation = 0
+        self._discard_if_unused(key)
+        return True
+
+    def fail_pool(self, key: str, data: bytes, error: str, coord: Coordinator) -> int:
+        """Fail the runs that wait in a pool whose workers cannot start. Return how many there were."""
+        names = [*self.pools[key].line] if key in self.pools and not self.has_workers(key) else []
+        for name in names:
+            self._leave_line(name)
+            self.failures[name], self.aside[name] = (1, error, "", now()), None
+            self.runs[name].since, self.runs[name].again = now(), ((), True)
+            self._conclude(name, FAILED, data, coord)
+        return len(names)
+
+    def _move(self, name: str, key: str, coord: Coordinator) -> None:
+        """Assign a run to another pool. A worker that has it keeps it until it suspends or fails."""
+        is_queued = name in self.line and key != self.pool_of(name)
+        if is_queued:
+            self._leave_line(name)
+        self._assign(name, key)
+        if is_queued:
+            self._offer(name, coord)
+
+    def _unfinished(self) -> list[str]:
+        """Return the runs that may need a worker again: failed and cancelled ones can be retried."""
+        return [name for name, run in self.runs.items() if run.kept and self.state(name) != DONE]
+
+    def _idle_workers(self, key: str) -> Iterator[str]:
+        return (ticket for ticket, pool in self.workers.items() if (pool or SHARED_POOL) == key)
+
+    def _working_pools(self) -> Iterator[str]:
+        return (self.pool_of(name) for name in self.taken.values() if self.runs[name].kept)
+
+    def has_workers(self, key: str) -> bool:
+        return any(self._idle_workers(key)) or key in self._working_pools()
+
+    def pool_summaries(self) -> dict[str, dict[str, int]]:
+        """Return each pool's generation, and how many runs, queued runs, running runs and idle workers it has."""
+        working, idle = Counter(self._working_pools()), Counter(self.workers.values())
+        return {
+            key: {
+                "generation": pool.generation,
+                "runs": pool.size,
+                "waiting": len(pool.line),
+                "working": working[key],
+                "idle": idle[key],
+            }
+            for key, pool in self.pools.items()
+        }
 
     # --- to work on one -----------------------------------------------------------------------------------------------
 
@@ -174,6 +278,8 @@ class Flows(Retrying):
         self.limits.pop(ticket, None)
         run = self.runs[name]
         run.ticket, run.doing, run.since = "", [], now()
+        if name in self.assigned:
+            self.pools[self.assigned[name]].last_active = now()
         for listener in [each for each, (own, *_) in self.listeners.items() if own == ticket]:
             del self.listeners[listener]
             coord.tell(listener, False)
@@ -196,6 +302,7 @@ class Flows(Retrying):
         if well:
             self.failures.pop(name, None)
             run.steps, run.mail, run.code, run.former = {}, [], b"", b""
+            self._assign(name, SHARED_POOL)
         self._conclude(name, DONE if well else FAILED, data, coord)
         return True
 
@@ -284,7 +391,7 @@ class Flows(Retrying):
         if run.ticket:
             coord.tell(run.ticket, None)
             self._take_back(run.ticket, coord)
-        self.line.pop(name, None)
+        self._leave_line(name)
         self._clear(name)
         self._conclude(name, CANCELLED, b"", coord)
         return True
@@ -298,6 +405,7 @@ class Flows(Retrying):
             run.steps, run.again = dict(islice(run.steps.items(), steps)), ((), True)
             return True
         self.drop(name, coord)
+        self._assign(name, SHARED_POOL)
         del self.runs[name]
         return True
 
@@ -318,11 +426,13 @@ class Flows(Retrying):
             "error": error,
             "until": run.until if name in self.resting else None,
             "kept": run.kept,
+            "environment": self.pool_of(name),
+            "environment_replaced": name in self.displaced,
         }
 
     @property
     def is_idle(self) -> bool:
-        return not (self.runs or self.workers)
+        return not (self.runs or self.workers or self.pools)
 
     def waits(self, ticket: str) -> bool:
         return ticket in self.workers or ticket in self.asking or ticket in self.listeners
@@ -334,17 +444,19 @@ class Flows(Retrying):
 
     def summary(self) -> dict[str, Any]:
         states = [self.state(name) for name in self.runs]
-        kept = sum(run.kept and self.state(name) != DONE for name, run in self.runs.items())  # others can be retried
+        kept = len(self._unfinished())
         workers = [process_of(ticket) for ticket in self.taken]
         return {**{state: states.count(state) for state in dict.fromkeys(states)}, "kept": kept, "workers": workers}
 
     def dump(self) -> tuple[Any, ...]:
-        return astuple(replace(self, runs={name: astuple(run) for name, run in self.runs.items()}))
+        runs = {name: astuple(run) for name, run in self.runs.items()}
+        return astuple(replace(self, runs=runs, pools={key: astuple(pool) for key, pool in self.pools.items()}))
 
     @classmethod
     def load(cls, values: tuple[Any, ...]) -> Flows:
         made: Flows = super().load(values)
         made.runs = {name: Run(*run) for name, run in made.runs.items()}  # type: ignore[misc]
+        made.pools = {key: Pool(*pool) for key, pool in made.pools.items()}  # type: ignore[misc]
         return made
 
     def check(self) -> None:
@@ -356,7 +468,13 @@ class Flows(Retrying):
             assert (name in self.aside) == (self.state(name) == FAILED), "1: what has failed can be tried again"
             assert not (run.kept and self.state(name) == LEFT), "1: what Ray keeps workers for waits for them"
             assert not (run.listens and run.mail and name in self.resting), "3: nor rests until it comes"
-        assert not (self.line and self.workers), "2: a worker takes what waits"
+        assert not any(any(self._idle_workers(self.pool_of(name))) for name in self.line), (
+            "2: a worker takes what waits"
+        )
+        assert self.assigned.keys() <= {*self._unfinished()}, "4: only unfinished runs are in a pool"
+        assert all(self.generation_of(key) for key in self.workers.values() if key), "4: a closed pool has no workers"
+        for key, pool in self.pools.items():
+            assert [*pool.line] == [name for name in self.line if self.pool_of(name) == key], "4: it has its own line"
         for own, *_ in self.listeners.values():
             assert not self.runs[self.taken[own]].mail, "3: nobody waits for a message that is there"
         for name, works in self.asking.values():

@@ -23,7 +23,8 @@ from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Row
 from rayraft.lab.bench.session import reports_of
 from rayraft.lab.bench.stats import clock
-from rayraft.ray.names import NAMESPACE, worker_names
+from rayraft.ray.names import NAMESPACE
+from rayraft.ray.workflows.actors import live_workers
 
 TURNS: Final = 10  # of steps and of puts
 STEPS: Final = 10_000  # of the run that is started again
@@ -135,7 +136,7 @@ def _wait_for_steps(run: Flow) -> None:
 
 
 def _in_workers(coord: Handle, function: Any) -> list[Any]:
-    return [ray.get_actor(name, NAMESPACE).__ray_call__.remote(function) for name in worker_names(coord.name)]
+    return [ray.get_actor(name, NAMESPACE).__ray_call__.remote(function) for name in live_workers(coord.name)]
 
 
 def _restart(coord: Handle, number: int) -> float:

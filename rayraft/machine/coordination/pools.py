@@ -1,0 +1,76 @@
+"""Worker pools: the workflow workers of one runtime environment, and the runs that are assigned to them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from rayraft.machine.coordination.retries import Retrying
+from rayraft.machine.moment import new_token, now
+
+SHARED_POOL: Final = ""  # serves programs that name no pool; it is always open and has no `Pool`
+DISPATCHER: Final = "dispatcher"  # a pool without runs, for the actor that reopens the others
+CLOSED: Final = "closed"  # the answer to a run that is submitted to a closed pool
+
+
+class Pool(Struct):
+    """One worker pool. It is stored as a `NamedPlace` is.
+
+    Its actors have the generation in their names, so a new one is never confused with one that is exiting.
+    """
+
+    generation: int = 0  # 0 while it is closed
+    last_active: float = 0.0
+    line: dict[str, None] = {}  # its runs that wait for a worker
+    size: int = 0  # how many runs are assigned to it
+
+
+class Pooling(Retrying, kw_only=True):
+    """Assigns runs to pools. A pool's key is a hash of its runtime environment, which is never stored here.
+
+    1. A pool is kept while it is open or has runs.
+    2. A run is displaced while it is assigned to another pool than the one it was started in.
+    """
+
+    assigned: dict[str, str] = {}  # the pool of each unfinished run outside the shared pool
+    displaced: dict[str, str] = {}  # the pool that a run was started in
+    pools: dict[str, Pool] = {}
+
+    def pool_of(self, name: str) -> str:
+        return self.assigned.get(name, SHARED_POOL)
+
+    def generation_of(self, key: str) -> int:
+        return self.pools[key].generation if key in self.pools else 0
+
+    def is_current(self, key: str, generation: int) -> bool:
+        return 0 < generation == self.generation_of(key)
+
+    def _open(self, key: str) -> int:
+        pool = self.pools.setdefault(key, Pool())
+        pool.generation, pool.last_active = pool.generation or new_token(), now()
+        return pool.generation
+
+    def _assign(self, name: str, key: str) -> None:
+        """Assign a run that is in no line."""
+        former = self.assigned.pop(name, SHARED_POOL)
+        self.displaced.pop(name, None)
+        if key != SHARED_POOL:
+            self.assigned[name] = key
+            self.pools[key].size += 1
+        if former != SHARED_POOL:
+            self.pools[former].size -= 1
+            self._discard_if_unused(former)
+
+    def _discard_if_unused(self, key: str) -> None:
+        if not (self.pools[key].generation or self.pools[key].size):
+            del self.pools[key]
+
+    def check(self) -> None:
+        super().check()
+        keys = [*self.assigned.values()]
+        assert {*keys} <= self.pools.keys(), "1: a pool with runs is kept"
+        for key, pool in self.pools.items():
+            assert pool.size == keys.count(key), "1: a pool counts its runs"
+            assert pool.generation or pool.size, "1: a closed pool without runs is discarded"
+        assert all(self.assigned[name] != key for name, key in self.displaced.items()), "2: it is in another pool"

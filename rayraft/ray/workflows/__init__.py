@@ -1,0 +1,1 @@
+"""What the actors in `rayraft.ray.flows` are built from: runtime environments, actor lifecycle, dispatching, steps."""

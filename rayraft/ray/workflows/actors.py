@@ -1,0 +1,81 @@
+"""The names, placement and lifetime of the actors that serve a coordinator's workflows."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Callable, Collection
+from functools import cache
+from typing import Any
+
+import ray
+
+from rayraft.client.handle import Handle
+from rayraft.errors import NoSuchGroup
+from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
+from rayraft.ray.cluster import connect
+from rayraft.ray.names import actor_names, is_worker_of, worker_names
+from rayraft.ray.operate.actors import DETACHED, creating
+from rayraft.ray.scheduling import beside_nodes
+
+WORKERS = 2  # of a pool: if one dies, the other takes over at once
+AGAIN_SECONDS, GONE_SECONDS = 1.0, 180.0  # between two attempts to find the group, and in all
+
+
+def pool_actors(group: str, pool: str, generation: int) -> list[str]:
+    """Return the names of a pool's actors."""
+    if pool == SHARED_POOL:
+        return worker_names(group)
+    count = 1 if pool == DISPATCHER else WORKERS
+    return [f"{group}:worker-{pool}-{generation}-{number}" for number in range(1, count + 1)]
+
+
+def live_workers(group: str) -> list[str]:
+    """Return the names of the group's workers in all pools, without the dispatcher."""
+    names = [name for name in actor_names() if is_worker_of(group, name)]
+    return [name for name in names if not name.startswith(f"{group}:worker-{DISPATCHER}-")]
+
+
+def has_pools(coordinator: Handle) -> bool:
+    """Return whether the group's version of the coordinator has a worker pool per runtime environment."""
+    return "open_pool" in coordinator._group.commands
+
+
+@cache
+def _actor_class(cls: type) -> Any:
+    return ray.remote(num_cpus=0)(cls)
+
+
+def create_actors(
+    cls: type, group: str, names: Collection[str], args: tuple[Any, ...], runtime_env: dict[str, Any] | None = None
+) -> None:
+    """Create those of these detached actors that do not exist, on the machines of the group's nodes."""
+    for index, name in enumerate(names):
+        options = DETACHED | beside_nodes(group, index) | ({"runtime_env": runtime_env} if runtime_env else {})
+        with creating:
+            _actor_class(cls).options(name=name, get_if_exists=True, **options).remote(group, *args)
+
+
+def is_misplaced(group: str) -> bool:
+    """Return whether this actor runs on no machine of a node: Ray restarts it elsewhere if its machine dies."""
+    hosts: set[str | None] = set()
+    for index in itertools.count():
+        host = getattr(beside_nodes(group, index)["scheduling_strategy"], "node_id", None)
+        if host in hosts:
+            break
+        hosts.add(host)
+    return hosts.isdisjoint((None, ray.get_runtime_context().get_node_id()))
+
+
+def serve_group(group: str, serve: Callable[[Handle], None]) -> None:
+    """Call ``serve`` until it returns or the group has been gone for long, then end this actor for good."""
+    misses = 0
+    while misses * AGAIN_SECONDS < GONE_SECONDS:
+        try:
+            coordinator, misses = connect(group), 0
+            serve(coordinator)
+            break
+        except Exception as error:
+            misses = misses + 1 if isinstance(error, NoSuchGroup) else 0
+        time.sleep(AGAIN_SECONDS)
+    ray.kill(ray.get_runtime_context().current_actor, no_restart=True)

@@ -1,0 +1,113 @@
+"""Gives workers to the pools that need them, and preserves the environments of the pools that have none."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from rayraft.client.handle import Handle
+from rayraft.coordination.outcomes import pack_error
+from rayraft.errors import FlowStopped
+from rayraft.machine.coordination.pools import DISPATCHER
+from rayraft.ray.names import actor_names
+from rayraft.ray.workflows.actors import pool_actors
+from rayraft.ray.workflows.environment import (
+    create_in,
+    discard_environment,
+    find_environment,
+    preserve,
+    preserved_pools,
+)
+
+log = logging.getLogger("rayraft")
+CreateWorkers = Callable[[str, str, int, dict[str, Any]], None]  # takes group, pool, generation and runtime_env
+
+LAUNCHERS = 4  # pools whose workers are created at the same time
+ATTEMPTS, BACKOFF_SECONDS = 3, 2.0  # launches without a worker before the runs fail; the delay doubles after each
+MAX_BACKOFF_SECONDS = 60.0
+ABANDONED_SECONDS = 10.0  # for the program that opens a pool to create its workers
+NO_WORKERS = (
+    "no worker can be started in the runtime environment of this run: {}. Call start() on rayraft.Flow(coordinator, "
+    "name, function, ...) to resume it in that program's environment, or remove the cause and call retry()"
+)
+LOST = "this Ray cluster does not have the environment or one of its packages"
+BROKEN = "Ray cannot set it up, or rayraft is not installed in it (see runtime_env_setup-*.log in Ray's logs)"
+
+
+@dataclass(slots=True)
+class Launches:
+    """The attempts to create a pool's workers since all of them were last seen to serve."""
+
+    last: Future[None] | None = None
+    count: int = 0
+    not_before: float = 0.0
+
+
+class Dispatching:
+    """Reconciles the actors of a coordinator's worker pools with their runs.
+
+    1. At most one launch per pool is under way.
+    2. After `ATTEMPTS` launches whose actors all die before they serve, the waiting runs fail with the reason.
+    """
+
+    def __init__(self, coordinator: Handle, create_workers: CreateWorkers) -> None:
+        self._coordinator, self._group, self._create_workers = coordinator, coordinator.name, create_workers
+        self._launchers = ThreadPoolExecutor(LAUNCHERS, "rayraft-launcher")
+        self._launches: dict[str, Launches] = {}
+
+    def reconcile(self, pools: Mapping[str, Mapping[str, int]]) -> None:
+        """Act on what the query ``worker_pools`` has returned."""
+        self._launches = {
+            key: launches
+            for key, launches in self._launches.items()
+            if key in pools and (pools[key]["generation"] or (launches.last and not launches.last.done()))
+        }
+        active = {
+            key: pool for key, pool in pools.items() if key != DISPATCHER and (pool["generation"] or pool["waiting"])
+        }
+        actors = set(actor_names()) if active else set()
+        for key, pool in active.items():
+            alive = [name in actors for name in pool_actors(self._group, key, pool["generation"])]
+            if all(alive):
+                if pool["idle"] or pool["working"]:
+                    self._launches.pop(key, None)
+            elif pool["waiting"] or pool["working"]:
+                self._launch(key, has_actors=any(alive))
+            elif not any(alive):
+                self._coordinator.close_pool(key, pool["generation"], ABANDONED_SECONDS)
+
+    def _launch(self, key: str, *, has_actors: bool) -> None:
+        launches = self._launches.setdefault(key, Launches())
+        if time.monotonic() < launches.not_before or (launches.last and not launches.last.done()):
+            return
+        if launches.last and (error := launches.last.exception()):
+            log.warning("cannot create workflow workers for %r: %s", self._group, type(error).__name__)
+        environment = find_environment(self._group, key)
+        if launches.count >= ATTEMPTS and not has_actors:
+            reason = NO_WORKERS.format(LOST if environment is None else BROKEN)
+            if self._coordinator.fail_pool(key, pack_error(FlowStopped(reason)), reason):
+                del self._launches[key]
+                return
+        generation = self._coordinator.open_pool(key, time.time())
+        launches.not_before = time.monotonic() + min(
+            MAX_BACKOFF_SECONDS, BACKOFF_SECONDS * 2 ** min(launches.count, 10)
+        )
+        launches.count += 1
+        if environment is not None:
+            create = partial(self._create_workers, self._group, key, generation)
+            launches.last = self._launchers.submit(create_in, environment, create)
+
+    def maintain_environments(self) -> None:
+        """Renew the pins of the environments that runs still need, and discard the others."""
+        preserved = preserved_pools(self._group)  # first: a pool is opened before its environment is saved
+        needed = self._coordinator.worker_pools()
+        for key in preserved:
+            if key not in needed:
+                discard_environment(self._group, key)
+            elif (environment := find_environment(self._group, key)) is not None:
+                preserve(self._group, key, environment)

@@ -1,0 +1,171 @@
+"""The runtime environment of a workflow: how it is identified, preserved after its job has ended, and recreated.
+
+Environments may hold secrets. They are saved only in the key-value store of Ray's head, which has them anyway, and
+never appear in a message. That store and the pinning of packages are private Ray APIs: without them `preserve` returns
+False, and the workers stay alive to hold the environment.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import os
+import pickle
+import re
+import subprocess
+import sys
+import uuid
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from functools import lru_cache
+from typing import Any, Final
+
+import ray
+from ray.job_config import JobConfig
+
+log = logging.getLogger("rayraft")
+
+STORE: Final = "rayraft-environments"  # a namespace of Ray's key-value store
+PIN_SECONDS: Final = 900  # for which Ray keeps a package that no job or actor refers to
+HASH_ROUNDS: Final = 20_000  # the key is stored on disk, and must not make a secret easy to guess
+LAUNCH_SECONDS: Final = 120.0
+ROOT: Final = os.sep  # the launcher's directory, which Ray adds to its job's import path
+SETUP_FUNCTION: Final = "ray_runtime_env_func::"  # marks a setup hook that Ray deletes together with its job
+SESSION_DIRECTORY: Final = re.compile(rb'(?<=")[^"]*/runtime_resources/')  # differs between Ray clusters
+# These make `ray.init` add to the runtime environment.
+INHERITED: Final = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK", "RAY_NAMESPACE")
+
+
+@dataclass(frozen=True, repr=False)
+class Environment:
+    """What a Ray task inherits from the process that submits it."""
+
+    runtime_env: dict[str, Any]
+    import_path: list[str]  # the directories of the job's driver
+    namespace: str | None  # None if it is anonymous
+
+    @classmethod
+    def current(cls) -> Environment:
+        context = ray.get_runtime_context()
+        return cls(dict(context.runtime_env), _driver_import_path(), _named(context.namespace))
+
+    def serialize(self) -> bytes:
+        return json.dumps(asdict(self), sort_keys=True).encode()
+
+    def key(self, group: str) -> str:
+        """Return the key of its worker pool, which is the same in every job and Ray cluster."""
+        return _hash(SESSION_DIRECTORY.sub(b"", self.serialize()), group)
+
+    @property
+    def packages(self) -> list[str]:
+        """The URIs of the uploads that Ray's head keeps for it."""
+        uris = [self.runtime_env.get("working_dir"), *(self.runtime_env.get("py_modules") or ())]
+        return [uri for uri in uris if isinstance(uri, str) and uri.startswith("gcs://")]
+
+    @property
+    def outlives_job(self) -> bool:
+        return not any(value.startswith(SETUP_FUNCTION) for value in self.runtime_env.get("env_vars", {}).values())
+
+
+@lru_cache(maxsize=16)
+def _hash(serialized: bytes, group: str) -> str:
+    return hashlib.pbkdf2_hmac("sha256", serialized, f"rayraft/{group}".encode(), HASH_ROUNDS, 8).hex()
+
+
+def _named(namespace: str) -> str | None:
+    try:
+        uuid.UUID(namespace)
+    except ValueError:
+        return namespace
+    return None
+
+
+def _driver_import_path() -> list[str]:
+    try:
+        paths = ray._private.worker.global_worker.core_worker.get_job_config().py_driver_sys_path
+    except Exception:  # Ray Client has none, and the API is private
+        return []
+    return [path for path in dict.fromkeys(paths) if path != ROOT]
+
+
+# --- preserving -------------------------------------------------------------------------------------------------------
+
+
+def _store() -> Any:
+    from ray.experimental import internal_kv
+
+    return internal_kv
+
+
+def preserve(group: str, pool: str, environment: Environment) -> bool:
+    """Save an environment and pin its packages for `PIN_SECONDS`. Return whether it can be recreated from that."""
+    if not environment.outlives_job:
+        return False
+    try:
+        for uri in environment.packages:
+            _store()._pin_runtime_env_uri(uri, expiration_s=PIN_SECONDS)
+        _store()._internal_kv_put(f"{group}:{pool}".encode(), environment.serialize(), namespace=STORE)
+    except Exception as error:
+        log.debug("cannot preserve a runtime environment: %s", type(error).__name__)
+        return False
+    return True
+
+
+def find_environment(group: str, pool: str) -> Environment | None:
+    """Return a pool's environment, or None if this Ray cluster lacks it or one of its packages.
+
+    A failure to reach Ray's head is raised: it does not mean that the environment is lost.
+    """
+    try:
+        data = _store()._internal_kv_get(f"{group}:{pool}".encode(), namespace=STORE)
+        found = Environment(**json.loads(data)) if data else None
+        return found if found and all(map(_store()._internal_kv_exists, found.packages)) else None
+    except (ImportError, AttributeError, TypeError):
+        return None
+
+
+def preserved_pools(group: str) -> set[str]:
+    try:
+        keys = _store()._internal_kv_list(f"{group}:".encode(), namespace=STORE)
+    except (ImportError, AttributeError, TypeError):
+        return set()
+    return {key.decode().rpartition(":")[2] for key in keys}
+
+
+def discard_environment(group: str, pool: str) -> None:
+    _store()._internal_kv_del(f"{group}:{pool}".encode(), namespace=STORE)
+
+
+# --- recreating -------------------------------------------------------------------------------------------------------
+
+
+def create_in(environment: Environment, create: Callable[[dict[str, Any]], None]) -> None:
+    """Call ``create(runtime_env)`` where the detached actors that it creates get exactly this environment.
+
+    Ray merges an actor's environment into its creator's and cannot remove anything from that. So unless this process
+    has the environment, a new Ray job without any makes the call. Raises ChildProcessError if that job fails.
+    """
+    if environment == Environment.current():
+        create({})
+        return
+    variables = {name: value for name, value in os.environ.items() if name not in INHERITED}
+    variables |= {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
+    order = pickle.dumps((ray.get_runtime_context().gcs_address, environment, create))
+    command = [sys.executable, "-c", f"import {__name__} as module; module.launcher_main()"]
+    try:  # its output is dropped: Ray's errors quote the environment
+        subprocess.run(
+            command, input=order, env=variables, cwd=ROOT, capture_output=True, timeout=LAUNCH_SECONDS, check=True
+        )
+    except subprocess.SubprocessError as error:
+        raise ChildProcessError(f"the Ray job that creates workflow workers has failed: {error}") from None
+
+
+def launcher_main() -> None:
+    """Run the Ray job of `create_in`."""
+    address, environment, create = pickle.load(sys.stdin.buffer)
+    config = JobConfig()
+    config._py_driver_sys_path = environment.import_path
+    ray.init(address, namespace=environment.namespace, job_config=config, log_to_driver=False)
+    create(environment.runtime_env)
+    ray.shutdown()
