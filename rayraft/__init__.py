@@ -58,7 +58,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command, query
 from rayraft.machine.moment import after, after_end, cancel, emit, new_token, now
 from rayraft.machine.parting import by_key
-from rayraft.ray.cluster import Cluster
+from rayraft.ray.cluster import Cluster, forget
 from rayraft.ray.connecting import connect
 from rayraft.ray.placement import Placement
 from rayraft.ray.restore import restore
@@ -136,6 +136,7 @@ __all__ = [
     "command",
     "connect",
     "emit",
+    "forget",
     "formerly",
     "new_token",
     "now",

@@ -112,6 +112,7 @@ def test_bad_options_exit_with_2(no_ray: None, arguments: list[str], problem: st
 @pytest.fixture
 def no_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make commands believe that they are connected."""
+    monkeypatch.setattr("ray.nodes", list)
 
     @contextlib.contextmanager
     def session(address: str | None = None, *, local: bool = True) -> Iterator[None]:

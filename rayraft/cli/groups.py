@@ -14,7 +14,9 @@ from rayraft.console import format_size
 from rayraft.errors import StateDiverged
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import Configuration
-from rayraft.ray.operate.members import places_of
+from rayraft.ray.operate.group import newest_log
+from rayraft.ray.operate.places import places_of
+from rayraft.ray.placement import NOWHERE, Place
 from rayraft.ray.spec import NodeReport, NodeState, why_silent
 from rayraft.replica.durations import quantile
 from rayraft.replica.status import ReplicaStatus
@@ -53,6 +55,12 @@ class GroupStatus:
     def steps(self) -> LeaderSteps | None:
         """Where the leader's time for recent requests went."""
         return None if self.leader is None else self._replicas[self.leader].steps
+
+    @property
+    def voters(self) -> dict[int, Place]:
+        """The machine of each voter, as far as it is known."""
+        newest, places = newest_log(self._answers), places_of(self._answers.values())
+        return {node: places.get(node, NOWHERE) for node in newest.configuration.voters} if newest else {}
 
     def total_size(self, field: str) -> str:
         """Return the ``memory`` or the ``disk`` of all nodes together."""

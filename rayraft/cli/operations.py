@@ -1,19 +1,24 @@
-"""Orders to a group that serves: `scale`, `reshard`, `restart`, `upgrade`, `snapshot` and `shutdown`."""
+"""Orders to a group that serves: `scale`, `reshard`, `restart`, `upgrade`, `snapshot`, `shutdown` and `forget`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated
+from pathlib import Path
+from typing import Annotated, Any
 
 import typer
+import yaml
 from rich.markup import escape
 
 from rayraft.cli.common import OPERATE, Address, Group, Timeout, command, err, find_class, flag, odd, out, plural
+from rayraft.errors import BadConfiguration
 from rayraft.machine.routes import SLOTS
 from rayraft.machine.table import Table
 from rayraft.ray.cluster import find_cluster, shut_down
+from rayraft.ray.cluster import forget as forget_object
 from rayraft.ray.names import list_groups
+from rayraft.ray.operate.environments import checked_runtime_env
 from rayraft.ray.operate.rolling import Progress
 from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import ShardedCluster, groups_of
@@ -94,18 +99,39 @@ def restart(
     ] = False,
     timeout: Timeout = 600.0,
     address: Address = None,
+    runtime_env: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Move the group to this runtime environment: a YAML or JSON file as for `ray job submit`.",
+            exists=True,
+            dir_okay=False,
+        ),
+    ] = None,
 ) -> None:
     """Restart every node, one at a time, while the group serves.
 
     Use it after installing another version of rayraft or of a library. The next node is restarted only when the last
     one is back and has caught up; the leader comes last.
     """
-    with ray_session(address, local=False), _progress_line() as progress:
-        for group in groups_of(name):
-            find_cluster(group).restart_nodes(
-                allow_downtime=allow_downtime, timeout_s=timeout, on_progress=_of_group(progress, group)
-            )
+    environment = None if runtime_env is None else _read_runtime_env(runtime_env)
+    # As the job's environment, because Ray uploads local directories only for a job.
+    with ray_session(address, local=False, runtime_env=environment), _progress_line() as progress:
+        cluster = find_cluster(name) if groups_of(name) == [name] else ShardedCluster(name)
+        cluster.restart_nodes(
+            allow_downtime=allow_downtime,
+            timeout_s=timeout,
+            on_progress=progress,
+            runtime_env=None if environment is None else {},
+        )
     typer.echo(f"every node of {name} runs in a new process")
+
+
+def _read_runtime_env(path: Path) -> dict[str, Any]:
+    try:
+        return checked_runtime_env(yaml.safe_load(path.read_bytes()) or {})
+    except (yaml.YAMLError, BadConfiguration) as error:
+        raise typer.BadParameter(f"{path} is not a runtime environment: {error}") from None
 
 
 @command(OPERATE)
@@ -169,3 +195,15 @@ def shutdown(name: Group, address: Address = None) -> None:
         else:
             ShardedCluster(name).shutdown()
     typer.echo(f"{name} is shut down; its data directories are kept")
+
+
+@command(OPERATE)
+def forget(name: Group, address: Address = None) -> None:
+    """Forget where a stopped group had its data, so that it can start empty.
+
+    rayraft.start refuses to bootstrap a group whose data was on machines that are gone. Use this if that data is lost
+    or no longer needed. It deletes no files.
+    """
+    with ray_session(address, local=False):
+        was_known = forget_object(name)
+    typer.echo(f"{name} is forgotten" if was_known else f"this Ray cluster has no record of {name}")

@@ -10,6 +10,7 @@ from rich.markup import escape
 
 from rayraft.cli.common import REPAIR, Address, Group, Yes, command, flag, out
 from rayraft.errors import BadConfiguration
+from rayraft.ray.leases import refuse_if_leased
 from rayraft.ray.operate.repairing import retry_command, skip_command, stuck_command
 from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import find_one
@@ -88,6 +89,8 @@ def recover(
     carry the copies back afterwards. Called once for each machine, it makes separate groups that can never be joined.
     """
     nodes = [node for directory in directories for node in _node_directories(directory)]
+    for node in nodes:
+        refuse_if_leased(node)
     plan = plan_recovery(nodes)
     for directory, reason in plan.unreadable.items():
         out.print(f"[yellow]not usable:[/] {escape(str(directory))}: {escape(reason)}")

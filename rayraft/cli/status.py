@@ -11,11 +11,14 @@ from rich.markup import escape
 from rayraft.cli.common import OPERATE, Address, AsJson, Group, command, out, print_json, print_table
 from rayraft.cli.groups import IN_GROUP, OF_LOG, OF_PROCESS, GroupStatus, add_node
 from rayraft.console import make_console, table
+from rayraft.errors import BadConfiguration
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.names import list_groups, number_of
+from rayraft.ray.placement import MACHINE_LABEL, majority_zone, zones_of
 from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import ShardedCluster, groups_of
 from rayraft.ray.supervision import Supervision
+from rayraft.ray.survey import alive_machines
 
 
 @command(OPERATE, "list")
@@ -50,16 +53,45 @@ def status(name: Group, address: Address = None, as_json: AsJson = False) -> Non
         groups = groups_of(name)
         if len(groups) > 1:
             wanted = ShardedCluster(name).table().groups
-            _show_spread(name, {group: GroupStatus(find_cluster(group).status()) for group in groups}, wanted, as_json)
+            statuses = {group: GroupStatus(find_cluster(group).status()) for group in groups}
+            _show_spread(name, statuses, wanted, _zone_warnings(statuses), as_json)
         else:
             cluster = find_cluster(groups[0])
-            _show_group(name, GroupStatus(cluster.status()), cluster.supervision(), as_json)
+            found = GroupStatus(cluster.status())
+            _show_group(name, found, cluster.supervision(), _zone_warnings({name: found}), as_json)
 
 
-def _show_group(name: str, group: GroupStatus, supervision: Supervision | Exception | None, as_json: bool) -> None:
+def _zone_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:
+    """Return a line for each group that would lose its majority with one zone."""
+    try:
+        machines = alive_machines(MACHINE_LABEL)
+    except BadConfiguration as error:  # two machines have one name
+        return [str(error)]
+    warnings = []
+    for name, group in groups.items():
+        zones = zones_of(group.voters, machines)
+        if zone := majority_zone(group.voters, zones):
+            count = sum(each == zone for each in zones.values())
+            warnings.append(
+                f"zone {zone} holds {count} of the {len(group.voters)} voters of {name}, so losing it "
+                "stops the group: move nodes to other zones with replace_node(node, machine=...)"
+            )
+    return warnings
+
+
+def _show_group(
+    name: str, group: GroupStatus, supervision: Supervision | Exception | None, warnings: list[str], as_json: bool
+) -> None:
     if as_json:
         supervisor = {"error": f"no answer: {supervision}"} if isinstance(supervision, Exception) else supervision
-        print_json({"group": name, "nodes": [*group.rows.values()], "supervisor": msgspec.to_builtins(supervisor)})
+        print_json(
+            {
+                "group": name,
+                "nodes": [*group.rows.values()],
+                "supervisor": msgspec.to_builtins(supervisor),
+                "warnings": warnings,
+            }
+        )
         return
     for title, columns in ((f"group {name}", IN_GROUP), ("log", OF_LOG), ("processes", OF_PROCESS)):
         found = table(title, *columns)
@@ -68,14 +100,21 @@ def _show_group(name: str, group: GroupStatus, supervision: Supervision | Except
         make_console().print(found)
     for line in group.trouble_lines():
         out.print(line)
+    _print_warnings(warnings)
     for line in _supervisor_lines(supervision, group.running):
         typer.echo(f"supervisor: {line}")
 
 
-def _show_spread(name: str, groups: Mapping[str, GroupStatus], wanted: int, as_json: bool) -> None:
+def _show_spread(name: str, groups: Mapping[str, GroupStatus], wanted: int, warnings: list[str], as_json: bool) -> None:
     """Show a line for each group of an object that is spread over several. ``wanted`` of them are to have keys."""
     if as_json:
-        print_json({"object": name, "groups": {part: [*group.rows.values()] for part, group in groups.items()}})
+        print_json(
+            {
+                "object": name,
+                "groups": {part: [*group.rows.values()] for part, group in groups.items()},
+                "warnings": warnings,
+            }
+        )
         return
     found = table(f"{name}, spread over {wanted} groups", "group", "running", "leader", "machine", "applied", "disk")
     for part, group in groups.items():
@@ -85,10 +124,16 @@ def _show_spread(name: str, groups: Mapping[str, GroupStatus], wanted: int, as_j
     for part, group in groups.items():
         for line in group.trouble_lines(f"{part}: "):
             out.print(line)
+    _print_warnings(warnings)
     for part in groups:
         if number_of(part) >= wanted:
             typer.echo(f"{part} ends when it has no keys left, and no program is connected to it")
     out.print(f"[dim]rayraft status '{escape(next(iter(groups)))}' shows one of them[/]")
+
+
+def _print_warnings(warnings: list[str]) -> None:
+    for warning in warnings:
+        out.print(f"[yellow]warning:[/] {escape(warning)}")
 
 
 def _supervisor_lines(found: Supervision | Exception | None, well: Collection[int]) -> list[str]:

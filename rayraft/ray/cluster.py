@@ -30,15 +30,19 @@ from rayraft.ray.names import (
     find_supervisor,
     is_shard,
     is_worker_of,
+    list_groups,
     whole_of,
 )
 from rayraft.ray.operate import members, repairing, rolling, upgrades
 from rayraft.ray.operate.actors import end_actor, gather, result_of
 from rayraft.ray.operate.backup import take_backup
 from rayraft.ray.operate.deadlines import deadline, own_deadline, poll, sets_deadline
+from rayraft.ray.operate.environments import NewEnvironment
 from rayraft.ray.operate.group import GroupActors, client_of, newest_of
+from rayraft.ray.operate.places import record_members
 from rayraft.ray.operate.rolling import Progress, ignore
 from rayraft.ray.placement import Place
+from rayraft.ray.registry import forget_records
 from rayraft.ray.session import find_ray
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.supervision import Supervision
@@ -278,15 +282,25 @@ class Cluster(GroupActors):
 
     @sets_deadline
     def restart_nodes(
-        self, *, allow_downtime: bool = False, timeout_s: float = 600.0, on_progress: Progress = ignore
+        self,
+        *,
+        allow_downtime: bool = False,
+        timeout_s: float = 600.0,
+        on_progress: Progress = ignore,
+        runtime_env: Mapping[str, Any] | None = None,
     ) -> None:
         """Restart the process of every node while the group serves, one at a time, the leader last.
 
         The next node is restarted only when the last one is back and has caught up. Raises NoQuorum before a step that
         would leave too few nodes, unless ``allow_downtime`` is True: groups of one or two nodes have no other way.
+
+        With ``runtime_env`` the group moves to the runtime environment of the calling job, updated with these fields.
+        Raises BadConfiguration if a node cannot run in it.
         """
         self.look_again()
-        rolling.restart_nodes(self, allow_downtime, on_progress, set())
+        environment = None if runtime_env is None else NewEnvironment(runtime_env)
+        rolling.restart_nodes(self, allow_downtime, on_progress, set(), environment)
+        rolling.restart_supervisor(self, environment)
 
     @own_deadline()  # it also undoes a start whose time is over
     def shutdown(self, timeout_s: float = 30.0) -> None:
@@ -302,6 +316,7 @@ class Cluster(GroupActors):
         self.look_again()
         with contextlib.suppress(WrongVersion):  # to start it again with this one
             self.wait_until_all_have(min(timeout_s, LAST_LAP_SECONDS))
+        record_members(self)
         gather({node: handle.stop.remote() for node, handle in self._handles.items()}, min(timeout_s, STOP_SECONDS))
         for _ in poll(timeout_s):
             there = _end_all(self._name)  # also what somebody else has started meanwhile
@@ -373,6 +388,18 @@ def shut_down(name: str, timeout_s: float = 30.0) -> None:
             raise
         nodes = {}
     Cluster(name, nodes).shutdown(timeout_s)
+
+
+def forget(name: str) -> bool:
+    """Make the Ray cluster forget where an object had its data, so that `start` may bootstrap it again.
+
+    No data is deleted. Returns whether there was a record. Raises GroupExists while the object runs.
+    """
+    check_group_name(name)
+    find_ray(name)
+    if any(whole_of(group) == name for group in list_groups()):
+        raise GroupExists(f"{name!r} is running: shut it down first, with `rayraft shutdown {name}`")
+    return bool(forget_records(name))
 
 
 def end_supervisor(name: str) -> None:

@@ -16,11 +16,11 @@ from pathlib import Path
 
 import msgspec
 
-from rayraft.versions import pickled_as
+from rayraft.versions import between_versions, pickled_as
 
 _JOB = ("runtime_resources", "working_dir_files")  # below Ray's session folder: what `working_dir` is unpacked to
 SESSION = re.compile(r"session_\d{4}-\d\d-\d\d_.*")
-MOUNTS = Path("/proc/self/mounts")
+MOUNTS, MOUNT_SOURCES = Path("/proc/self/mounts"), Path("/proc/self/mountinfo")
 _IN_MEMORY = {"tmpfs", "ramfs"}
 # File systems that only one kernel mounts at a time. Any other may be shared with other hosts.
 _LOCAL = {"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "overlay", *_IN_MEMORY}
@@ -30,11 +30,13 @@ _CLUSTER = re.compile(r"--gcs-address=(\S+)")
 _CLUSTER_SESSION = re.compile(r"--session-name=(\S+)")
 
 
+@between_versions
 class Ground(msgspec.Struct, frozen=True):
     """What a machine reports about a data directory; empty where there is nothing to report."""
 
     volatile: str = ""  # why what is stored there will be lost one day
     writable: str = ""  # a directory to which others can write
+    instance_disk: bool = False  # it is on a disk that belongs to this machine, not on a Kubernetes or network volume
 
 
 @pickled_as("rayraft.ray.ground", "Holder")
@@ -50,7 +52,8 @@ def ground_of(data_dir: str, nodes: Iterable[str]) -> Ground:
     there = list(nodes)
     volatile = (reason for path in there or [data_dir] if (reason := why_volatile(path)))
     writable = (path for path in [data_dir, *there] if is_open_to_others(path))
-    return Ground(next(volatile, ""), next(writable, ""))
+    instance_disk = "KUBERNETES_SERVICE_HOST" not in os.environ and any(map(is_local_disk, there or [data_dir]))
+    return Ground(next(volatile, ""), next(writable, ""), instance_disk)
 
 
 def is_in_job(path: str | Path) -> bool:
@@ -69,7 +72,18 @@ def why_volatile(path: str | Path) -> str:
     kind, mount = file_system(real)
     if kind == "overlay":
         return IN_CONTAINER
+    if _is_empty_dir(mount):
+        return f"{mount} is an emptyDir volume, which is deleted with its pod: mount a persistent volume"
     return f"{mount} is a {kind}, kept in memory until the machine restarts" if kind in _IN_MEMORY else ""
+
+
+def _is_empty_dir(mount: str) -> bool:
+    """Return whether Kubernetes has mounted an emptyDir volume there. Its source is in the kubelet's directory."""
+    with contextlib.suppress(OSError, IndexError):
+        mounts = [line.split(" ") for line in MOUNT_SOURCES.read_text().splitlines()]
+        sources = [fields[3] for fields in mounts if fields[4].replace("\\040", " ") == mount]
+        return "kubernetes.io~empty-dir" in sources[-1]
+    return False
 
 
 def file_system(path: Path) -> tuple[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
@@ -13,8 +14,19 @@ from rayraft.storage.lease import DirectoryLease, LeaseOwner
 
 def acquire_lease(directory: str | Path) -> DirectoryLease:
     """Return the lease on ``directory``. Raises DirectoryInUse, DiskFailed."""
-    cluster = ray_cluster_of(str(os.getpid()))
-    owner = LeaseOwner(os.uname().nodename, process_name(), boot_id(), cluster.address if cluster else "")
-    lease = DirectoryLease(directory, owner, has_ended, shared=not is_local_disk(directory), clock=uptime)
+    lease = _lease_on(directory)
     lease.acquire()
     return lease
+
+
+def refuse_if_leased(directory: str | Path) -> None:
+    """Raise DirectoryInUse if a node on another host runs on ``directory``. Nothing is written."""
+    if (lease := _lease_on(directory)).shared:  # RocksDB's lock shows the others
+        with contextlib.suppress(OSError):
+            lease.wait_until_silent()
+
+
+def _lease_on(directory: str | Path) -> DirectoryLease:
+    cluster = ray_cluster_of(str(os.getpid()))
+    owner = LeaseOwner(os.uname().nodename, process_name(), boot_id(), cluster.address if cluster else "")
+    return DirectoryLease(directory, owner, has_ended, shared=not is_local_disk(directory), clock=uptime)

@@ -1,12 +1,12 @@
 """On which machine each node lives. This module is pure: it plans from what Ray reports.
 
-A node is bound to its machine by a `Place` and never moves, because its disk is there. What must hold:
+A node's actor is pinned to a machine by a `Place`. It moves only with its disk. Invariants:
 
 1. A place names something that a restart of the machine does not change: a label that the user gave it, or else its
    address. Never Ray's node id, which changes at every restart: an actor bound to it would wait for ever.
 2. Two nodes of a group share a machine only where `Placement.allow_colocated` allows it.
-3. A node whose disk is known is placed there and nowhere else. Where that machine is away, the node waits for it
-   (`rayraft.ray.operate.start_plan`).
+3. A node whose disk is known is placed on a machine that has this disk, and nowhere else. If there is none, the node
+   waits (`rayraft.ray.operate.start_plan`, `rayraft.ray.operate.relocation`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, TypeAlias
@@ -27,6 +27,13 @@ from rayraft.versions import between_versions
 
 MACHINE_LABEL = "rayraft.io/machine"  # ray start --labels rayraft.io/machine=NAME
 MACHINE_FIELD = "{machine}"  # stands for the machine's name in a data directory
+NODE_ID_LABEL, NODE_GROUP_LABEL = "ray.io/node-id", "ray.io/node-group"
+ZONE_LABEL, MARKET_LABEL, ACCELERATOR_LABEL = (
+    "ray.io/availability-zone",
+    "ray.io/market-type",
+    "ray.io/accelerator-type",
+)
+HEAD_RESOURCE = "node:__internal_head__"
 _SELECTOR = re.compile(r"(!?)(?:in\((.*)\)|(.*))")
 _LABEL = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")  # a name or value that Ray accepts
 
@@ -79,6 +86,17 @@ class Machine:
     labels: Mapping[str, str]
     ray_nodes: tuple[str, ...]  # ids, valid until the next restart
     leaves: float | None = None  # the time of day at which it is taken away (inf: soon); None: it stays
+    is_head: bool = False
+    has_gpu: bool = False  # or another accelerator
+
+    @property
+    def zone(self) -> str:
+        return self.labels.get(ZONE_LABEL, "")
+
+    @property
+    def cost(self) -> tuple[bool, bool, bool]:
+        """Lower is better for a node, which keeps its machine from being scaled down."""
+        return self.has_gpu, self.labels.get(MARKET_LABEL, "").lower() in ("spot", "preemptible"), self.is_head
 
     @property
     def name(self) -> str:
@@ -141,7 +159,10 @@ def machines_of(
             )
         ids = (*(known.ray_nodes if known is not None else ()), node["NodeID"])
         leaves = max(leaving[each] for each in ids) if leaving.keys() >= set(ids) else None
-        found[place] = Machine(place, address, host, labels, ids, leaves)
+        resources = node.get("Resources") or {}
+        is_head = HEAD_RESOURCE in resources or (known is not None and known.is_head)
+        has_gpu = bool(resources.get("GPU")) or ACCELERATOR_LABEL in labels or (known is not None and known.has_gpu)
+        found[place] = Machine(place, address, host, labels, ids, leaves, is_head, has_gpu)
     return sorted(found.values(), key=lambda machine: machine.name)
 
 
@@ -161,6 +182,28 @@ def eligible(machines: Iterable[Machine], rules: Placement) -> list[Machine]:
     fitting.sort(key=lambda machine: machine.name)
     named = {machine.place: machine for name in rules.machines for machine in fitting if name in machine.names}
     return list(named.values())
+
+
+def free_machines(machines: Iterable[Machine], rules: Placement, homes: Iterable[Place]) -> list[Machine]:
+    """Return the eligible machines that can take another node, beside those that live at ``homes``."""
+    homes = [] if rules.allow_colocated else list(homes)
+    return [machine for machine in eligible(machines, rules) if not any(map(machine.is_at, homes))]
+
+
+def preferred(machines: Iterable[Machine], rules: Placement, size: int) -> list[Machine]:
+    """Return the eligible machines that the shards of an object should share, if each has ``size`` nodes.
+
+    Costlier machines count only if there are too few others, or if they are the cheapest of a zone that is needed.
+    """
+    candidates = eligible(machines, rules)
+    if rules.machines or len(candidates) <= size:
+        return candidates
+    limit = sorted(machine.cost for machine in candidates)[size - 1]
+    limits = {machine.zone: limit for machine in candidates if machine.cost <= limit}
+    for machine in sorted(candidates, key=lambda machine: machine.cost):
+        if machine.zone and len(limits.keys() - {""}) < size:
+            limits.setdefault(machine.zone, machine.cost)
+    return [machine for machine in candidates if machine.cost <= limits.get(machine.zone, limit)]
 
 
 def label_selector(rules: Placement, machines: Iterable[Machine]) -> dict[str, str]:
@@ -193,32 +236,63 @@ def _parse(selector: str) -> tuple[bool, set[str]]:
 
 
 def plan(
-    group: str, nodes: Sequence[NodeId], machines: Iterable[Machine], rules: Placement, homes: Mapping[NodeId, Place]
+    group: str,
+    nodes: Sequence[NodeId],
+    machines: Iterable[Machine],
+    rules: Placement,
+    homes: Mapping[NodeId, Place],
+    others: Iterable[Machine] = (),
 ) -> dict[NodeId, Place]:
     """Choose places for new ``nodes``, beside those that live at ``homes``. Raises NotEnoughMachines.
 
-    Each group begins with a different machine, so that several groups do not all crowd the first ones. The groups of
-    one object go on where the one before has ended: so each machine has as many of their nodes as any other, or one
-    more.
+    Nodes spread over machines, then over zones, and then take the machines of the lowest `Machine.cost`; a list of
+    machines is used in its own order. Each group begins with a different machine, so that several groups do not all
+    crowd the first ones. The shards of one object go on where the one before has ended: so each machine has as many of
+    their nodes as any other, or one more. ``others`` are machines that cannot be chosen, for the zones of ``homes``.
     """
     machines = list(machines)
     candidates = eligible(machines, rules)
     number = group.partition("#")[2]
     if number and candidates:
-        first = int(number) * len(nodes) % len(candidates)
-        candidates = candidates[first:] + candidates[:first]
-    elif not rules.machines:
-        candidates.sort(key=lambda machine: hashlib.blake2b(f"{group}\n{machine.name}".encode()).digest())
+        pool = preferred(machines, rules, len(nodes) + len(homes))
+        first = int(number) * len(nodes) % len(pool)
+        candidates = [*pool[first:], *pool[:first], *(machine for machine in candidates if machine not in pool)]
+    else:
+        pool = []
+        if not rules.machines:
+            candidates.sort(key=lambda machine: hashlib.blake2b(f"{group}\n{machine.name}".encode()).digest())
     load = {machine.place: sum(machine.is_at(home) for home in homes.values()) for machine in candidates}
+    zones = Counter(zones_of(homes, [*machines, *others]).values())
+
+    def rank(machine: Machine) -> tuple[Any, ...]:
+        if rules.machines:
+            return (load[machine.place],)
+        # A machine of an unknown zone may be in the most crowded one.
+        crowd = zones[machine.zone] if machine.zone else max(zones.values(), default=0)
+        return load[machine.place], crowd, () if machine in pool else machine.cost
+
     placed: dict[NodeId, Place] = {}
     for node in nodes:
         free = [machine for machine in candidates if rules.allow_colocated or not load[machine.place]]
         if not free:
             raise _not_enough(group, len(nodes), candidates, machines, rules, homes)
-        best = min(free, key=lambda machine: load[machine.place])
+        best = min(free, key=rank)
         load[best.place] += 1
+        zones[best.zone] += bool(best.zone)
         placed[node] = best.place
     return placed
+
+
+def zones_of(homes: Mapping[NodeId, Place], machines: Iterable[Machine]) -> dict[NodeId, str]:
+    """Return the zone of each node, as far as it is known."""
+    zoned = [machine for machine in machines if machine.zone]
+    return {node: machine.zone for node, home in homes.items() for machine in zoned if machine.is_at(home)}
+
+
+def majority_zone(voters: Collection[NodeId], zones: Mapping[NodeId, str]) -> str:
+    """Return the zone whose loss would leave no majority of ``voters``; empty if there is none, or only one voter."""
+    counts = Counter(zones[node] for node in voters if node in zones)
+    return next((zone for zone, count in counts.items() if 2 * count >= len(voters) > 1), "")
 
 
 def leaders_apart(places: Mapping[int, Mapping[NodeId, Place]]) -> dict[int, NodeId]:
@@ -232,13 +306,20 @@ def leaders_apart(places: Mapping[int, Mapping[NodeId, Place]]) -> dict[int, Nod
 
 
 def evening_out(
-    places: Mapping[int, Mapping[NodeId, Place]], machines: Sequence[Place]
+    places: Mapping[int, Mapping[NodeId, Place]],
+    machines: Sequence[Place],
+    zones: Mapping[Place, str] = MappingProxyType({}),
 ) -> Iterator[tuple[int, NodeId, Place]]:
     """Yield the moves after which each of ``machines`` has as many nodes as any other, or one more.
 
-    A move is a group, its node and the new machine. No group gets two nodes on a machine by it, and nodes on other
-    machines move first.
+    A move is a group, its node and the new machine. No group gets two nodes on a machine by it, or is spread
+    less evenly over ``zones``. Nodes on other machines move first.
     """
+
+    def keeps_zones(nodes: Mapping[NodeId, Place], source: Place, target: Place) -> bool:
+        others = Counter(zones[place] for place in nodes.values() if place in zones and place != source)
+        return source not in zones or (target in zones and others[zones[target]] <= others[zones[source]])
+
     homes = {group: dict(nodes) for group, nodes in places.items()}
     load = Counter(dict.fromkeys(machines, 0))
     load.update(place for nodes in homes.values() for place in nodes.values())
@@ -255,7 +336,7 @@ def evening_out(
             for source, target in pairs
             for group, nodes in sorted(homes.items())
             for node, place in sorted(nodes.items())
-            if place == source and target not in nodes.values()
+            if place == source and target not in nodes.values() and keeps_zones(nodes, source, target)
         )
         if (found := next(moves, None)) is None:
             return

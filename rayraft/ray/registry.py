@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import pickle
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -27,20 +27,25 @@ class GroupRecord:
     """Where the members of a group last ran."""
 
     template: NodeSpec  # of any member, without its class: each disk has that
+    cluster_id: str
     places: Mapping[NodeId, Place]
     ray_nodes: Mapping[NodeId, tuple[str, ...]]  # Ray's ids of each member's machine; they change when it restarts
 
 
-def record_group(template: NodeSpec, places: Mapping[NodeId, Place], machines: Iterable[Machine]) -> None:
-    """Remember that the group's members are at ``places``. ``machines`` are those that are up."""
-    machines = list(machines)
+def make_record(
+    template: NodeSpec, cluster_id: str, places: Mapping[NodeId, Place], up: Sequence[Machine]
+) -> GroupRecord:
+    """Return the record of a group whose members are at ``places``."""
     ray_nodes = {
-        node: tuple(ray_node for machine in machines if machine.is_at(place) for ray_node in machine.ray_nodes)
+        node: tuple(ray_node for machine in up if machine.is_at(place) for ray_node in machine.ray_nodes)
         for node, place in places.items()
     }
-    data = pickle.dumps(GroupRecord(replace(template, machine=b""), dict(places), ray_nodes))
-    for data_dir in ("", template.data_dir):
-        _store("put", _key(template.group, data_dir), data)
+    return GroupRecord(replace(template, machine=b""), cluster_id, dict(places), ray_nodes)
+
+
+def save_record(record: GroupRecord) -> None:
+    for data_dir in ("", record.template.data_dir):
+        _store("put", _key(record.template.group, data_dir), pickle.dumps(record))
 
 
 def find_record(group: str, data_dir: str = "") -> GroupRecord | None:

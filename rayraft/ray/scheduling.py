@@ -6,18 +6,21 @@ A machine with a live actor is never idle to the autoscaler, so they share machi
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection
+import os
+from collections.abc import Collection, Iterable
 from typing import Any
 
+import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayraft.errors import NoSuchGroup
 from rayraft.ray.names import find_nodes
 from rayraft.ray.operate.actors import gather
-from rayraft.ray.placement import ANYWHERE, Place, Placement, eligible, label_selector
+from rayraft.ray.placement import ANYWHERE, HEAD_RESOURCE, Place, Placement, eligible, label_selector
 from rayraft.ray.registry import find_record
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import alive_machines
+from rayraft.ray.surveying import survey
 
 ANSWER_SECONDS = 5.0
 
@@ -39,6 +42,30 @@ def beside_nodes(group: str, index: int = 0) -> dict[str, Any]:
         ray_node = hosts[index % len(hosts)].ray_nodes[0]
         options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(ray_node, soft=True)
     return options
+
+
+def supervisor_options(group: str) -> dict[str, Any]:
+    """Return Ray options for a group's supervisor: inside the placement, or on the head if there is none.
+
+    The head is never scaled down, and a supervisor can do nothing without it anyway.
+    """
+    rules, _ = placement_of_group(group)
+    if not rules.where and not rules.machines:
+        heads = [machine for machine in alive_machines(rules.label) if machine.is_head]
+        if survey(os.devnull, heads, ANSWER_SECONDS, strict=False).answers:  # it has rayraft
+            return {"resources": {HEAD_RESOURCE: 0.0001}, "scheduling_strategy": "DEFAULT"}
+    return beside_nodes(group)
+
+
+def is_misplaced(groups: Iterable[str]) -> bool:
+    """Return whether this supervisor of ``groups`` is neither pinned to the head nor beside one of their nodes."""
+    context = ray.get_runtime_context()
+    if HEAD_RESOURCE in context.get_assigned_resources():
+        return False
+    placements = [placement_of_group(group) for group in groups]
+    rules, homes = placements[0][0], {home for _, homes in placements for home in homes}
+    hosts = [machine for machine in eligible(alive_machines(rules.label), rules) if any(map(machine.is_at, homes))]
+    return bool(hosts) and not any(context.get_node_id() in machine.ray_nodes for machine in hosts)
 
 
 def placement_of_group(group: str) -> tuple[Placement, Collection[Place]]:

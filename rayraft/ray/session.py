@@ -25,7 +25,9 @@ class NoRayCluster(RayraftError):
 
 
 @contextlib.contextmanager
-def ray_session(address: str | None = None, *, local: bool = True) -> Iterator[None]:
+def ray_session(
+    address: str | None = None, *, local: bool = True, runtime_env: dict[str, Any] | None = None
+) -> Iterator[None]:
     """Connect to Ray, unless this process is connected already, and disconnect at the end.
 
     The cluster is that at ``address``, or else at RAY_ADDRESS. Without both, ``local`` starts a new one; otherwise it
@@ -38,10 +40,10 @@ def ray_session(address: str | None = None, *, local: bool = True) -> Iterator[N
     if not local:
         os.environ.update(QUICK_DEATHS)  # an operator looks at what has died
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")  # or Ray prints a warning
-    options: dict[str, Any] = {}
+    options: dict[str, Any] = {"runtime_env": runtime_env} if runtime_env else {}
     if address == "local":
         os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-        options = {"include_dashboard": False, "object_store_memory": OBJECT_STORE_BYTES}
+        options |= {"include_dashboard": False, "object_store_memory": OBJECT_STORE_BYTES}
     try:
         check_reachable(address)
         # Without the lines about workers that died: they are killed on purpose.

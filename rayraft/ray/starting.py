@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.errors import BadConfiguration
+from rayraft.errors import BadConfiguration, NoQuorum
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.lint import faults_warning
@@ -21,11 +21,11 @@ from rayraft.ray.flows import resume_workers
 from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.operate.actors import side_by_side
 from rayraft.ray.operate.attaching import attach, reconcile_code
-from rayraft.ray.operate.deadlines import deadline, own_deadline, seconds_left
+from rayraft.ray.operate.deadlines import deadline, expired, own_deadline, seconds_left
 from rayraft.ray.operate.launching import Launch, abort, finish, launch
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.operate.start_options import StartOptions, check_arguments
-from rayraft.ray.operate.start_plan import in_use, is_whole, survey_disks
+from rayraft.ray.operate.start_plan import in_use, is_whole, survey_when_ready
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.session import ensure_ray, is_own_ray
 from rayraft.ray.settings import Settings
@@ -55,6 +55,7 @@ def start(
     timeout_s: float = DEFAULT_TIMEOUT_S,
     start_timeout_s: float = 120.0,
     upgrade: bool | None = None,
+    create: bool = True,
 ) -> Handle:
     """Start a group that keeps one object of your class, and return a handle to call it through.
 
@@ -79,16 +80,19 @@ def start(
         supervise: Whether an actor replaces nodes that are gone.
         settings: See `Settings`.
         timeout_s: How long calls of the handle wait at most.
-        start_timeout_s: How long to wait until the group serves.
+        start_timeout_s: How long to wait until the group serves, including the wait for machines.
         upgrade: What to do if the class was edited since the group was founded. None: use the new code if the group was
             not running, else go on with the old code and log a warning. True: always use the new code. False: never.
+        create: Whether to bootstrap the group if it has never existed. Pass False in production, so that a volume
+            that is not mounted is an error and not an empty object.
 
     Raises:
         BadConfiguration: An argument is not possible.
         ClassNotLoadable: A machine lacks a module that the class needs.
-        NotEnoughMachines: There are fewer machines than nodes.
+        NotEnoughMachines: There are fewer machines than nodes, and the autoscaler adds none in time.
+        NoSuchGroup: The group has no data, and ``create`` is False.
         WrongDirectory: ``data_dir`` belongs to another group.
-        LostDisk: A majority of the disks is missing.
+        LostDisk: A majority of the disks is missing, or the group existed before and none is found.
         DamagedLog: A majority of the disks is missing or damaged.
         GroupExists: Another group has this name.
         NoQuorum: A majority of the nodes did not start in time.
@@ -96,7 +100,8 @@ def start(
     """
     rules = placement_of(placement, allow_colocated=allow_colocated)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
-    return bring_up(replace(options, supervise=supervise, start_timeout_s=start_timeout_s, upgrade=upgrade), shards)
+    options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, upgrade=upgrade, create=create)
+    return bring_up(options, shards)
 
 
 def bring_up(options: StartOptions, shards: int | None) -> Handle:
@@ -116,7 +121,7 @@ def bring_up(options: StartOptions, shards: int | None) -> Handle:
         return _start_group(options)
     if shards is None and not there:
         with deadline(options.start_timeout_s):
-            disks = survey_disks(options)
+            disks = survey_when_ready(options)
             if not disks.shards:
                 return _start_group(options, launch([options], [disks]).get(options.name))
         if options.plant is not None:
@@ -130,10 +135,15 @@ def _start_group(options: StartOptions, launched: Launch | None = None) -> Handl
     with deadline(options.start_timeout_s):
         while (cluster := finish(launched) if launched else attach(options)) is None:
             launched = launch([options]).get(options.name)  # None again if another program is starting it, too
+            if launched is None and expired():
+                raise NoQuorum(
+                    f"{options.name!r} did not start within {options.start_timeout_s:g} s, because other programs keep "
+                    "starting and ending it: see `rayraft list`, and try again"
+                )
         rest = max(seconds_left(), GRACE_SECONDS)
     with own_deadline(rest):
         if options.supervise:
-            ensure_supervisor(options.name, options.settings.rules)
+            ensure_supervisor(cluster, options.settings.rules, is_creator=launched is not None)
         found = cluster.found
         assert found is not None
         log.log(logging.WARNING if found.lost else logging.INFO, "%r: %s", cluster.name, found)
@@ -181,7 +191,12 @@ def _start_spread(options: StartOptions, shards: int | None, there: int) -> Shar
                 f"{name!r} is spread over {table.groups} groups, not {shards}: start it with shards={table.groups}, "
                 f"then call handle.cluster.reshard({shards})"
             )
-        create_actors(range(there, len(table.joined)))
+        first = started[0].cluster
+        if first.found.origin is not Origin.NEW and (table.version or first.configuration().preferred):
+            # Leaders are assigned once all shards exist, so one without disks has lost them and must not start empty.
+            options = replace(options, create=False)
+            abort([launches.pop(part) for part in [*launches] if launches[part].plan.is_new])
+        create_actors(range(1, len(table.joined)))
         if wrong := {*side_by_side(lambda number: start_part(number, of), range(1, len(table.joined)))} - {of}:
             raise BadConfiguration(f"{name!r} has groups of another object, that was spread over {wrong.pop()} groups")
         groups = {number: handle.cluster for number, handle in sorted(started.items())}

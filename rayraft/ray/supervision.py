@@ -10,6 +10,8 @@ another one ended. What must hold (`check` verifies it):
 5. A healthy member is replaced only where an operator began that, and seems to have been interrupted, or where its
    machine is about to be taken away.
 6. A process is ended only if it has answered nobody for as long as the rules say, on a machine that is up.
+7. A member whose disk another machine has moves there and is not replaced. One that serves moves only while a majority
+   of the voters is well without it.
 """
 
 from __future__ import annotations
@@ -77,6 +79,7 @@ class Member:
     silence: Silence | None = None
     leads: bool = False
     may_lead: bool = True  # False: a witness
+    can_move: bool = False  # another machine has its disk
     trouble: str = ""  # what is wrong, in the words of `rayraft status`; empty: ``health`` says it
 
     @property
@@ -116,6 +119,7 @@ class Action(enum.Enum):
     """What a step does, in the words of `rayraft status`."""
 
     REVIVE = "starting node {node} again, on its machine and disk"
+    MOVE = "moving node {node} to the machine that has its disk"
     RESTART = "ending the process of node {node}, which answers nobody, so that Ray starts a new one"
     TRANSFER = "having node {successor} lead, because the machine of node {node} is taken away"
     BEGIN = "starting a new node to replace node {node}"
@@ -147,6 +151,8 @@ class Decision:
 def decide(view: GroupView, rules: Rules, now: float) -> Decision:
     """Return the next step, or why there is none."""
     for member in view.members:
+        if member.can_move and not member.serves:
+            return Decision(Step(Action.MOVE, member.node))
         if member.health is Health.GONE and member.machine_up:
             return Decision(Step(Action.REVIVE, member.node))
         if _hangs(member, rules, now):
@@ -164,6 +170,9 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
         return Decision(Step(Action.MARK_DISK, min(view.unmarked)))
     if view.changing:
         return Decision(notes=("a change of the members is under way",))
+    for member in view.members:
+        if member.can_move and _majority_is_well(view, member.node):
+            return Decision(Step(Action.MOVE, member.node))
     return _continue_replacement(view, rules, now) or _begin(view, rules, now)
 
 
@@ -281,6 +290,11 @@ def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None
         assert hanging.silence is not None, "6: nobody hears from it"
         assert rules.restart_after is not None, "6: the rules allow it"
         assert now - hanging.silence.since >= rules.restart_after, "6: it was silent for long enough"
+    voters = [member for member in view.members if member.votes]
+    others = [member for member in voters if member.serves and member.node != step.node]
+    if step.action is Action.MOVE:
+        assert members[step.node].can_move, "7: its disk is elsewhere"
+        assert not members[step.node].serves or 2 * len(others) > len(voters), "7: a majority stays"
     if step.action in (Action.BEGIN, Action.FINISH, Action.WITHDRAW):
         assert view.led, "1: somebody can carry the change out"
         assert not view.changing, "1: one change at a time"
@@ -288,14 +302,13 @@ def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None
         old = members[step.node]
         ordered = step.action is Action.FINISH and members[step.successor].ordered
         assert old.health is not Health.WELL or ordered, "5: a healthy member stays"
-        voters = [member for member in view.members if member.votes]
-        others = [member for member in voters if member.serves and member is not old]
         assert 2 * len(others) > len(voters), "2: a majority is well"
     if step.action is Action.BEGIN:
         patience = rules.rebuild_after if old.health is Health.DAMAGED else rules.replace_after
         assert patience is not None, "3: the rules allow it"
         assert now - old.since >= patience or old.health is Health.LEAVING, "3: it was ill for long enough"
         assert old.room, "3: there is room"
+        assert not old.can_move, "7: a move comes first"
         halfway = [m for m in view.members if m.replaces and (m.replaces in members or not m.votes)]
         assert not halfway, "4: what was begun is finished first"
     if step.action is Action.FINISH:

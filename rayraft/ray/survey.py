@@ -1,4 +1,4 @@
-"""What the machines of a Ray cluster have stored of a group. A short task on each one looks at its own disks."""
+"""What the machines of a Ray cluster have stored of a group: each one examines its own disks (see `surveying`)."""
 
 from __future__ import annotations
 
@@ -6,37 +6,34 @@ import contextlib
 import enum
 import os
 import re
-import time
 import zlib
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from types import MappingProxyType
 
 import msgspec
 import ray
-from msgspec.structs import astuple
-from ray.exceptions import RayError
+from msgspec.structs import astuple, replace
 
-from rayraft.errors import NoQuorum, StorageError
+from rayraft.errors import StorageError
 from rayraft.raft.types import NodeId
-from rayraft.ray.context import is_ray_client
 from rayraft.ray.draining import leaving
 from rayraft.ray.founding import FOUNDING_FILE
 from rayraft.ray.ground import DirectoryUser, Ground, directory_user, ground_of
-from rayraft.ray.names import SHARD_DIRECTORY
+from rayraft.ray.names import SHARD_DIRECTORY, whole_of
 from rayraft.ray.placement import MACHINE_FIELD, Machine, Place, machines_of
 from rayraft.storage.files import make_directory, sync_directory, write_file
 from rayraft.storage.identity import IDENTITY_FILE, Identity, read_identity, retire
-from rayraft.versions import pickled_as
+from rayraft.storage.lease import read_lease
+from rayraft.versions import between_versions, pickled_as
 
-LIVENESS_SECONDS = 1.0  # between two checks which machines are up
-ASK_AGAIN_SECONDS = 10.0  # a worker that starts on a busy machine takes up to five
 _NODE = re.compile(r"node-[1-9][0-9]*")
 _SHARD = re.compile(rf"{SHARD_DIRECTORY}(\d+)")
-MAX_ASKED = 4  # workers of one machine at once
 PLACES_FILE = "places"  # beside the identity: the machine of each node, as far as this node knows
 
 
+@between_versions
 @pickled_as("rayraft.ray.survey", "Found")
 class NodeDirectory(msgspec.Struct, frozen=True):
     """One directory of a node, as found on a machine."""
@@ -53,6 +50,7 @@ class NodeDirectory(msgspec.Struct, frozen=True):
     # Only links with other numbers in their names lead there. On a file system that machines share, such links were
     # made for disks of other machines at the same path.
     strange: bool = False
+    copied: bool | None = None  # since its node last ran, so it may be stale; None: not known
 
     @property
     def number(self) -> int:
@@ -60,6 +58,7 @@ class NodeDirectory(msgspec.Struct, frozen=True):
         return int(Path(self.directory).name[5:])
 
 
+@between_versions
 class Answer(msgspec.Struct, frozen=True):
     """What one machine has stored of a group."""
 
@@ -68,6 +67,8 @@ class Answer(msgspec.Struct, frozen=True):
     aside: dict[NodeId, str] = {}  # directories with a node's identity but another kind of name: perhaps copies
     shards: int = 0  # how many groups have directories there, if the object is spread over several
     in_whole: bool = False  # ``data_dir`` is that of such a group, beside the nodes of an object that is one group
+    siblings: list[NodeDirectory] = []  # of the group, where ``{machine}`` is the name of another machine
+    other_shards: bool = False  # ``data_dir`` is that of a shard, and others are beside it
 
 
 class DiskKind(enum.IntEnum):
@@ -108,18 +109,31 @@ class Disk(NodeDirectory, frozen=True, kw_only=True):
 class Survey:
     """The directories of a group on all machines that answered. It decides once what each is: see `DiskKind`."""
 
-    def __init__(self, answers: Mapping[Place, Answer], machines: Iterable[Machine] = ()) -> None:
-        self.answers = answers
+    def __init__(
+        self,
+        answers: Mapping[Place, Answer],
+        machines: Iterable[Machine] = (),
+        unusable: Mapping[Place, bool] = MappingProxyType({}),
+    ) -> None:
+        """``unusable`` are the machines without rayraft, and whether there is data on each."""
+        self.answers, self.unusable = answers, unusable
         self.machines = [machine for machine in machines if machine.place in answers]
         self.shards = max((answer.shards for answer in answers.values()), default=0)
         self.in_whole = any(answer.in_whole for answer in answers.values())
         self.aside = {node: directory for answer in answers.values() for node, directory in answer.aside.items()}
         there = [(place, found) for place, answer in answers.items() for found in answer.directories]
+        siblings = _missing_siblings(answers, [found for _, found in there])
+        there += [(place, found) for place, found in siblings if not found.copied]
+        self.copies = sorted({found.directory for _, found in siblings if found.copied})  # which no node starts on
         own = [found.identity for _, found in there if found.identity is not None and not found.strange]
         removed = {identity.disk_id for identity in own if identity.removed}
         self.disks = [Disk(*astuple(found), place=place, kind=DiskKind.of(found, removed)) for place, found in there]
         highest = {disk.node: disk.kind for disk in sorted(self.disks, key=lambda disk: disk.kind)}
         self.best = [disk for disk in self.disks if disk.kind is highest[disk.node] > DiskKind.COPY]  # those that count
+
+    def __or__(self, other: Survey) -> Survey:
+        machines = {machine.place: machine for machine in (*self.machines, *other.machines)}
+        return Survey({**self.answers, **other.answers}, machines.values(), {**self.unusable, **other.unusable})
 
     def all_of(self, *kinds: DiskKind) -> list[Disk]:
         return [disk for disk in self.disks if disk.kind in kinds]
@@ -135,9 +149,26 @@ class Survey:
         return {node for disk in self.disks if disk.kind is not DiskKind.EMPTY for node in (disk.node, disk.number)}
 
     def recorded(self) -> dict[NodeId, Place]:
-        """Return where each node lives, as the disks record it. A node never moves to another machine."""
+        """Return where each node lives, as most disks record it. One that was down may have missed a move."""
         current = [disk for disk in self.disks if disk.kind not in (DiskKind.COPY, DiskKind.REMOVED)]
-        return {node: place for disk in current for node, place in disk.places.items()}
+        votes: Counter[tuple[NodeId, Place]] = Counter()
+        for owner, node, place in dict.fromkeys((disk.node, *pair) for disk in current for pair in disk.places.items()):
+            votes[node, place] += 3 if owner == node else 2  # a node's own record breaks a tie
+        return dict(pair for pair, _ in reversed(votes.most_common()))
+
+
+def _missing_siblings(
+    answers: Mapping[Place, Answer], own: Iterable[NodeDirectory]
+) -> list[tuple[Place, NodeDirectory]]:
+    """Return the sibling directories of the nodes that no machine has among its ``own`` directories."""
+    identities = [found.identity for found in own if found.identity is not None]
+    nodes, clusters = {each.node_id for each in identities}, {each.cluster_id for each in identities}
+    return [
+        (place, found)
+        for place, answer in answers.items()
+        for found in answer.siblings
+        if found.identity and found.node not in nodes and (not clusters or found.identity.cluster_id in clusters)
+    ]
 
 
 def alive_machines(label: str) -> list[Machine]:
@@ -150,91 +181,77 @@ def directory_of(data_dir: str, place: Place, node: NodeId) -> str:
     return str(Path(data_dir.replace(MACHINE_FIELD, place.value)) / f"node-{node}")
 
 
-def survey(data_dir: str, machines: Sequence[Machine], timeout_s: float, *, strict: bool = True) -> Survey:
-    """Ask every machine what it has under ``data_dir``. Those that turn out to be away, or are drained, are left out.
-
-    Ray takes up to a minute to notice that a machine is gone. Raises NoQuorum if a machine that is up does not answer;
-    unless ``strict``, it is left out, too.
-    """
-    begun = time.monotonic()
-    here = None if is_ray_client() else ray.get_runtime_context().get_node_id()
-    answers: dict[Place, Answer] = {}
-    asked: list[tuple[Machine, str, Any]] = []
-    for machine in machines:
-        path = data_dir.replace(MACHINE_FIELD, machine.name)
-        if here in machine.ray_nodes:
-            with contextlib.suppress(PermissionError):  # it can be read by the user that Ray runs as
-                answers[machine.place] = examine(path, insist=True)
-                continue
-        if machine.leaves is None:  # else Ray starts no task there
-            asked.append((machine, path, _task(examine, machine.place).remote(path)))
-    for machine, path, task in asked:
-        try:
-            if answer := _answer_of(machine, path, task, begun, timeout_s):
-                answers[machine.place] = answer
-        except NoQuorum:
-            if strict:
-                raise
-    return Survey(answers, machines)
-
-
-def _answer_of(machine: Machine, path: str, task: Any, begun: float, timeout_s: float) -> Answer | None:
-    """Return the answer of a machine that was asked when the survey had ``begun``; None if it is away.
-
-    A worker may hang when it starts or later, so another one is asked after a while. Raises NoQuorum.
-    """
-    tasks, workers, again, trouble = [task], 1, begun + ASK_AGAIN_SECONDS, "none has answered"
-    try:
-        while True:
-            soon = max(0.0, min(LIVENESS_SECONDS, begun + timeout_s - time.monotonic()))
-            done, tasks = ray.wait(tasks, num_returns=1, timeout=soon)
-            try:
-                if done:
-                    found: Answer = ray.get(done[0])
-                    return found
-            except RayError as error:
-                trouble = " ".join(str(error).split())
-                time.sleep(LIVENESS_SECONDS)
-            if not any(node["Alive"] and node["NodeID"] in machine.ray_nodes for node in ray.nodes()):
-                return None
-            now = time.monotonic()
-            if now > begun + timeout_s:
-                raise NoQuorum(
-                    f"machine {machine.name} is up, but did not report within {timeout_s:.0f} s what is in {path}, "
-                    f"though {workers} of Ray's workers there were asked: {trouble}. Check whether it is overloaded, "
-                    "and try again"
-                )
-            if not tasks or (now > again and len(tasks) < MAX_ASKED):
-                tasks.append(_task(examine, machine.place).remote(path))
-                workers, again = workers + 1, now + ASK_AGAIN_SECONDS
-    finally:
-        for each in tasks:
-            ray.cancel(each, force=True)
-
-
-def mark_removed(place: Place, directory: str, node: NodeId, cluster_id: str, timeout_s: float) -> None:
-    """Mark the disk of a removed node whose process cannot do it. The disk of another node is not changed."""
-    ray.get(_task(_retire, place).remote(directory, node, cluster_id), timeout=timeout_s)
-
-
-def _task(function: object, place: Place) -> ray.remote_function.RemoteFunction:
-    return ray.remote(num_cpus=0, max_retries=0)(function).options(**place.options())
+def machine_in(data_dir: str, path: str | Path) -> str | None:
+    """Return the machine's name for which ``data_dir`` is ``path``: empty if that is no template, None if none fits."""
+    first, *rest = map(re.escape, data_dir.split(MACHINE_FIELD))
+    match = re.fullmatch(f"{first}(?P<name>[^/]+){'(?P=name)'.join(rest)}" if rest else first, str(path))
+    return match.groupdict().get("name", "") if match else None
 
 
 # --- on the machine itself --------------------------------------------------------------------------------------------
 
 
+def examine_machine(data_dir: str, machine: str, group: str = "", *, insist: bool = False) -> Answer:
+    """Return what is under the template ``data_dir`` for this ``machine``, and of ``group`` for other machines.
+
+    Raises as `examine`.
+    """
+    answer = examine(data_dir.replace(MACHINE_FIELD, machine), insist=insist)
+    siblings: list[NodeDirectory] = []
+    for name in _other_machines(data_dir, machine) if group else ():
+        path = data_dir.replace(MACHINE_FIELD, name)
+        if not _holds(path, whole_of(group)):
+            continue
+        other = examine(path)
+        answer = replace(answer, shards=max(answer.shards, other.shards), in_whole=answer.in_whole or other.in_whole)
+        for found in other.directories:
+            if found.identity is not None and found.identity.group == group and not found.strange:
+                home = found.places.get(found.node)
+                is_unproven = found.copied is None and (home is None or home.value != name)
+                siblings.append(replace(found, copied=True) if is_unproven else found)
+    real = {os.path.realpath(found.directory): found for found in sorted(siblings, key=_is_link, reverse=True)}
+    return replace(answer, siblings=list(real.values()))
+
+
+def _is_link(found: NodeDirectory) -> bool:
+    return os.path.islink(found.directory)
+
+
+def _other_machines(data_dir: str, machine: str) -> Iterator[str]:
+    """Yield the names other than ``machine`` that the template ``data_dir`` may have been used with."""
+    before, field, after = data_dir.partition(MACHINE_FIELD)
+    template = Path(before + field + after.partition("/")[0])
+    for entry in sorted(_names_in(template.parent)) if field else ():
+        if (name := machine_in(template.name, entry)) and name != machine:
+            yield name
+
+
+def _holds(data_dir: str, name: str) -> bool:
+    """Return whether the object ``name`` has data there. ``data_dir`` may be that of one of its shards."""
+    root = Path(data_dir).parent if _SHARD.fullmatch(Path(data_dir).name) else Path(data_dir)
+    for directory in [root, *(root / shard for shard in _names_in(root) if _SHARD.fullmatch(shard))]:
+        for node in filter(_NODE.fullmatch, _names_in(directory)):
+            with contextlib.suppress(StorageError):
+                if (identity := read_identity(directory / node)) is not None and whole_of(identity.group) == name:
+                    return True
+    return False
+
+
 def examine(data_dir: str, *, insist: bool = False) -> Answer:
-    """Return what `survey` asks of a machine.
+    """Return what is under ``data_dir``.
 
     Raises PermissionError if ``insist``: what cannot be read is not missing.
     """
     directories = read_directories(data_dir, insist=insist)
     used = [found.directory for found in directories if found.identity is not None]
-    shards = [int(match[1]) + 1 for name in _names_in(data_dir) if (match := _SHARD.fullmatch(name))]
     beside = _names_in(Path(data_dir).parent) if _SHARD.fullmatch(Path(data_dir).name) else []
+    shards = [int(match[1]) + 1 for name in _names_in(data_dir) if (match := _SHARD.fullmatch(name))]
     in_whole = any(map(_NODE.fullmatch, beside))
-    return Answer(directories, ground_of(data_dir, used), _aside(data_dir), max(shards, default=0), in_whole)
+    ground, later = (
+        ground_of(data_dir, used),
+        any(_SHARD.fullmatch(name) and name != Path(data_dir).name for name in beside),
+    )
+    return Answer(directories, ground, _aside(data_dir), max(shards, default=0), in_whole, other_shards=later)
 
 
 def _names_in(directory: str | Path, *, insist: bool = False) -> list[str]:
@@ -267,10 +284,11 @@ def _aside(data_dir: str) -> dict[NodeId, str]:
 
 
 def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
-    identity, unclear, file = None, False, 0
+    identity, unclear, file, lease = None, False, 0, None
     try:
         identity = read_identity(path)
         file = (path / IDENTITY_FILE).stat().st_ino if identity is not None else 0
+        lease = read_lease(path) if identity is not None else None
     except (StorageError, OSError) as error:
         if insist and isinstance(error.__cause__ or error, PermissionError):
             raise PermissionError(str(error)) from error
@@ -287,6 +305,7 @@ def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
         file=file,
         holder=directory_user(path) if took_part else None,
         strange=node != number and path.is_symlink(),
+        copied=lease.is_copy if lease is not None else None,
     )
 
 
@@ -298,7 +317,7 @@ def _each_once(found: Sequence[NodeDirectory]) -> list[NodeDirectory]:
     best = []
     for items in same.values():
         first, *others = sorted(items, key=lambda item: (item.number != item.node, item.strange))
-        best.append(msgspec.structs.replace(first, also=tuple(other.directory for other in others)))
+        best.append(replace(first, also=tuple(other.directory for other in others)))
     return best
 
 

@@ -99,10 +99,7 @@ class DirectoryLease:
     def acquire(self) -> None:
         """Take the lease. Raises DirectoryInUse if its holder is alive, and DiskFailed."""
         with disk_errors(self._directory, "taking its lease"):
-            previous = read_lease(self._directory)
-            may_be_valid = previous is not None and not self._is_void(previous)
-            if previous is not None and may_be_valid:
-                self._watch(previous)
+            previous, may_be_valid = self.wait_until_silent()
             self._create(previous.generation + 1 if previous is not None else 1)
             for generation in _generations(self._directory):
                 if generation > self._generation:
@@ -114,6 +111,14 @@ class DirectoryLease:
         if may_be_valid and self.shared:
             self._sleep(LEASE_SECONDS * CLOCK_DRIFT)
         self.renew()
+
+    def wait_until_silent(self) -> tuple[LeaseState | None, bool]:
+        """Return the newest lease, and whether it may still be valid. Raises DirectoryInUse if its holder is alive."""
+        previous = read_lease(self._directory)
+        if previous is None or self._is_void(previous):
+            return previous, False
+        self._watch(previous)
+        return previous, True
 
     def _is_void(self, lease: LeaseState) -> bool:
         """Return whether neither the holder of ``lease`` nor a predecessor can still write."""

@@ -13,7 +13,6 @@ import pytest
 from rayraft.ray import ground
 from rayraft.ray.ground import (
     DirectoryUser,
-    Ground,
     directory_user,
     ground_of,
     is_in_job,
@@ -109,8 +108,9 @@ def test_where_there_are_disks_they_count_and_not_the_folder_above(
     tmp_path.chmod(0o700)
     (tmp_path / "node-1").mkdir(0o700)
     disk = str(tmp_path / "node-1")
-    assert ground_of(str(tmp_path), []) == Ground(f"{tmp_path} passes", "")
-    assert ground_of(str(tmp_path), [disk]) == Ground(f"{disk} passes", "")
+    assert ground_of(str(tmp_path), []).volatile == f"{tmp_path} passes"
+    assert ground_of(str(tmp_path), [disk]).volatile == f"{disk} passes"
+    assert ground_of(str(tmp_path), [disk]).writable == ""
     (tmp_path / "node-1").chmod(0o777)
     assert ground_of(str(tmp_path), [disk]).writable == disk
 

@@ -165,6 +165,7 @@ def joins(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch) -> list[NodeId]
         return replace(pattern(), node_id=node), "c"
 
     monkeypatch.setattr(members, "_start_node", join)
+    monkeypatch.setattr(members, "wait_for_room", lambda *_: None)
     return started
 
 
@@ -278,6 +279,8 @@ def test_a_machine_that_nobody_knows_is_named_with_those_there_are(
 ) -> None:
     machines = [Machine(Place("", f"10.0.0.{i}"), f"10.0.0.{i}", f"host-{i}", {}, ()) for i in (1, 2)]
     monkeypatch.setattr(members, "alive_machines", lambda label: machines)
+    monkeypatch.setattr(members, "wait_for_machines", lambda *_: None)
+    monkeypatch.setattr(members, "_homes", lambda *_: {})
     with pytest.raises(NotEnoughMachines, match=r"called 'nowhere' is up \(up: 10\.0\.0\.1, 10\.0\.0\.2"):
         members._find_place(group, pattern(), group.now, NewNode(machine="nowhere"))
 
@@ -302,7 +305,7 @@ def test_a_node_that_does_not_come_up_in_time_is_refused_in_our_words(
     monkeypatch.setattr(group.actors[1], "on_spec", pattern, raising=False)
     monkeypatch.setattr(group, "leader_report", lambda: (report, report.replica))
     monkeypatch.setattr(members, "_find_place", lambda *_: (Place("", "here"), frozenset()))
-    monkeypatch.setattr(members, "create_actor", create)
+    monkeypatch.setattr(members, "in_group_environment", lambda _, __, spec: create(spec))
     with pytest.raises(MembershipRefused, match="node 4 did not start on machine here in time"):
         members.add(group, NewNode())
     assert group.ended == [4]

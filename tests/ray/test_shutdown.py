@@ -55,7 +55,7 @@ def use(monkeypatch: pytest.MonkeyPatch) -> Callable[[Ray], Ray]:
             monkeypatch.setattr(f"rayraft.ray.{module}.gather", lambda calls, timeout_s: dict.fromkeys(calls))
         monkeypatch.setattr(cluster, "find_ray", lambda group: None)
         monkeypatch.setattr("rayraft.ray.operate.deadlines.POLL_SECONDS", 0.0)
-        monkeypatch.setattr(cluster, "worker_names", lambda group: [])
+        monkeypatch.setattr(cluster, "actor_names", list)
         monkeypatch.setattr("ray.kill", ray.kill)
         monkeypatch.setattr("ray.nodes", list)
         return ray

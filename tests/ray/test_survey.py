@@ -13,9 +13,10 @@ import pytest
 from ray.exceptions import WorkerCrashedError
 
 from rayraft.errors import BadConfiguration, DirectoryInUse, NoQuorum, WrongDirectory
-from rayraft.ray import survey as survey_module
+from rayraft.ray import surveying as survey_module
+from rayraft.ray.autoscaler import AutoscalerStatus
 from rayraft.ray.ground import DirectoryUser, Ground
-from rayraft.ray.operate import start_plan
+from rayraft.ray.operate import start_plan, start_warnings
 from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.operate.start_plan import StartPlan, plan_start, survey_disks
 from rayraft.ray.placement import MACHINE_LABEL, Machine, Place, Placement
@@ -29,9 +30,9 @@ from rayraft.ray.survey import (
     create_symlink,
     examine,
     read_directories,
-    survey,
     write_places,
 )
+from rayraft.ray.surveying import survey
 from rayraft.storage.identity import FoundingClass, Identity, create_identity, read_identity, retire, seal
 
 FOUNDERS = (1, 2, 3)
@@ -77,9 +78,14 @@ def decided(
     group: str = "g",
 ) -> StartPlan:
     monkeypatch.setattr(start_plan, "alive_machines", lambda _: machines)
-    monkeypatch.setattr(start_plan, "survey", lambda *_: Survey(answers, machines))
+    monkeypatch.setattr(
+        start_plan,
+        "survey",
+        lambda _, asked, *__, **___: Survey({each.place: answers[each.place] for each in asked}, asked),
+    )
     monkeypatch.setattr(start_plan, "session_name", lambda: "session")
-    monkeypatch.setattr(start_plan, "is_own_ray", lambda: True)
+    monkeypatch.setattr(start_warnings, "is_own_ray", lambda: True)
+    monkeypatch.setattr(start_warnings, "autoscaler_status", lambda: AutoscalerStatus(0))
     founding = FoundingClass("C", (), (), "", (3, 10))
     template = NodeSpec(group, 1, "", b"", Settings().replica_config(1), placement=placement, data_dir=data_dir)
     options = StartOptions(template, object, founding, nodes, 0)
@@ -358,7 +364,7 @@ class Workers:
         monkeypatch.setattr(survey_module, "_task", lambda function, place: SimpleNamespace(remote=self._start))
         monkeypatch.setattr(survey_module, "is_ray_client", lambda: True)
 
-    def _start(self, path: str) -> int:
+    def _start(self, *_: str) -> int:
         self.tasks.append(self.answers.pop(0) if self.answers else None)
         return len(self.tasks) - 1
 

@@ -20,12 +20,17 @@ from rayraft.client.handle import Handle
 from rayraft.console import make_console
 from rayraft.lab.bench.progress import Stage
 from rayraft.machine.keyvalue import KeyValue
+from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.operate.actors import gather
-from rayraft.ray.placement import Place
+from rayraft.ray.operate.deadlines import deadline
+from rayraft.ray.operate.provisioning import Shortfall, wait_for_machines
+from rayraft.ray.placement import ANYWHERE, Place
 from rayraft.ray.session import ray_session
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.starting import start
+from rayraft.ray.survey import alive_machines
 
+MACHINES_SECONDS: Final = 600.0  # for the autoscaler to add machines
 ELSEWHERE_SECONDS: Final = 60.0  # for a function on another machine, which may be down
 
 
@@ -47,6 +52,21 @@ def bench_session(address: str | None, stage: Stage | None = None) -> Iterator[C
         title = "Connecting to Ray" if address else "Starting Ray"
         with ray_session(address) if ray.is_initialized() else stage.starting(title, ray_session(address)):
             yield stage.console
+
+
+@contextlib.contextmanager
+def enough_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator[None]:
+    """On an autoscaled cluster, get a machine for each node as far as it can grow, and keep them meanwhile."""
+
+    def check() -> Shortfall:
+        lack = Shortfall.of(nodes, alive_machines(ANYWHERE.label), ANYWHERE)
+        return lack._replace(needed=min(1, lack.needed))  # nodes share machines if there are no more
+
+    with MachineRequest() as request:
+        if ray.is_initialized():
+            with deadline(MACHINES_SECONDS):
+                wait_for_machines("bench", ANYWHERE, check, on_progress, request)
+        yield
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 from rich.console import Console
@@ -14,6 +14,7 @@ from rayraft.lab.bench.figures import machines, processor_ticks
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
+from rayraft.lab.bench.session import enough_machines
 
 DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
 ALL: Final = "all"
@@ -34,6 +35,20 @@ def run(
     """
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
     report, stage = report or Report.of(plan), stage or Stage(console)
+    with enough_machines(_most_nodes(plan, chosen), stage.say):
+        return _run(plan, chosen, console, repeats, report, stage)
+
+
+def _most_nodes(plan: Plan, names: Collection[str]) -> int:
+    """Return the size of the largest group that these sections start."""
+    if SECTIONS.keys().isdisjoint(names):  # they measure the user's own object
+        return 0
+    return max(plan.nodes, *plan.group_sizes) if "nodes" in names else plan.nodes
+
+
+def _run(
+    plan: Plan, chosen: Mapping[str, Measure], console: Console, repeats: int, report: Report, stage: Stage
+) -> Report:
     report.surroundings["machines"] = machines()
     heading = table("rayraft bench", "", "")
     heading.show_header = False

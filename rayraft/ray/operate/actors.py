@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import secrets
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from functools import cache
@@ -13,10 +14,11 @@ from typing import Any, TypeVar
 
 import ray
 
+from rayraft.errors import BadConfiguration
 from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.names import NAMESPACE, Key, actor_name, host_name
 from rayraft.ray.node import Node, concurrency_groups
-from rayraft.ray.operate.deadlines import FOREVER, own_deadline, seconds_left
+from rayraft.ray.operate.deadlines import FOREVER, own_deadline, poll, seconds_left
 from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import Host
@@ -38,6 +40,7 @@ WITHOUT_LINKS = {
 }
 END_SECONDS = 15.0  # for a host to end a node
 AGAIN_SECONDS = 0.5  # after which a node that has not answered is called again
+NAME_SECONDS = 3.0  # for Ray to release the name of a killed actor
 AT_ONCE = 8  # groups that are started or changed at the same time
 # Of every named actor: it outlives its creator, and Ray starts it again whenever its process dies.
 DETACHED = {
@@ -49,6 +52,26 @@ DETACHED = {
     "scheduling_strategy": "DEFAULT",  # not the creator's placement group, which would end it
 }
 creating = threading.Lock()  # Ray cannot create one named actor from several threads
+
+
+class NameTaken(ValueError):
+    """Another process has created the actor first."""
+
+
+def is_name_taken(error: BaseException) -> bool:
+    """Return whether creating an actor failed for its name. Ray raises ValueError for impossible options, too."""
+    return isinstance(error, ValueError) and any(words in str(error) for words in ("already taken", "already exists"))
+
+
+@contextmanager
+def _creating(group: str) -> Iterator[None]:
+    try:
+        with creating:
+            yield
+    except ValueError as error:
+        if is_name_taken(error):
+            raise NameTaken(str(error)) from error
+        raise BadConfiguration(f"Ray refuses to create a node of {group!r}: {error}") from error
 
 
 def spec_like(template: NodeSpec, node: NodeId, home: Place) -> NodeSpec:
@@ -70,7 +93,7 @@ def create_actor(spec: NodeSpec) -> Any:
     """Create the detached actor of a node. Ray starts it again on the same machine whenever its process dies.
 
     The class is passed in parts. Ray would put a large argument into the object store, where it lasts only as long as
-    the creating process, and the actor could not restart after that. Raises ValueError if the name is taken.
+    the creating process, and the actor could not restart after that. Raises NameTaken.
     """
     options = _actor_class(spec.links).options(
         name=actor_name(spec.group, spec.node_id),
@@ -78,22 +101,42 @@ def create_actor(spec: NodeSpec) -> Any:
         **({} if spec.links else {"runtime_env": {"env_vars": WITHOUT_LINKS}}),
         **DETACHED | spec.home.options(),
     )
-    with creating:
+    with _creating(spec.group):
         return options.remote(replace(spec, machine=b""), None, *split(spec.machine))
 
 
 def create_host(specs: Sequence[NodeSpec]) -> dict[Key, HostedNode]:
     """Create the detached actor of several nodes that live on one machine. Each is of another group of one object.
 
-    Raises ValueError if the name is taken.
+    Raises NameTaken.
     """
     name = host_name((spec.group, spec.node_id) for spec in specs)
     options = _host_class().options(name=name, **DETACHED | specs[0].home.options())
-    with creating:
+    with _creating(specs[0].group):
         machine = specs[0].machine
         bare = [replace(spec, machine=b"") if spec.machine == machine else spec for spec in specs]
         host = options.remote(bare, secrets.token_hex(8), *split(machine))
     return {(spec.group, spec.node_id): HostedNode(host, spec.group, spec.node_id) for spec in specs}
+
+
+def create_nodes(specs: Sequence[NodeSpec]) -> dict[Key, Any]:
+    """Create one actor for ``specs``: a host if there are several. Raises NameTaken."""
+    return create_host(specs) if len(specs) > 1 else {(specs[0].group, specs[0].node_id): create_actor(specs[0])}
+
+
+def replace_actor(old: Any, specs: Sequence[NodeSpec]) -> dict[Key, Any]:
+    """Kill the actor ``old``, if any, and create one for ``specs`` right after. Raises NameTaken."""
+    if old is not None:
+        ray.kill(old, no_restart=True)
+    for _ in poll(NAME_SECONDS):
+        with suppress(NameTaken):
+            return create_nodes(specs)
+    return create_nodes(specs)
+
+
+def process_of(node: Any) -> Any:
+    """Return the Ray actor that runs a node: its own, or its host."""
+    return node.host if isinstance(node, HostedNode) else node
 
 
 @cache

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from rayraft.errors import GroupExists, NoQuorum, NoSuchGroup, UpgradeFailed
 from rayraft.machine.marks import marked_methods
 from rayraft.raft.types import NodeId
+from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.cluster import Cluster, Found, Origin
+from rayraft.ray.names import find_supervisor
 from rayraft.ray.operate.deadlines import expired, seconds_left
-from rayraft.ray.operate.group import answered, founders, newest_of
-from rayraft.ray.operate.members import places_of
+from rayraft.ray.operate.group import Reports, answered, founders, newest_of, running, serving_leader
+from rayraft.ray.operate.places import current_record, places_of
+from rayraft.ray.operate.provisioning import Shortfall
+from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.start_options import StartOptions
 from rayraft.ray.operate.upgrades import differences
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.survey import directory_of
+from rayraft.ray.survey import alive_machines, machine_in
 
 log = logging.getLogger("rayraft")
 SHOWN = 6  # at most so many parts of a class are named in a message
@@ -29,6 +34,11 @@ def attach(options: StartOptions) -> Cluster | None:
 
     Raises GroupExists if it is a different group, NoQuorum if it does not serve in time.
     """
+    with MachineRequest() as request:
+        return _attach(options, Rescue(request))
+
+
+def _attach(options: StartOptions, rescue: Rescue) -> Cluster | None:
     while True:
         try:
             cluster = Cluster(options.name)
@@ -42,6 +52,7 @@ def attach(options: StartOptions) -> Cluster | None:
             stuck = wait_for_leader(cluster, ATTACH_SECONDS)
         except NoQuorum as error:
             if not expired():
+                rescue.attempt(cluster, cluster.reports(ATTACH_SECONDS))
                 continue
             raise NoQuorum(
                 f"{error}\nA group of this name runs, but does not serve. If its start was interrupted, end it with "
@@ -49,12 +60,44 @@ def attach(options: StartOptions) -> Cluster | None:
             ) from None
         reports = answered(cluster.reports())
         _check_same(cluster, reports, options)
+        if find_supervisor(options.name) is None and rescue.attempt(cluster, reports):
+            reports = answered(cluster.reports())
         cluster.found = Found(Origin.RUNNING, places_of(reports.values()), {}, stuck=str(stuck or ""))
         return cluster
 
 
+class Rescue:
+    """Does for a group whose machines were replaced what its supervisor would: it may have none."""
+
+    def __init__(self, request: MachineRequest) -> None:
+        self._request, self._finder = request, DiskFinder()
+
+    def attempt(self, cluster: Cluster, reports: Reports) -> bool:
+        """Move nodes to the machines that have their disks, and ask for more. Returns whether a node has moved."""
+        record = current_record(cluster.name, reports)
+        if record is None:
+            return False
+        rules, homes = record.template.placement, places_of(answered(reports).values(), record)
+        record, up = replace(record, places={node: homes[node] for node in record.places}), alive_machines(rules.label)
+        serving = running(reports)  # the supervisor alone moves nodes off draining machines
+        stranded = [
+            node for node in stranded_nodes(record.places, answered(reports), cluster.nodes, up) if node not in serving
+        ]
+        moves = self._finder.moves(record, stranded, up)
+        for spec in moves.values():
+            relocate(cluster, record, spec)
+        down = [
+            home
+            for node, home in record.places.items()
+            if node not in moves and not any(each.is_at(home) for each in up)
+        ]
+        if down and not self._request.count and serving_leader(reports) is None:
+            self._request.ask(Shortfall(wanted=len(down), homes=down).selectors(rules))
+        return bool(moves)
+
+
 def _check_same(cluster: Cluster, reports: Mapping[NodeId, NodeReport], options: StartOptions) -> None:
-    running, first = newest_of(reports), founders(reports)
+    newest, first = newest_of(reports), founders(reports)
     if options.nodes not in (len(cluster.nodes), len(first)):
         raise GroupExists(
             f"a group {cluster.name!r} runs already, with {len(cluster.nodes)} nodes, not {options.nodes}: change that "
@@ -63,16 +106,15 @@ def _check_same(cluster: Cluster, reports: Mapping[NodeId, NodeReport], options:
         )
     name = options.founding.name
     methods = {method: mark.is_command for method, mark in marked_methods(options.cls).items()}
-    if running.machine != name and running.methods != methods and not options.upgrade:
+    if newest.machine != name and newest.methods != methods and not options.upgrade:
         raise GroupExists(
-            f"a group {cluster.name!r} runs already, with the class {running.machine} (methods: "
-            f"{', '.join(sorted(running.methods))}), not {name}: choose another name, shut the group down with "
+            f"a group {cluster.name!r} runs already, with the class {newest.machine} (methods: "
+            f"{', '.join(sorted(newest.methods))}), not {name}: choose another name, shut the group down with "
             f"rayraft.connect({cluster.name!r}).cluster.shutdown(), or upgrade it to a new version of its class with "
             f"rayraft.connect({cluster.name!r}).cluster.upgrade({name})"
         )
     for report in reports.values():
-        expected = directory_of(options.data_dir, report.home, report.node_id)
-        if report.node_id in first and Path(report.directory).parent != Path(expected).parent:
+        if report.node_id in first and machine_in(options.data_dir, Path(report.directory).parent) is None:
             raise GroupExists(f"a group {cluster.name!r} runs already, in another data directory: {report.directory}")
 
 

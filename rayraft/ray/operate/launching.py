@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,17 +16,28 @@ from rayraft.errors import BadConfiguration, DirectoryInUse, LostDisk, NoQuorum,
 from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.cluster import Cluster, Found, Origin
-from rayraft.ray.names import Key, actor_name, held_by_others, host_name, is_shard
+from rayraft.ray.names import Key, actor_name, held_by_others, host_name, is_shard, list_groups
 from rayraft.ray.operate import members
-from rayraft.ray.operate.actors import create_actor, create_host, end_actor, failures, gather, listed, side_by_side
+from rayraft.ray.operate.actors import (
+    NameTaken,
+    create_nodes,
+    end_actor,
+    failures,
+    gather,
+    listed,
+    process_of,
+    side_by_side,
+)
 from rayraft.ray.operate.deadlines import own_deadline
 from rayraft.ray.operate.group import founders, newest_log, running
 from rayraft.ray.operate.installed import check_installed
 from rayraft.ray.operate.notices import announce
+from rayraft.ray.operate.places import record_members
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.start_options import StartOptions
-from rayraft.ray.operate.start_plan import StartPlan, in_use, plan_start, survey_disks
+from rayraft.ray.operate.start_plan import StartPlan, in_use, plan_start, survey_when_ready
 from rayraft.ray.placement import Place
+from rayraft.ray.registry import make_record, save_record
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import Survey
 from rayraft.storage.identity import new_cluster_id
@@ -43,32 +54,41 @@ class Launch:
     cluster: Cluster
 
 
-def launch(groups: Sequence[StartOptions], disks: Sequence[Survey] = ()) -> dict[str, Launch]:
+def launch(
+    groups: Sequence[StartOptions],
+    disks: Sequence[Survey] = (),
+    create: Callable[[Sequence[NodeSpec]], dict[Key, Any]] = create_nodes,
+) -> dict[str, Launch]:
     """Create the nodes' actors of groups that do not run. Return nothing if another program starts one of them, too.
 
     ``disks`` is what the machines have stored of each group, if that is known already. Raises as `survey_disks` and
     `plan_start`.
     """
-    disks = disks or side_by_side(survey_disks, groups)
+    disks = disks or side_by_side(survey_when_ready, groups)
+    if (
+        not list_groups().keys().isdisjoint(options.name for options in groups)
+    ):  # started while this program waited for machines
+        return {}
     plans = {options.name: plan_start(options, found) for options, found in zip(groups, disks, strict=True)}
     actors: dict[Key, Any] = {}
     names: list[str] = []
+    is_first = False
     try:
         for together in hosts_for(spec for plan in plans.values() for spec in plan.specs):
             keys = [(spec.group, spec.node_id) for spec in together]
-            if len(together) > 1:
-                actors |= create_host(together)
-                names.append(host_name(keys))
-            else:
-                actors[keys[0]] = create_actor(together[0])
-                names.append(actor_name(*keys[0]))
+            actors |= create(together)
+            names.append(host_name(keys) if len(keys) > 1 else actor_name(*keys[0]))
         is_first = not is_shard(groups[0].name) or not held_by_others(actors.keys(), names)
-    except ValueError:  # one of the names is taken
-        is_first = False
-    if not is_first:
-        for actor in {getattr(actor, "host", actor) for actor in actors.values()}:
+    except NameTaken:
+        pass
+    finally:
+        for actor in () if is_first else {process_of(actor) for actor in actors.values()}:
             ray.kill(actor, no_restart=True)
+    if not is_first:
         return {}
+    for plan, found in zip(plans.values(), disks, strict=True):
+        if plan.cluster_id:  # at once: by an older record, another program would take these actors for stranded
+            save_record(make_record(plan.options.template, plan.cluster_id, plan.places, found.machines))
     return {
         name: Launch(plan, Cluster(name, {node: actors[name, node] for node in plan.places}))
         for name, plan in plans.items()
@@ -119,6 +139,7 @@ def finish(launched: Launch) -> Cluster:
         stuck = wait_for_leader(cluster)
         if not is_new and stuck is None:
             _retire_strangers(cluster, plan.absent)
+        record_members(cluster, plan.places)
     except BaseException:
         with contextlib.suppress(Exception):
             cluster.shutdown()

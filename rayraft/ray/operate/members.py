@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -18,15 +18,18 @@ from rayraft.errors import MembershipRefused, NoQuorum, NotEnoughMachines
 from rayraft.machine.requests import Status
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
-from rayraft.ray.operate.actors import create_actor, end_actor, gather, result_of, spec_like
+from rayraft.ray.operate.actors import NameTaken, create_actor, end_actor, result_of, spec_like
 from rayraft.ray.operate.deadlines import FOREVER, deadline, expired, own_deadline, poll, seconds_left
+from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import CLOSE_BEHIND, GroupActors, answered
-from rayraft.ray.placement import Place, plan
-from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.survey import alive_machines, mark_removed, survey
+from rayraft.ray.operate.places import known_places, publish_places, record_members
+from rayraft.ray.operate.provisioning import Shortfall, naming_unusable, wait_for_machines
+from rayraft.ray.placement import Machine, Place, eligible, free_machines, plan
+from rayraft.ray.spec import NodeSpec, NodeState
+from rayraft.ray.survey import alive_machines
+from rayraft.ray.surveying import mark_removed, survey
 from rayraft.replica.administration import ChangeMembers, Order, TransferLeadership, encode_order
 
-PUBLISH_SECONDS = 2.0  # for a node to store where the others live
 HANG_SECONDS = 2.0  # without an answer, before checking who leads
 LEAVE_SECONDS = 5.0  # for a removed node to notice it by itself
 TAKE_BACK_SECONDS = 5.0  # to undo what was begun; if this fails, the supervisor does it later
@@ -63,6 +66,7 @@ def add(cluster: GroupActors, new: NewNode, *, witness: bool = False, learner: b
                 _wait_until_caught_up(cluster, node)
                 may_vote = True
                 _change(cluster, ChangeKind.ADD_VOTER, node)
+            record_members(cluster)
             return node
         except BaseException as error:
             again = isinstance(error, MembershipRefused) and _was_passed_over(cluster, node) and not expired()
@@ -193,9 +197,7 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
     leader, status = cluster.leader_report()
     if leader.identity is None:
         raise NoQuorum(f"node {leader.node_id}, the leader of {cluster.name!r}, has no identity on its disk")
-    template, cluster_id = result_of(cluster.actor(leader.node_id).spec.remote(), 30.0), leader.identity.cluster_id
-    if not isinstance(template, NodeSpec):
-        raise NoQuorum(f"node {leader.node_id}, the leader of {cluster.name!r}, does not answer: {template}")
+    template, cluster_id = spec_of(cluster, leader.node_id), leader.identity.cluster_id
     place, used = _find_place(cluster, template, status.configuration, new)
     highest = max(status.configuration.highest_id, *status.configuration.members(), *cluster.nodes)
     # Some higher ids were used by nodes that never became members: their disks may turn up again.
@@ -203,9 +205,11 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
         spec = spec_like(template, node, place)
         directory = spec.directory if new.directory is None else str(Path(new.directory).expanduser().resolve())
         spec = dataclasses.replace(spec, directory=directory, replaces=new.replaces, ordered=new.ordered)
-        with contextlib.suppress(ValueError):  # somebody else is adding a node at this moment
-            actor = create_actor(spec)
+        with contextlib.suppress(NameTaken):  # somebody else is adding a node at this moment
+            actor = in_group_environment(cluster, create_actor, spec)
             break
+        if expired():
+            raise MembershipRefused(f"other processes keep adding nodes to {cluster.name!r}: try again later")
     cluster.admit(node, actor)
     try:
         joined = result_of(actor.join.remote(cluster_id))
@@ -220,49 +224,65 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
     return spec, cluster_id
 
 
+def spec_of(cluster: GroupActors, node: NodeId) -> NodeSpec:
+    """Return what a node was started with. Raises NoQuorum."""
+    spec = result_of(cluster.actor(node).spec.remote(), 30.0)
+    if not isinstance(spec, NodeSpec):
+        raise NoQuorum(f"node {node} of {cluster.name!r} does not answer: {spec}")
+    return spec
+
+
+def wait_for_room(cluster: GroupActors, count: int, on_progress: Callable[[str], None]) -> None:
+    """Ask the autoscaler for the machines of ``count`` new nodes all at once, and wait for them."""
+    leader, status = cluster.leader_report()
+    rules, homes = spec_of(cluster, leader.node_id).placement, _homes(cluster, status.configuration).values()
+    wait_for_machines(
+        cluster.name, rules, lambda: Shortfall.of(count, alive_machines(rules.label), rules, homes), on_progress
+    )
+
+
 def _find_place(
     cluster: GroupActors, template: NodeSpec, configuration: Configuration, new: NewNode
 ) -> tuple[Place, set[NodeId]]:
     """Return the machine of a new node, and the ids that were used already. Raises NotEnoughMachines, NoQuorum."""
-    rules = template.placement
-    alive = alive_machines(rules.label)
+    rules, homes = template.placement, _homes(cluster, configuration)
     if new.machine is not None:
-        if not any(new.machine in machine.names for machine in alive):
-            names = ", ".join(machine.name for machine in alive)
-            raise NotEnoughMachines(f"no machine called {new.machine!r} is up (up: {names or 'none'})")
         rules = msgspec.structs.replace(rules, machines=(new.machine,), allow_colocated=True)
-    machines = [machine for machine in alive if new.avoid is None or not machine.is_at(new.avoid)]
-    known = _known_places(cluster)
-    homes = {node: place for node, place in known.items() if configuration.has_member(node)}
-    try:
-        place = plan(cluster.name, [0], machines, rules, homes)[0]
-    except NotEnoughMachines:
-        homes.pop(new.replaces, None)
-        place = plan(cluster.name, [0], machines, rules, homes)[0]
-    chosen = [machine for machine in machines if machine.is_at(place)]
-    there = survey(template.data_dir, chosen, seconds_left(SURVEY_SECONDS))
+    staying = {node: home for node, home in homes.items() if node != new.replaces}
+    unusable: list[Place] = []
+
+    def usable() -> list[Machine]:
+        avoided = [*unusable, *filter(None, [new.avoid])]
+        return [machine for machine in alive_machines(rules.label) if not any(map(machine.is_at, avoided))]
+
+    while True:  # each round rules out one machine
+        wait_for_machines(cluster.name, rules, lambda: Shortfall.of(1, usable(), rules, staying.values()))
+        machines = usable()
+        if new.machine is not None and not unusable and not any(new.machine in machine.names for machine in machines):
+            names = ", ".join(machine.name for machine in machines)
+            raise NotEnoughMachines(f"no machine called {new.machine!r} is up (up: {names or 'none'})")
+        with naming_unusable(unusable):
+            beside = homes if free_machines(machines, rules, homes.values()) else staying
+            if new.replaces in homes:  # the old node's zone is free for the new one
+                others = [machine for machine in machines if not machine.is_at(homes[new.replaces])]
+                if free_machines(others, rules, staying.values()) and not rules.allow_colocated:
+                    machines, beside = others, staying
+            place = plan(cluster.name, [0], machines, rules, beside)[0]
+        chosen = [machine for machine in machines if machine.is_at(place)]
+        there = survey(template.data_dir, chosen, seconds_left(SURVEY_SECONDS))
+        if place not in there.unusable:
+            break
+        unusable.append(place)
     if place not in there.answers:
         raise NoQuorum(f"machine {place}, chosen for a new node of {cluster.name!r}, has gone away: try again")
-    others = [machine for machine in machines if machine not in chosen]
+    others = [machine for machine in eligible(usable(), template.placement) if machine not in chosen]
     elsewhere = survey(template.data_dir, others, OTHERS_SECONDS, strict=False)
-    return place, there.used() | elsewhere.used() | known.keys()
+    return place, there.used() | elsewhere.used() | known_places(cluster.name, cluster.quick_reports()).keys()
 
 
-def places_of(reports: Iterable[NodeReport]) -> dict[NodeId, Place]:
-    """Return the machine of each node, as the nodes report their own and remember those of others."""
-    reports = list(reports)
-    known = {node: place for report in reports for node, place in report.places.items()}
-    return known | {report.node_id: report.home for report in reports}
-
-
-def _known_places(cluster: GroupActors) -> dict[NodeId, Place]:
-    return places_of(answered(cluster.quick_reports()).values())
-
-
-def publish_places(cluster: GroupActors, places: Mapping[NodeId, Place]) -> None:
-    """Have every node that answers store ``places``, and what the others know."""
-    known = {**_known_places(cluster), **places}
-    gather({node: cluster.actor(node).note_places.remote(known) for node in cluster.nodes}, PUBLISH_SECONDS)
+def _homes(cluster: GroupActors, configuration: Configuration) -> dict[NodeId, Place]:
+    known = known_places(cluster.name, cluster.quick_reports())
+    return {node: place for node, place in known.items() if configuration.has_member(node)}
 
 
 def _wait_until_caught_up(cluster: GroupActors, node: NodeId) -> None:
@@ -320,6 +340,7 @@ def _end_removed(cluster: GroupActors, node: NodeId) -> None:
         if isinstance(report, Exception) or report.state is not NodeState.RUNNING:
             break
     retire(cluster, node)
+    record_members(cluster)
 
 
 def retire(cluster: GroupActors, node: NodeId, *, ask: bool = True) -> None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from importlib import import_module
+from types import MappingProxyType
 from typing import Any, TypeAlias
 
 import ray
@@ -14,14 +16,18 @@ from ray.exceptions import ActorDiedError
 from rayraft.errors import MembershipRefused, NoQuorum, RayraftError
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.names import find_nodes, list_groups
+from rayraft.ray.names import find_nodes, find_supervisor, is_shard, list_groups, number_of
 from rayraft.ray.operate import members
-from rayraft.ray.operate.actors import result_of
+from rayraft.ray.operate.actors import gather, process_of, replace_actor, result_of, side_by_side
 from rayraft.ray.operate.deadlines import FOREVER, own_deadline, poll, seconds_left
+from rayraft.ray.operate.environments import NewEnvironment, in_group_environment
 from rayraft.ray.operate.group import CLOSE_BEHIND, GroupActors, Reports, answered, running
+from rayraft.ray.placement import MACHINE_LABEL, zones_of
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.settings import SIZES, bad_size
 from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.ray.supervision import Rules, Supervision
+from rayraft.ray.survey import alive_machines
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.administration import PreferLeaders
 
@@ -55,7 +61,8 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
     configuration, reports = cluster.configuration(), cluster.reports()
     if configuration.witnesses:
         raise MembershipRefused("a group with witnesses cannot be scaled: use add_node, remove_node and set_members")
-    stay, healthy = _who_stays(configuration, reports, nodes, cluster.leader(seconds_left())), _healthy(reports)
+    zones = _zones(reports) if nodes < len(configuration.voters) else {}
+    stay, healthy = _who_stays(configuration, reports, nodes, cluster.leader(seconds_left()), zones), _healthy(reports)
     sick, coming = [node for node in stay if node not in healthy], nodes - len(stay)
     if nodes - len(sick) < majority(nodes):
         raise MembershipRefused(
@@ -66,6 +73,8 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
     still_learners = [node for node in configuration.learners if node not in learners]
     added: list[NodeId] = []
     try:
+        if coming > len(learners):
+            members.wait_for_room(cluster, coming - len(learners), on_progress)
         while len(learners) + len(added) < coming:
             on_progress(f"starting node {len(stay) + len(learners) + len(added) + 1} of {nodes}")
             added.append(members.add(cluster, members.NewNode(), learner=True))
@@ -109,29 +118,55 @@ def _describe_change(configuration: Configuration, wanted: list[NodeId]) -> str:
     return " and ".join(parts)
 
 
-def _who_stays(configuration: Configuration, reports: Reports, nodes: int, leader: NodeId) -> list[NodeId]:
-    """Return the voters that stay: sick ones leave first, the leader last, and before it those on crowded machines."""
+def _zones(reports: Reports) -> dict[NodeId, str]:
+    homes = {node: report.home for node, report in answered(reports).items()}
+    return zones_of(homes, alive_machines(MACHINE_LABEL))
+
+
+def _who_stays(
+    configuration: Configuration,
+    reports: Reports,
+    nodes: int,
+    leader: NodeId,
+    zones: Mapping[NodeId, str] = MappingProxyType({}),
+) -> list[NodeId]:
+    """Return the voters that stay: sick ones leave first, the leader last, and before it those in crowded places."""
     stay, healthy = list(configuration.voters), _healthy(reports)
     homes = {node: str(report.home) for node, report in answered(reports).items()}
     while len(stay) > nodes:
-        crowd = Counter(homes.get(node) for node in stay)
-        stay.remove(max(stay, key=lambda node: (node not in healthy, node != leader, crowd[homes.get(node)], node)))
+        machines, crowds = Counter(map(homes.get, stay)), Counter(zones[node] for node in stay if node in zones)
+        ranks = {
+            node: (node not in healthy, node != leader, machines[homes.get(node)], crowds[zones.get(node, "")], node)
+            for node in stay
+        }
+        stay.remove(max(stay, key=ranks.__getitem__))
     return stay
 
 
 # --- the processes ----------------------------------------------------------------------------------------------------
 
 
-def restart_nodes(cluster: GroupActors, allow_downtime: bool, on_progress: Progress, renewed: set[Any]) -> None:
+def restart_nodes(
+    cluster: GroupActors,
+    allow_downtime: bool,
+    on_progress: Progress,
+    renewed: set[Any],
+    environment: NewEnvironment | None = None,
+) -> None:
     """Restart the nodes' processes, one after the other. A host restarts with all its nodes, those of other groups too.
 
-    ``renewed`` has the hosts that were restarted already, and gets the others. Invariants:
+    ``renewed`` has the hosts that were restarted already, and gets the others. With an ``environment`` each actor is
+    replaced by one in that environment. Invariants:
 
     1. A voter is restarted only while a majority without it is up and has caught up.
     2. The leader is restarted last, after it has handed over.
     3. No node is restarted if the version installed here could not run beside the others.
+    4. No node is restarted unless the new environment works on all their machines.
     """
     cluster.reports()  # raises WrongVersion
+    if environment is not None:
+        on_progress("installing the runtime environment")
+        side_by_side(environment.check, [members.spec_of(cluster, node) for node in cluster.nodes])
     with _nobody_preferred(cluster):
         leader, done = cluster.leader(seconds_left()), set[NodeId]()
         while True:
@@ -147,10 +182,26 @@ def restart_nodes(cluster: GroupActors, allow_downtime: bool, on_progress: Progr
                         _wait_until_safe(group, group.configuration(), leaving)
                     _hand_over(group, leaving, on_progress)
                 on_progress(f"restarting node {node} ({len(done) + 1} of {len(done) + len(todo)})")
-                _restart(cluster, node, reports.get(node))
-                renewed.add(host)
+                if environment is None:
+                    _restart(cluster, node, reports.get(node))
+                else:
+                    _recreate(cluster, node, environment)
+                renewed.add(getattr(cluster.actor(node), "host", None) if node in cluster.nodes else host)
             done.add(node)
             leader = cluster.leader(seconds_left())
+
+
+def restart_supervisor(cluster: GroupActors, environment: NewEnvironment | None) -> None:
+    """Restart the group's supervisor, if it has one, so that it runs the same code as the nodes."""
+    supervisor = find_supervisor(cluster.name)
+    if supervisor is not None and environment is None:
+        ray.kill(supervisor, no_restart=False)
+    elif supervisor is not None and environment is not None:
+        status = result_of(supervisor.status.remote(*[cluster.name] * is_shard(cluster.name)), RECOVERY_SECONDS)
+        rules = status.rules if isinstance(status, Supervision) else Rules()
+        spec = members.spec_of(cluster, cluster.leader(seconds_left()))
+        # By name, because the supervisor's module imports this one.
+        environment.call(spec, lambda: import_module("rayraft.ray.supervisor").replace_supervisor(spec.group, rules))
 
 
 def _next(todo: list[NodeId], leader: NodeId, reports: Reports) -> NodeId:
@@ -231,9 +282,30 @@ def _restart(cluster: GroupActors, node: NodeId, before: NodeReport | Exception 
     Ray starts that under the same name, on the same machine. Does not wait for a node that somebody else removes
     meanwhile.
     """
+    ray.kill(cluster.actor(node), no_restart=False)
+    _wait_until_back(cluster, node, before.pid if isinstance(before, NodeReport) else 0)
+
+
+def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -> None:
+    """Replace the actor of a node with one in ``environment``. If the node fails there, put it back."""
+    sharing = list(_sharing_a_process(cluster, node))
+    specs = sorted((members.spec_of(*each) for each in sharing), key=lambda spec: number_of(spec.group))
+    gather({number: group.actor(each).stop.remote() for number, (group, each) in enumerate(sharing)}, PATIENCE_SECONDS)
+    try:
+        cluster.admit(node, environment.recreate(process_of(cluster.actor(node)), specs)[cluster.name, node])
+        _wait_until_back(cluster, node, 0)
+    except BaseException:
+        with suppress(Exception), own_deadline(PREFER_SECONDS):
+            cluster.look_again()
+            failed = process_of(cluster.actor(node)) if node in cluster.nodes else None
+            actors = in_group_environment(cluster, replace_actor, failed, specs, without=failed)
+            cluster.admit(node, actors[cluster.name, node])
+        raise
+
+
+def _wait_until_back(cluster: GroupActors, node: NodeId, old: int) -> None:
+    """Wait until a process of the node other than ``old`` has caught up. Raises NoQuorum."""
     actor = cluster.actor(node)
-    ray.kill(actor, no_restart=False)
-    old = before.pid if isinstance(before, NodeReport) else 0
     goal, failing_since = 0, FOREVER
     for _ in poll():
         report = result_of(actor.report.remote(), 5.0)

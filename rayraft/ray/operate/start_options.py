@@ -40,6 +40,7 @@ class StartOptions:
     timeout_s: float = DEFAULT_TIMEOUT_S
     start_timeout_s: float = 120.0
     upgrade: bool | None = None
+    create: bool = True  # whether the group may be bootstrapped
     plant: Callable[[Cluster], None] | None = None  # gives new nodes their state (`restore`)
 
     @property

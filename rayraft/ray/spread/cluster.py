@@ -24,13 +24,16 @@ from rayraft.ray.cluster import Cluster, Found, Passed, end_supervisor, find_clu
 from rayraft.ray.names import SHARD_DIRECTORY, find_nodes, list_groups, number_of, shard_name, shards_in
 from rayraft.ray.operate.actors import gather, side_by_side
 from rayraft.ray.operate.deadlines import deadline, seconds_left, sets_deadline
+from rayraft.ray.operate.environments import NewEnvironment
 from rayraft.ray.operate.group import GroupActors, answered, client_of, running
-from rayraft.ray.operate.members import places_of
-from rayraft.ray.operate.rolling import ignore, restart_nodes
-from rayraft.ray.placement import Place, eligible, evening_out, leaders_apart
+from rayraft.ray.operate.members import SURVEY_SECONDS
+from rayraft.ray.operate.places import places_of
+from rayraft.ray.operate.rolling import Progress, ignore, restart_nodes, restart_supervisor
+from rayraft.ray.placement import Place, eligible, evening_out, leaders_apart, preferred
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.spread.resharding import reshard
 from rayraft.ray.survey import alive_machines
+from rayraft.ray.surveying import survey
 from rayraft.spread.handle import ShardedHandle, ShardedObject
 from rayraft.spread.resharding import OnProgress, stored
 from rayraft.spread.router import follow_all
@@ -274,7 +277,11 @@ class ShardedCluster:
         `Cluster.replace_node`.
         """
         groups = self.groups
-        moves = list(evening_out(_homes(groups), self.machines()))
+        homes, spec = _homes(groups), self._spec()
+        allowed = eligible(up := alive_machines(spec.placement.label), spec.placement)
+        usable = survey(spec.data_dir, allowed, seconds_left(SURVEY_SECONDS)).machines
+        targets = [machine.place for machine in preferred(usable, spec.placement, max(map(len, homes.values())))]
+        moves = list(evening_out(homes, targets, {machine.place: machine.zone for machine in up if machine.zone}))
         for number, node, place in moves:
             groups[number].replace_node(node, machine=place.value, timeout_s=seconds_left())
         self._lead_apart()
@@ -286,18 +293,34 @@ class ShardedCluster:
 
     def machines(self) -> list[Place]:
         """Return the machines that are up and where nodes may live. Raises NoQuorum."""
+        rules = self._spec().placement
+        return [machine.place for machine in eligible(alive_machines(rules.label), rules)]
+
+    def _spec(self) -> NodeSpec:
+        """Return the spec of any node: each one knows the placement. Raises NoQuorum."""
         for group in self:
             for spec in gather({node: group.actor(node).spec.remote() for node in group.nodes}, 5.0).values():
-                if isinstance(spec, NodeSpec):  # every node knows the rules
-                    return [machine.place for machine in eligible(alive_machines(spec.placement.label), spec.placement)]
+                if isinstance(spec, NodeSpec):
+                    return spec
         raise NoQuorum(f"no node of {self.name!r} answers")
 
-    def restart_nodes(self, *, allow_downtime: bool = False, timeout_s: float = 600.0) -> None:
-        """Restart the process of every node while the object serves, group after group."""
+    def restart_nodes(
+        self,
+        *,
+        allow_downtime: bool = False,
+        timeout_s: float = 600.0,
+        on_progress: Progress = ignore,
+        runtime_env: Mapping[str, Any] | None = None,
+    ) -> None:
+        """Restart the process of every node while the object serves, group after group. See `Cluster.restart_nodes`."""
         renewed: set[Any] = set()
+        environment = None if runtime_env is None else NewEnvironment(runtime_env)
         for group in self:
             with deadline(timeout_s):
-                restart_nodes(group, allow_downtime, ignore, renewed)
+                group.look_again()  # its hosts may have been replaced
+                restart_nodes(group, allow_downtime, on_progress, renewed, environment)
+        with deadline(timeout_s):
+            restart_supervisor(self.groups[0], environment)
 
     def upgrade(self, machine: type, *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
         """Replace the class in one group after another, and return its version. To call new methods, connect again.

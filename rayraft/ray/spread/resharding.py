@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,9 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.moving import TABLE
 from rayraft.ray.founding import describe, open_founding
 from rayraft.ray.names import list_groups, shard_name
-from rayraft.ray.operate.actors import gather, side_by_side
+from rayraft.ray.operate.actors import create_nodes, gather, side_by_side
 from rayraft.ray.operate.deadlines import expired, seconds_left
+from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import GroupActors, client_of, newest_of
 from rayraft.ray.operate.launching import abort, finish, launch
 from rayraft.ray.operate.start_options import StartOptions
@@ -91,7 +93,7 @@ def _start_like_first(name: str, numbers: Iterable[int]) -> None:
     whole = StartOptions(spec, cls, describe(cls), nodes, witnesses)
     whole = whole.with_template(group=name, data_dir=str(Path(spec.data_dir).parent), keep_class=False)
     parts = [whole.for_shard(number) for number in numbers]
-    launches = launch(parts)
+    launches = launch(parts, create=partial(in_group_environment, first, create_nodes))
     if not launches:
         raise NoQuorum(f"somebody else starts {parts[0].name!r} at this moment: reshard again")
 

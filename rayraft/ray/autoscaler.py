@@ -1,0 +1,129 @@
+"""What Ray's autoscaler reports, and how to ask it for machines.
+
+Demand consists of placeholder actors. Unlike `request_resources`, they do not replace the user's own request, and
+they end with the process that created them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import ray
+
+from rayraft.ray.context import is_ray_client
+from rayraft.ray.placement import HEAD_RESOURCE, NODE_GROUP_LABEL, NODE_ID_LABEL
+
+log = logging.getLogger("rayraft")
+ANSWER_SECONDS = 5.0
+# Every Ray node has one unit of any resource with this prefix, and both autoscalers know that.
+_ONE_PER_NODE = "node:__internal_implicit_resource_"
+# How long the autoscaler must ignore demand before it counts as refused. v1 reports less, and every five seconds.
+REFUSAL_SECONDS = {1: 15.0, 2: 3.0}
+
+
+class AutoscalerStatus(NamedTuple):
+    version: int  # 0: the cluster is not autoscaled
+    refused: Mapping[str, int] = {}  # by resource, how many requests it launches no machine for
+
+
+def autoscaler_status() -> AutoscalerStatus:
+    """Return what the autoscaler reports. Without Ray's private API, guess from the labels that launchers set."""
+    try:
+        if is_ray_client():
+            task = ray.remote(num_cpus=0, resources={HEAD_RESOURCE: 0.001}, scheduling_strategy="DEFAULT")(_read_status)
+            status: AutoscalerStatus | None = ray.get(task.remote(), timeout=ANSWER_SECONDS)
+        else:
+            status = _read_status()
+        if status is not None:
+            return status
+    except Exception as error:
+        log.debug("Ray does not report on its autoscaler: %s", error)
+    return AutoscalerStatus(int(any(NODE_GROUP_LABEL in (node.get("Labels") or {}) for node in ray.nodes())))
+
+
+def _read_status() -> AutoscalerStatus | None:
+    """Return None if the autoscaler has not reported yet."""
+    from ray.autoscaler.v2.utils import is_autoscaler_v2
+    from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
+
+    gcs = ray._private.worker.global_worker.gcs_client
+    reply = GetClusterStatusReply.FromString(gcs.get_cluster_status(timeout_s=ANSWER_SECONDS))
+    is_launched = any(node.instance_id for node in reply.cluster_resource_state.node_states)
+    if is_autoscaler_v2(fetch_from_server=True):
+        names = [
+            name for each in reply.autoscaling_state.infeasible_resource_requests for name in each.resources_bundle
+        ]
+        return AutoscalerStatus(2 * is_launched, {name: names.count(name) for name in names})
+    status = json.loads(gcs.internal_kv_get(b"__autoscaling_status", None, ANSWER_SECONDS) or "{}")
+    report = status.get("autoscaler_report")
+    if not report or not report["active_nodes"]:
+        return AutoscalerStatus(1) if is_launched else None
+    # A cluster that was made by hand reports each machine as a node type of its own, named after its id.
+    if all(kind.startswith("node_") and len(kind) > 50 for kind in report["active_nodes"]):
+        return AutoscalerStatus(0)
+    if report["pending_nodes"] or report["pending_launches"]:
+        return AutoscalerStatus(1)
+    demand = status["load_metrics_report"]["resource_demand"]
+    active = sum(report["active_nodes"].values())
+    return AutoscalerStatus(1, {name: count - active for bundle, count in demand for name in bundle if count > active})
+
+
+class MachineRequest:
+    """Demand for machines beyond those that are up. It lasts until `withdraw`, or until this process ends."""
+
+    def __init__(self) -> None:
+        self._placeholders: list[Any] = []
+        self._resource = ""
+        self._version = 0
+        self.count = 0  # machines that were asked for
+        self._refused = (0, 0.0)  # how many of them, and since when
+
+    def __enter__(self) -> MachineRequest:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.withdraw()
+
+    def ask(self, selectors: Sequence[Mapping[str, str]]) -> bool:
+        """Ask for one new machine for each label selector, in place of an earlier request.
+
+        Returns False if the cluster is not autoscaled. The v1 autoscaler ignores labels.
+        """
+        self.withdraw()
+        self._version = autoscaler_status().version
+        if not self._version:
+            return False
+        self.count, self._resource = len(selectors), f"{_ONE_PER_NODE}rayraft_{secrets.token_hex(4)}"
+        up = [node["NodeID"] for node in ray.nodes() if node["Alive"]]
+        if self._version == 1:  # it takes each machine that is up to have room for one, so none must ever run
+            selectors = [{NODE_ID_LABEL: "none"}] * (len(up) + self.count)
+        else:
+            selectors = [{**selector, NODE_ID_LABEL: f"!in({','.join(up)})"} for selector in selectors]
+        # Defined here, so that a machine needs no rayraft to run it.
+        placeholder = ray.remote(num_cpus=0, resources={self._resource: 1})(type("RayraftMachineRequest", (), {}))
+        for selector in selectors:
+            self._placeholders.append(
+                placeholder.options(label_selector=selector, scheduling_strategy="DEFAULT").remote()
+            )
+        return True
+
+    def refused(self) -> int:
+        """Return for how many of the machines the autoscaler has lastingly launched nothing."""
+        if not self.count:
+            return 0
+        count, now = autoscaler_status().refused.get(self._resource, 0), time.monotonic()
+        if count != self._refused[0]:
+            self._refused = count, now
+        return count if now - self._refused[1] >= REFUSAL_SECONDS[self._version] else 0
+
+    def withdraw(self) -> None:
+        while self._placeholders:
+            with contextlib.suppress(Exception):  # Ray's head is down; the actor ends with its last handle
+                ray.kill(self._placeholders.pop())
+        self.count, self._refused = 0, (0, 0.0)

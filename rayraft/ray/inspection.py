@@ -1,0 +1,308 @@
+"""One inspection of a group by its supervisor, and the steps that it may lead to."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from dataclasses import dataclass, field, replace
+
+from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, NoQuorum
+from rayraft.raft.types import NO_NODE, Configuration, NodeId
+from rayraft.ray.autoscaler import MachineRequest
+from rayraft.ray.cluster import Cluster
+from rayraft.ray.names import list_groups
+from rayraft.ray.operate import members
+from rayraft.ray.operate.actors import NameTaken, create_actor, gather, renew_process, spec_like
+from rayraft.ray.operate.deadlines import deadline
+from rayraft.ray.operate.environments import in_group_environment
+from rayraft.ray.operate.group import answered, newest_log, running, serving_leader
+from rayraft.ray.operate.places import current_record, places_of, publish_places
+from rayraft.ray.operate.provisioning import Shortfall
+from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
+from rayraft.ray.placement import Machine, Place, eligible, free_machines
+from rayraft.ray.registry import GroupRecord, make_record, save_record
+from rayraft.ray.spec import NodeSpec, NodeState
+from rayraft.ray.supervision import Action, GroupView, Health, Member, Rules, Silence, Step, Stranger
+from rayraft.ray.survey import Disk, alive_machines
+from rayraft.ray.surveying import mark_removed, survey
+
+ANSWER_SECONDS = 5.0  # a node that takes longer to report counts as away
+SURVEY_SECONDS = 10.0  # a slower machine is asked again at the next inspection
+JOIN_SECONDS = 120.0
+HAND_OVER_SECONDS = 600.0  # a snapshot may have to be sent first
+HEAD_SECONDS = 60.0  # for a worker to come, before a node of a group that serves moves to the head
+_DAMAGE = (LostDisk, DamagedLog, DamagedSnapshot)
+
+
+@dataclass(slots=True)
+class Knowledge:
+    """What a supervisor keeps from one look to the next; all of it can be found out again."""
+
+    since: dict[NodeId, tuple[str, float]] = field(default_factory=dict)
+    specs: dict[NodeId, NodeSpec] = field(default_factory=dict)
+    configuration: Configuration | None = None
+    examined: set[tuple[str, ...]] = field(default_factory=set)  # the Ray nodes of machines whose disks are known
+    unusable: set[tuple[str, ...]] = field(default_factory=set)  # those of machines without rayraft
+    finder: DiskFinder = field(default_factory=DiskFinder)
+    request: MachineRequest = field(default_factory=MachineRequest)
+    unmarked: dict[NodeId, Disk] = field(default_factory=dict)  # of nodes that were removed
+    silent: dict[NodeId, Silence] = field(default_factory=dict)
+
+    def seen(self, node: NodeId, condition: str, now: float) -> float:
+        """Return since when ``node`` has been in this ``condition``."""
+        if self.since.get(node, ("", 0.0))[0] != condition:
+            self.since[node] = (condition, now)
+        return self.since[node][1]
+
+    def silence(self, node: NodeId, is_silent: bool, now: float) -> Silence | None:
+        if not is_silent:
+            self.silent.pop(node, None)
+            return None
+        return self.silent.setdefault(node, Silence(now))
+
+
+class Inspection:
+    """One look at the group, and the steps that it may lead to."""
+
+    def __init__(self, cluster: Cluster, knowledge: Knowledge) -> None:
+        self._cluster, self._knowledge = cluster, knowledge
+        self._reports = answered(cluster.reports(ANSWER_SECONDS))
+        stored = current_record(cluster.name, self._reports)
+        self._places = places_of(self._reports.values(), stored)
+        self._learn_specs()
+        leader, newest = serving_leader(self._reports), newest_log(self._reports)
+        if leader is not None:
+            knowledge.configuration = leader.configuration
+        elif knowledge.configuration is None and newest is not None:
+            knowledge.configuration = newest.configuration
+        # When no node is left, only the record says who the members are.
+        recorded = Configuration(voters=tuple(sorted(stored.places))) if stored is not None else None
+        configuration = knowledge.configuration or recorded
+        template = next(iter(knowledge.specs.values()), stored.template if stored is not None else None)
+        if configuration is None or template is None:
+            raise NoQuorum(f"no node of {cluster.name!r} reports who its members are")
+        self.configuration, self._template = configuration, template
+        self._machines = alive_machines(template.placement.label)
+        self._leader = leader.leader if leader is not None else NO_NODE
+        self._record = self._make_record(stored)
+        now = time.monotonic()
+        self._moves = self._find_moves(now)
+        if not self._moves:  # those are urgent
+            self._examine_new_machines()
+        self.view = self._view(now)
+        if leader is not None and self._record is not None and self._record != stored and self._is_complete():
+            save_record(self._record)
+        if leader is not None and any(
+            r.replica and self._places.items() - r.places.items() for r in self._reports.values()
+        ):
+            publish_places(cluster, {})
+
+    def _learn_specs(self) -> None:
+        """Ask each node what it was started with: once, and again after it has moved."""
+        specs = self._knowledge.specs
+        for node in [node for node, spec in specs.items() if spec.home != self._places.get(node, spec.home)]:
+            del specs[node]
+        unknown = [node for node in self._reports if node not in specs]
+        found = gather({node: self._cluster.actor(node).spec.remote() for node in unknown}, ANSWER_SECONDS)
+        specs |= {node: spec for node, spec in found.items() if isinstance(spec, NodeSpec)}
+
+    def _make_record(self, stored: GroupRecord | None) -> GroupRecord | None:
+        """Return the record as it should be; None if nobody knows the group's id."""
+        identities = (report.identity.cluster_id for report in self._reports.values() if report.identity is not None)
+        cluster_id = next(identities, stored.cluster_id if stored is not None else "")
+        homes = {node: home for node in self.configuration.members() if (home := self._home(node)) is not None}
+        template = stored.template if stored is not None else self._template
+        return make_record(template, cluster_id, homes, self._machines) if cluster_id else None
+
+    def _is_complete(self) -> bool:
+        """Return whether all members answer. Otherwise another process may be moving one, and record that first."""
+        return self._reports.keys() >= {*self.configuration.members()}
+
+    def _find_moves(self, now: float) -> dict[NodeId, NodeSpec]:
+        """Return the new specs of the members whose disks other machines have."""
+        if self._record is None:
+            return {}
+        record = replace(self._record, template=self._template)
+        stranded = stranded_nodes(record.places, self._reports, self._cluster.nodes, self._machines)
+        waited = [now - self._knowledge.since.get(node, ("", now))[1] for node in stranded]
+        may_use_head = self._leader == NO_NODE or max(waited, default=0.0) >= HEAD_SECONDS
+        heads = [machine.place for machine in self._machines if machine.is_head and not may_use_head]
+        moves = self._knowledge.finder.moves(record, stranded, self._machines)
+        return {node: spec for node, spec in moves.items() if spec.home not in heads}
+
+    def _examine_new_machines(self) -> None:
+        """Find the disks of removed nodes that are not marked as such, and the machines without rayraft."""
+        knowledge, homes = self._knowledge, self._places.values()
+        allowed = eligible(self._machines, self._template.placement)
+        knowledge.examined &= {machine.ray_nodes for machine in self._machines}
+        new = [
+            machine
+            for machine in self._machines
+            if machine.ray_nodes not in knowledge.examined and (machine in allowed or any(map(machine.is_at, homes)))
+        ]
+        if not new or self._record is None or self._leader == NO_NODE:
+            return
+        found = survey(self._template.data_dir, new, SURVEY_SECONDS, strict=False)
+        knowledge.examined |= {each.ray_nodes for each in new if each.place in (*found.answers, *found.unusable)}
+        knowledge.unusable |= {machine.ray_nodes for machine in new if machine.place in found.unusable}
+        knowledge.unmarked |= {
+            disk.node: disk
+            for disk in found.disks
+            if disk.identity is not None
+            and disk.identity.cluster_id == self._record.cluster_id
+            and not disk.identity.removed
+            and not self.configuration.has_member(disk.node)
+            and disk.node <= self.configuration.highest_id
+        }
+
+    def request_machines(self, rules: Rules) -> None:
+        """Ask the autoscaler for a machine for each member that has lost its own. Withdraw that when none has."""
+        request, placement = self._knowledge.request, self._template.placement
+        homeless = [member.node for member in self.view.members if not member.machine_up and not member.can_move]
+        if not homeless or (self.view.led and rules.replace_after is None):  # the machine might never be used
+            request.withdraw()
+            return
+        homes = {node: home for node in self.configuration.members() if (home := self._home(node)) is not None}
+        lack = Shortfall.of(len(homeless), self._usable_machines(), placement, homes.values())
+        if lack.wanted > request.count:
+            request.ask(lack.selectors(placement))
+
+    def _usable_machines(self) -> list[Machine]:
+        return [machine for machine in self._machines if machine.ray_nodes not in self._knowledge.unusable]
+
+    # --- the view -----------------------------------------------------------------------------------------------------
+
+    def _view(self, now: float) -> GroupView:
+        nodes = self.configuration.members()
+        return GroupView(
+            members=tuple(self._member(node, now) for node in nodes),
+            strangers=tuple(self._stranger(node, now) for node in self._cluster.nodes if node not in nodes),
+            unmarked=self._knowledge.unmarked.keys() - {*nodes, *self._cluster.nodes},
+            led=self._leader != NO_NODE,
+            changing=self.configuration.is_joint,
+            stuck=any(status.stuck for status in running(self._reports).values()),
+        )
+
+    def _member(self, node: NodeId, now: float) -> Member:
+        spec = self._knowledge.specs.get(node)
+        home = self._home(node)
+        machine = next((each for each in self._machines if home is not None and each.is_at(home)), None)
+        leaves = machine is not None and machine.leaves is not None
+        health = self._health(node)
+        if health is Health.WELL and leaves:
+            health = Health.LEAVING
+        machine_up = machine is not None and not leaves  # nothing can be started there
+        return Member(
+            node=node,
+            votes=node in self.configuration.voters,
+            health=health,
+            since=self._knowledge.seen(node, health.value, now),
+            machine_up=machine_up,
+            room=self._has_room(node),
+            replaces=spec.replaces if spec is not None else NO_NODE,
+            ordered=spec is not None and spec.ordered,
+            silence=self._knowledge.silence(node, self._is_silent(node), now),
+            leads=node == self._leader,
+            can_move=node in self._moves,
+            may_lead=node not in self.configuration.witnesses,
+            trouble="is on a machine that is taken away" if leaves else self._trouble(node, health, machine_up),
+        )
+
+    def _trouble(self, node: NodeId, health: Health, machine_up: bool) -> str:
+        if health is Health.DAMAGED:
+            return "has lost its disk, or part of it"
+        if not machine_up:
+            return "is on a machine that is down"
+        return "does not answer" if node not in self._reports else "cannot serve"
+
+    def _is_silent(self, node: NodeId) -> bool:
+        """Return whether the node has an actor, but answers neither the supervisor nor any other node.
+
+        Where another node hears it, only the supervisor may be cut off from it.
+        """
+        heard = any(node == other.leader or node in other.answering for other in running(self._reports).values())
+        return node in self._cluster.nodes and node not in self._reports and not heard
+
+    def _home(self, node: NodeId) -> Place | None:
+        spec = self._knowledge.specs.get(node)
+        return self._places.get(node) or (spec.home if spec is not None else None)
+
+    def _health(self, node: NodeId) -> Health:
+        report = self._reports.get(node)
+        if report is None:
+            return Health.AWAY if node in self._cluster.nodes else Health.GONE
+        if report.state is NodeState.BLANK or isinstance(report.error, _DAMAGE):
+            return Health.DAMAGED
+        return Health.WELL if report.replica is not None else Health.AWAY
+
+    def _stranger(self, node: NodeId, now: float) -> Stranger:
+        spec = self._knowledge.specs.get(node)
+        return Stranger(
+            node=node,
+            was_member=node <= self.configuration.highest_id,
+            since=self._knowledge.seen(node, "stranger", now),
+            replaces=spec.replaces if spec is not None else NO_NODE,
+        )
+
+    def _avoided(self, node: NodeId) -> Place | None:
+        """Return where a new node for ``node`` cannot live: on a silent machine, which may be away unnoticed."""
+        return None if self._health(node) is Health.DAMAGED else self._home(node)
+
+    def _has_room(self, node: NodeId) -> bool:
+        others = {member: home for member in self.configuration.members() if (home := self._home(member))}
+        others.pop(node, None)
+        avoided = self._avoided(node)
+        machines = [machine for machine in self._usable_machines() if avoided is None or not machine.is_at(avoided)]
+        return bool(free_machines(machines, self._template.placement, others.values()))
+
+    # --- the steps ----------------------------------------------------------------------------------------------------
+
+    def carry_out(self, step: Step) -> None:
+        """Take the step. One that fails is decided anew at the next look."""
+        cluster, node = self._cluster, step.node
+        match step.action:
+            case Action.REVIVE:
+                self._revive(node)
+            case Action.MOVE:
+                assert self._record is not None
+                self._move(self._record, node)
+            case Action.RESTART:
+                self._knowledge.silent[node] = Silence(time.monotonic(), self._knowledge.silent[node].ended + 1)
+                renew_process(cluster.actor(node))
+            case Action.TRANSFER:
+                if self.configuration.preferred[:1] == (node,):  # it would get the lead back
+                    cluster.prefer_leader(step.successor, timeout_s=ANSWER_SECONDS)
+                cluster.transfer_leadership(step.successor, timeout_s=JOIN_SECONDS)
+            case Action.BEGIN:
+                new = members.NewNode(replaces=node, avoid=self._avoided(node))
+                with deadline(JOIN_SECONDS):
+                    members.begin_replacement(cluster, new)
+            case Action.FINISH:
+                with deadline(HAND_OVER_SECONDS):
+                    members.finish_replacement(cluster, node, step.successor)
+            case Action.WITHDRAW:
+                members.remove(cluster, node, JOIN_SECONDS)
+            case Action.DISMISS:
+                members.retire(cluster, node, ask=node in self._reports)
+            case Action.MARK_DISK:
+                disk = self._knowledge.unmarked.pop(node)
+                if disk.identity is not None:
+                    mark_removed(disk.place, disk.directory, node, disk.identity.cluster_id, 30.0)
+
+    def _move(self, record: GroupRecord, node: NodeId) -> None:
+        spec, known = self._moves[node], self._knowledge.specs.get(node)
+        if known is not None:  # it may be half way through a replacement
+            spec = replace(spec, replaces=known.replaces, ordered=known.ordered)
+        with deadline(JOIN_SECONDS):
+            relocate(self._cluster, record, spec)
+
+    def _revive(self, node: NodeId) -> None:
+        spec = self._knowledge.specs.get(node)
+        if spec is None:
+            home = self._home(node)
+            if home is None:
+                raise NoQuorum(f"no node knows the machine of node {node}")
+            spec = spec_like(self._template, node, home)
+        if node not in list_groups().get(self._cluster.name, ()):  # else it was only between two actors
+            with contextlib.suppress(NameTaken):
+                self._cluster.admit(node, in_group_environment(self._cluster, create_actor, spec))

@@ -1,0 +1,114 @@
+"""Creates actors in the right runtime environment.
+
+An actor inherits the environment and the job of the process that creates it, and Ray offers no way to drop inherited
+parts. So a group's new actors are created by one of its existing actors.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeVar
+
+import ray
+from ray.runtime_env import RuntimeEnv
+
+from rayraft.errors import BadConfiguration, NoQuorum
+from rayraft.ray.founding import open_founding
+from rayraft.ray.names import Key, find_supervisor
+from rayraft.ray.operate.actors import NameTaken, cause_of, is_name_taken, process_of, replace_actor, result_of
+from rayraft.ray.operate.deadlines import seconds_left
+from rayraft.ray.operate.group import GroupActors
+from rayraft.ray.spec import NodeSpec
+from rayraft.ray.wire import check_version
+
+T = TypeVar("T")
+log = logging.getLogger("rayraft")
+READY_SECONDS = 5.0  # for any actor of a group to answer
+CREATE_SECONDS = 30.0
+
+
+def in_group_environment(cluster: GroupActors, create: Callable[..., T], *arguments: Any, without: Any = None) -> T:
+    """Call ``create`` in an actor of the group other than ``without``; here if none can. Raises NameTaken."""
+    actors = [*(process_of(cluster.actor(node)) for node in cluster.nodes), find_supervisor(cluster.name)]
+    try:
+        return call_in_any([actor for actor in actors if actor not in (None, without)], create, *arguments)
+    except NoQuorum as error:
+        log.debug("%s: creating the actor in this process's environment", error)
+        return create(*arguments)
+
+
+def call_in_any(actors: Iterable[Any], function: Callable[..., T], *arguments: Any) -> T:
+    """Call ``function`` in the first of ``actors`` that answers. Raises NameTaken, and NoQuorum for other failures."""
+    probes = {actor.__ray_ready__.remote(): actor for actor in actors}
+    waiting = list(probes)
+    while waiting:
+        ready, waiting = ray.wait(waiting, timeout=seconds_left(READY_SECONDS))
+        if not ready:
+            break
+        if isinstance(result_of(ready[0]), Exception):
+            continue
+        # The lambda is pickled by value, so an actor of an older version can run it.
+        result = result_of(probes[ready[0]].__ray_call__.remote(lambda _: function(*arguments)), CREATE_SECONDS)
+        if not isinstance(result, Exception):
+            return result  # type: ignore[no-any-return]
+        if is_name_taken(getattr(result, "cause", result)):
+            raise NameTaken(cause_of(result))
+        raise NoQuorum(f"{function.__name__} failed in an actor of the group: {cause_of(result)}")
+    raise NoQuorum("no actor of the group answers")
+
+
+def checked_runtime_env(given: object) -> dict[str, Any]:
+    """Return ``given`` as a runtime environment. Raises BadConfiguration."""
+    if not isinstance(given, Mapping):
+        raise BadConfiguration(
+            f"runtime_env must be a dictionary as for ray.init, not {type(given).__name__}: "
+            '{"pip": ["numpy"]}, or {} for the environment of this job'
+        )
+    try:
+        RuntimeEnv(**given)
+    except (ValueError, TypeError) as error:
+        raise BadConfiguration(f"Ray refuses this runtime_env: {error}") from error
+    return dict(given)
+
+
+class NewEnvironment:
+    """The caller's runtime environment, updated with ``runtime_env`` as for any Ray task."""
+
+    def __init__(self, runtime_env: Mapping[str, Any]) -> None:
+        self._runtime_env = checked_runtime_env(runtime_env)
+
+    def check(self, spec: NodeSpec) -> None:
+        """Install the environment on a node's machine, and raise BadConfiguration unless the node can run in it."""
+        self.call(spec, _check_runs, spec)
+
+    def recreate(self, old: Any, specs: Sequence[NodeSpec]) -> dict[Key, Any]:
+        """Replace the actor ``old`` with one for ``specs`` in this environment."""
+        return self.call(specs[0], replace_actor, old, specs)
+
+    def call(self, spec: NodeSpec, function: Callable[..., T], *arguments: Any) -> T:
+        """Call ``function`` in this environment, on the machine of ``spec``. Raises BadConfiguration."""
+        task = ray.remote(num_cpus=0, max_retries=0)(lambda function, *arguments: function(*arguments))
+        try:
+            reference = task.options(runtime_env=self._runtime_env, **spec.home.options()).remote(function, *arguments)
+        except (ValueError, TypeError) as error:
+            raise BadConfiguration(
+                f"Ray refuses this runtime_env: {error} To upload a local working_dir or py_modules, pass them to "
+                "ray.init(runtime_env=...), and runtime_env={} here"
+            ) from error
+        result = result_of(reference)
+        if isinstance(result, Exception):
+            with contextlib.suppress(Exception):
+                ray.cancel(reference, force=True)
+            raise BadConfiguration(
+                f"node {spec.node_id} of {spec.group!r} cannot run in the new runtime_env on machine {spec.home}, so "
+                f"no further node is restarted: {cause_of(result)}"
+            )
+        return result  # type: ignore[no-any-return]
+
+
+def _check_runs(spec: NodeSpec) -> None:
+    check_version(spec.group, spec.protocol, spec.oldest_protocol)
+    if not spec.keep_class:  # an upgraded group may no longer need what its first class did
+        open_founding(spec.machine)

@@ -1,0 +1,58 @@
+"""Which machine each node of a running group is on: as the nodes report it, and as the Ray cluster remembers it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+
+from rayraft.raft.types import NodeId
+from rayraft.ray.operate.actors import gather, result_of
+from rayraft.ray.operate.group import GroupActors, Reports, answered, newest_log
+from rayraft.ray.placement import Place
+from rayraft.ray.registry import GroupRecord, find_record, make_record, save_record
+from rayraft.ray.spec import NodeReport, NodeSpec
+from rayraft.ray.survey import alive_machines
+
+log = logging.getLogger("rayraft")
+PUBLISH_SECONDS = 2.0  # for a node to store where the others live
+
+
+def places_of(reports: Iterable[NodeReport], record: GroupRecord | None = None) -> dict[NodeId, Place]:
+    """Return the machine of each node: by its own report, else by the ``record``, else as the others remember it."""
+    reports = list(reports)
+    remembered = {node: place for report in reports for node, place in report.places.items()}
+    return {**remembered, **(record.places if record else {}), **{report.node_id: report.home for report in reports}}
+
+
+def current_record(group: str, reports: Reports) -> GroupRecord | None:
+    """Return the record of a running group; None if there is none, or only that of an earlier group of this name."""
+    record = find_record(group)
+    clusters = {report.identity.cluster_id for report in answered(reports).values() if report.identity is not None}
+    return record if record is not None and (not clusters or record.cluster_id in clusters) else None
+
+
+def known_places(group: str, reports: Reports) -> dict[NodeId, Place]:
+    return places_of(answered(reports).values(), current_record(group, reports))
+
+
+def publish_places(cluster: GroupActors, places: Mapping[NodeId, Place]) -> None:
+    """Have every node that answers store ``places``, and what the others know."""
+    known = {**known_places(cluster.name, cluster.quick_reports()), **places}
+    gather({node: cluster.actor(node).note_places.remote(known) for node in cluster.nodes}, PUBLISH_SECONDS)
+
+
+def record_members(cluster: GroupActors, places: Mapping[NodeId, Place] | None = None) -> None:
+    """Update the group's record from its nodes, and with ``places``. A failure does not fail the caller's operation."""
+    try:
+        reports = cluster.quick_reports()
+        newest = newest_log(reports)
+        source = next((report for report in answered(reports).values() if report.replica is not None), None)
+        if newest is None or source is None or source.identity is None:
+            return
+        spec = result_of(cluster.actor(source.node_id).spec.remote(), PUBLISH_SECONDS)
+        if isinstance(spec, NodeSpec):
+            known = {**known_places(cluster.name, reports), **(places or {})}
+            members = {node: place for node, place in known.items() if newest.configuration.has_member(node)}
+            save_record(make_record(spec, source.identity.cluster_id, members, alive_machines(spec.placement.label)))
+    except Exception as error:
+        log.debug("the members of %r are not recorded: %s", cluster.name, error)

@@ -1,0 +1,112 @@
+"""Waits for machines that an operation needs, and asks the autoscaler for them meanwhile."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import NamedTuple
+
+import ray
+
+from rayraft.errors import NotEnoughMachines
+from rayraft.ray.autoscaler import MachineRequest
+from rayraft.ray.operate.deadlines import seconds_left
+from rayraft.ray.operate.notices import announce
+from rayraft.ray.placement import Machine, Place, Placement, free_machines, label_selector
+
+log = logging.getLogger("rayraft")
+POLL_SECONDS = 0.5
+RECHECK_SECONDS = 10.0  # without a change of machines: a volume may be mounted late
+STRAGGLER_SECONDS = 30.0  # for the other machines, once enough are up
+RESERVE_SECONDS = 15.0  # of the deadline, for the operation itself; at most a third of it
+REMIND_SECONDS = 30.0
+
+
+class Shortfall(NamedTuple):
+    """The machines that an operation lacks."""
+
+    needed: int = 0  # it cannot go on without so many more
+    wanted: int = 0  # it would use so many
+    expected: bool = False  # they may come without an autoscaler: they have the group's disks
+    homes: Collection[Place] = ()  # machines that are down, where nodes lived
+
+    @classmethod
+    def of(cls, count: int, machines: Iterable[Machine], rules: Placement, homes: Iterable[Place] = ()) -> Shortfall:
+        """Return what ``count`` new nodes lack, beside those at ``homes``. The head is a last resort."""
+        free = free_machines(machines, rules, homes)
+        if rules.allow_colocated and free:
+            return cls()
+        wanted = max(0, count - sum(not machine.is_head for machine in free))
+        return cls(min(1, count) if rules.allow_colocated else max(0, count - len(free)), wanted)
+
+    def selectors(self, rules: Placement) -> list[dict[str, str]]:
+        """Return a label selector for each wanted machine. One that is named by a label is asked for by name."""
+        named = [{home.key: home.value} for home in self.homes if home.key][: self.wanted]
+        return [*named, *[label_selector(rules, ())] * (self.wanted - len(named))]
+
+
+def wait_for_machines(
+    name: str,
+    rules: Placement,
+    check: Callable[[], Shortfall],
+    on_progress: Callable[[str], None] | None = None,
+    hold: MachineRequest | None = None,
+) -> None:
+    """Return when ``check`` finds no shortfall, or when waiting is pointless; the caller then says what is missing.
+
+    ``check`` is called again whenever machines come or go. After a wait, stragglers get some time, too. The
+    demand is withdrawn on return, unless the caller passes a request to ``hold`` the machines with.
+    """
+    seen, lack = _ray_nodes(), check()
+    if not lack.needed:
+        return
+    now = time.monotonic()
+    end = now + seconds_left() - min(RESERVE_SECONDS, seconds_left() / 3)
+    checked, told = now, (0, now)
+    with MachineRequest() if hold is None else contextlib.nullcontext(hold) as request:
+        if not request.ask(lack.selectors(rules)) and not lack.expected:
+            return
+        while lack.wanted and now < end:
+            if lack.needed != told[0] or now - told[1] >= REMIND_SECONDS:
+                told = lack.needed, now
+                (on_progress or _tell)(_waiting(name, lack, asked=bool(request.count)))
+            time.sleep(POLL_SECONDS)
+            now, nodes = time.monotonic(), _ray_nodes()
+            if nodes != seen or now - checked >= RECHECK_SECONDS:
+                seen, checked, lack = nodes, now, check()
+                if not lack.needed:
+                    end = min(end, time.monotonic() + STRAGGLER_SECONDS)
+            coming = lack.wanted - request.refused()
+            if coming < max(1, lack.needed) and not (lack.expected and lack.needed):
+                check()  # machines may have come since
+                return
+
+
+@contextlib.contextmanager
+def naming_unusable(places: Collection[Place]) -> Iterator[None]:
+    """Add the machines that were ignored for lack of rayraft to a NotEnoughMachines."""
+    try:
+        yield
+    except NotEnoughMachines as error:
+        if not places:
+            raise
+        names = ", ".join(sorted(map(str, places)))
+        raise NotEnoughMachines(
+            f"{error}. rayraft cannot be imported on {names}: install it there, or add it to the runtime_env"
+        ) from None
+
+
+def _ray_nodes() -> set[str]:
+    return {node["NodeID"] for node in ray.nodes() if node["Alive"]}
+
+
+def _waiting(name: str, lack: Shortfall, *, asked: bool) -> str:
+    machines = f"{lack.wanted} more machine{'s' * (lack.wanted > 1)}"
+    return f"{name!r} is waiting for {machines}" + (" from the autoscaler" if asked else " to join the Ray cluster")
+
+
+def _tell(text: str) -> None:
+    log.info("%s", text)
+    announce(text)

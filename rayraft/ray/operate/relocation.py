@@ -1,0 +1,182 @@
+"""Moves a node to the machine that has its disk now, under the same id and without copying data.
+
+Invariants (`check_moves` verifies the first three):
+
+1. A node moves only to its own disk: never to a copy, nor to the disk of another group of the same name.
+2. It moves only to a machine that the placement allows, and that has room for it.
+3. It stays on a machine that is up, has its disk and is not being drained.
+4. Its old actor is killed first. A process that survives this behind a partition still holds the directory's lease
+   (`rayraft.storage.lease`), so the new one waits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from rayraft.errors import LostDisk, NotEnoughMachines
+from rayraft.raft.types import NodeId
+from rayraft.ray.names import Groups, find_nodes, list_groups, number_of
+from rayraft.ray.operate.actors import NameTaken, end_actor, process_of, replace_actor, result_of, spec_like
+from rayraft.ray.operate.deadlines import seconds_left
+from rayraft.ray.operate.environments import in_group_environment
+from rayraft.ray.operate.group import GroupActors
+from rayraft.ray.placement import Machine, Place, eligible, free_machines, plan
+from rayraft.ray.process.hosting.handle import HostedNode
+from rayraft.ray.registry import GroupRecord, find_record, make_record, save_record
+from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
+from rayraft.ray.survey import Disk, DiskKind, Survey, alive_machines
+from rayraft.ray.surveying import survey
+
+SURVEY_SECONDS = 10.0  # a slower machine is asked again at the next attempt
+FIRST_BACKOFF, LONGEST_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are asked again
+STOP_SECONDS = 10.0  # for a node on a draining machine to close its log
+_moving = threading.Lock()  # the shards of an object share their hosts
+
+
+def stranded_nodes(
+    homes: Mapping[NodeId, Place],
+    reports: Mapping[NodeId, NodeReport],
+    actors: Collection[NodeId],
+    up: Sequence[Machine],
+) -> list[NodeId]:
+    """Return the nodes whose disks may be elsewhere: their machine is down or draining, or has not got the disk."""
+
+    def is_stranded(node: NodeId) -> bool:
+        report, machine = reports.get(node), next((machine for machine in up if machine.is_at(homes[node])), None)
+        if machine is None or machine.leaves is not None or node not in actors:
+            return True
+        return report is not None and (report.state is NodeState.BLANK or isinstance(report.error, LostDisk))
+
+    return [node for node in sorted(homes) if is_stranded(node)]
+
+
+def plan_moves(
+    group: GroupRecord, stranded: Collection[NodeId], found: Survey, up: Sequence[Machine]
+) -> dict[NodeId, NodeSpec]:
+    """Return the new spec of each stranded node whose disk another machine has. ``up`` are all machines."""
+    template, homes, moves = group.template, dict(group.places), {}
+    disks = {node: _disks_of(group, node, found) for node in stranded}
+    seen_by = {node: [machine for machine in found.machines if machine.place in disks[node]] for node in stranded}
+    moving = [node for node in stranded if not any(machine.is_at(homes[node]) for machine in seen_by[node])]
+    for node in moving:
+        del homes[node]
+    for node in sorted(moving, key=lambda node: (len(seen_by[node]), node)):
+        if len({disk.file for disk in disks[node].values()}) == 1:
+            with contextlib.suppress(NotEnoughMachines):
+                place = homes[node] = plan(template.group, [node], seen_by[node], template.placement, homes, up)[node]
+                moves[node] = replace(spec_like(template, node, place), directory=disks[node][place].directory)
+    return moves
+
+
+def _disks_of(group: GroupRecord, node: NodeId, found: Survey) -> dict[Place, Disk]:
+    return {
+        disk.place: disk
+        for disk in found.best_of(DiskKind.MEMBER)
+        if disk.node == node and disk.identity and disk.identity.cluster_id == group.cluster_id and not disk.copied
+    }
+
+
+def check_moves(
+    group: GroupRecord, stranded: Collection[NodeId], found: Survey, moves: Mapping[NodeId, NodeSpec]
+) -> None:
+    """Verify the invariants above independently of `plan_moves`."""
+    rules, staying = group.template.placement, [home for node, home in group.places.items() if node not in stranded]
+    for node, spec in moves.items():
+        (disk,) = [disk for disk in found.disks if (disk.place, disk.directory) == (spec.home, spec.directory)]
+        assert disk.identity is not None, "1: it is a node's disk"
+        assert (disk.identity.cluster_id, disk.node) == (group.cluster_id, node), "1: it is this node's disk"
+        assert not disk.copied, "1: it is not a copy"
+        others = [*staying, *(other.home for other in moves.values() if other is not spec)]
+        assert spec.home in [machine.place for machine in free_machines(found.machines, rules, others)], (
+            "2: it has room"
+        )
+        assert node in stranded, "3: a healthy node stays"
+        assert spec.home != group.places[node], "3: its machine does not have its disk"
+
+
+class DiskFinder:
+    """Looks for the disks of one group's stranded nodes. It asks each new machine at once, and the others rarely."""
+
+    def __init__(self) -> None:
+        self.found = Survey({})
+        self._asked: set[tuple[str, ...]] = set()  # the Ray nodes of the machines that have answered
+        self._stranded: Collection[NodeId] = ()
+        self._backoff = self._again = 0.0
+
+    def moves(self, group: GroupRecord, stranded: Collection[NodeId], up: Sequence[Machine]) -> dict[NodeId, NodeSpec]:
+        """Return what `plan_moves` finds."""
+        now, template = time.monotonic(), group.template
+        if stranded != self._stranded or now >= self._again:
+            self._backoff = FIRST_BACKOFF if stranded != self._stranded else min(2 * self._backoff, LONGEST_BACKOFF)
+            self.found, self._asked, self._stranded, self._again = Survey({}), set(), stranded, now + self._backoff
+        if not stranded:
+            return {}
+        staying = [home for node, home in group.places.items() if node not in stranded]
+        homes = [machine for machine in up if any(machine.is_at(group.places[node]) for node in stranded)]
+        candidates = {each.place: each for each in (*free_machines(up, template.placement, staying), *homes)}
+        usable = [machine for machine in candidates.values() if machine.leaves is None]
+        new = [machine for machine in usable if machine.ray_nodes not in self._asked]
+        answers = survey(template.data_dir, new, seconds_left(SURVEY_SECONDS), strict=False, group=template.group)
+        self._asked |= {each.ray_nodes for each in new if each.place in (*answers.answers, *answers.unusable)}
+        known = self.found | answers
+        current = [machine for machine in usable if machine.ray_nodes in self._asked]
+        places = {machine.place for machine in current} - answers.unusable.keys()
+        self.found = Survey({at: known.answers[at] for at in places & known.answers.keys()}, current, known.unusable)
+        # A silent machine may be down unnoticed, or only slow: its nodes wait until that is known.
+        silent = [machine for machine in usable if machine not in current]
+        sure = [node for node in stranded if not any(machine.is_at(group.places[node]) for machine in silent)]
+        return plan_moves(group, sure, self.found, up)
+
+
+def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
+    """Give a node a new actor, as ``spec`` says. Does nothing if another process has just done that.
+
+    If the node's host is down, the other shards' nodes of that host move with it, where their disks allow.
+    """
+    with _moving:
+        node, running = spec.node_id, list_groups()
+        old = cluster.actor(node) if node in cluster.nodes else None
+        if old != _actor_of(spec, running):
+            return
+        up = alive_machines(spec.placement.label)
+        is_up = any(machine.is_at(group.places[node]) for machine in up)
+        moves = [(group, spec)]
+        if old is not None and is_up:
+            result_of(old.stop.remote(), STOP_SECONDS)
+        if isinstance(old, HostedNode) and is_up:
+            end_actor(cluster.dismiss(node))
+            old = None
+        elif isinstance(old, HostedNode):
+            moves += _neighbours(spec, running, up)
+        with contextlib.suppress(NameTaken):
+            specs, process = (
+                sorted((spec for _, spec in moves), key=lambda spec: number_of(spec.group)),
+                process_of(old),
+            )
+            actors = in_group_environment(cluster, replace_actor, process, specs, without=process)
+            cluster.admit(node, actors[spec.group, node])
+            for record, moved in moves:
+                latest = find_record(moved.group) or record
+                save_record(
+                    make_record(record.template, record.cluster_id, {**latest.places, moved.node_id: moved.home}, up)
+                )
+
+
+def _actor_of(spec: NodeSpec, running: Groups) -> Any:
+    return find_nodes(spec.group, running).get(spec.node_id) if spec.group in running else None
+
+
+def _neighbours(spec: NodeSpec, running: Groups, up: Sequence[Machine]) -> list[tuple[GroupRecord, NodeSpec]]:
+    """Return the moves of the nodes that share a host with that of ``spec``, and whose disks its new machine has."""
+    target = eligible([machine for machine in up if machine.is_at(spec.home)], spec.placement)
+    moves = []
+    for name, node in running.beside(spec.group, spec.node_id):
+        if (record := find_record(name)) is not None and node in record.places:
+            found = survey(record.template.data_dir, target, SURVEY_SECONDS, strict=False, group=name)
+            moves += [(record, moved) for moved in plan_moves(record, [node], found, up).values()]
+    return moves
