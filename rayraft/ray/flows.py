@@ -12,7 +12,8 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import ray
@@ -47,70 +48,27 @@ GROUP_AWAY = (CommandTimeout, LockLost, Overloaded, SessionExpired)
 
 
 class FlowWorker:
-    """An actor that works on the runs of one worker pool.
+    """An actor that works on the runs of the shared pool. Actors of released versions name exactly these methods.
 
-    1. It exits only when its pool is closed, its group has no actors, or it was restarted outside the placement.
+    1. It lives as long as the group has actors, however long that does not serve.
     2. A run that may have killed its workers gets a process of its own, so that others do not fail with it.
-    3. It closes a pool with unfinished runs only if the dispatcher exists and can recreate the environment.
     """
 
-    def __init__(self, group: str, pool: str = SHARED_POOL, generation: int = 0) -> None:
-        self._group, self._pool, self._generation = group, pool, generation
+    def __init__(self, group: str) -> None:
+        self._group = group
         self._slots, self._processes = threading.Semaphore(AT_ONCE), threading.Semaphore(APART)
         self._next_apart = threading.Lock()
-        self._running: set[TakenRun] = set()
-        self._environment = Environment.current()
-        self._idle_s = idle_timeout(os.environ.get(IDLE_VARIABLE))
-        self._was_restarted = ray.get_runtime_context().was_current_actor_reconstructed
-        serve = self._serve_shared if pool == SHARED_POOL else self._serve_pool
-        threading.Thread(target=serve_group, args=(group, serve), name="rayraft-worker", daemon=True).start()
+        threading.Thread(target=self._main, name="rayraft-worker", daemon=True).start()
 
-    def _serve_shared(self, coordinator: Handle) -> None:
+    def _main(self) -> None:
+        serve_group(self._group, self._serve)
+
+    def _serve(self, coordinator: Handle) -> None:
         while True:
-            with contextlib.suppress(*GROUP_AWAY):
-                with self._slots:
-                    run = serve(coordinator, ASK_SECONDS)
-                self._begin(run)
-
-    def _serve_pool(self, coordinator: Handle) -> None:
-        if self._was_restarted and is_misplaced(self._group) and self._hand_over(coordinator):
-            return
-        self._was_restarted = False
-        while has_pools(coordinator):
-            with contextlib.suppress(*GROUP_AWAY):
-                with self._slots:
-                    run = serve_pool(coordinator, self._idle_s / 2, self._pool, self._generation)
-                self._begin(run)
-                if run is None and self._running:  # a cancelled run finishes its step, also in a closed pool
-                    time.sleep(POLL_SECONDS if self._is_closed(coordinator) else 0)
-                elif run is None and self._close(coordinator):
-                    return
-
-    def _is_closed(self, coordinator: Handle) -> bool:
-        return bool(coordinator.worker_pools().get(self._pool, {}).get("generation") != self._generation)
-
-    def _close(self, coordinator: Handle) -> bool:
-        """Close the pool if it is idle, and return whether it is closed."""
-        if self._is_closed(coordinator):
-            return True
-        if_empty = not self._hand_over(coordinator)
-        return bool(coordinator.close_pool(self._pool, self._generation, self._idle_s, if_empty))
-
-    def _hand_over(self, coordinator: Handle) -> bool:
-        """Let the dispatcher replace this worker. Return whether it can."""
-        ensure_dispatcher(coordinator)
-        return preserve(self._group, self._pool, self._environment)
-
-    def _begin(self, run: TakenRun | None) -> None:
-        if run is not None:
-            self._slots.acquire()
-            self._running.add(run)
-            threading.Thread(target=self._work, args=(run,), name=f"run {run.name}", daemon=True).start()
+            _start_next_run(self, partial(serve, coordinator, ASK_SECONDS))
 
     def _work(self, run: TakenRun) -> None:
-        with contextlib.suppress(Exception), contextlib.ExitStack() as cleanup:  # the group has the run's error
-            cleanup.callback(self._running.discard, run)
-            slot = cleanup.enter_context(contextlib.ExitStack())
+        with contextlib.suppress(Exception), contextlib.ExitStack() as slot:  # the group has the run's error
             slot.callback(self._slots.release)
             FREE_SLOT.set(slot.close)
             if run.begun < SUSPECT:
@@ -124,6 +82,66 @@ class FlowWorker:
                 ray.get(_apart.options(**beside_nodes(self._group, run.begun)).remote(self._group, run.ticket))
             finally:
                 run._end("fail", "Ray has started no process for it")  # which does nothing if that has taken it over
+
+
+def _start_next_run(worker: FlowWorker, take: Callable[[], TakenRun | None]) -> threading.Thread | None:
+    """Wait for a free slot, take a run, and return the thread that works on it; None if there is no run."""
+    run = None
+    with contextlib.suppress(*GROUP_AWAY), worker._slots:
+        run = take()
+    if run is None:
+        return None
+    worker._slots.acquire()
+    thread = threading.Thread(target=worker._work, args=(run,), name=f"run {run.name}", daemon=True)
+    thread.start()
+    return thread
+
+
+class PoolWorker(FlowWorker):
+    """An actor that works on the runs of one runtime environment.
+
+    1. It exits when its pool is closed and its threads have ended, or when it was restarted outside the placement.
+    2. It closes a pool with unfinished runs only if the dispatcher exists and can recreate the environment.
+    """
+
+    def __init__(self, group: str, pool: str, generation: int) -> None:
+        self._pool, self._generation = pool, generation
+        self._environment = Environment.current()
+        self._idle_s = idle_timeout(os.environ.get(IDLE_VARIABLE))
+        self._may_be_misplaced = ray.get_runtime_context().was_current_actor_reconstructed
+        self._threads: list[threading.Thread] = []
+        super().__init__(group)
+
+    def _serve(self, coordinator: Handle) -> None:
+        if self._may_be_misplaced and is_misplaced(self._group) and self._hand_over(coordinator):
+            return
+        self._may_be_misplaced = False
+        take = partial(serve_pool, coordinator, self._idle_s / 2, self._pool, self._generation)
+        while has_pools(coordinator):
+            self._threads = [thread for thread in self._threads if thread.is_alive()]
+            if (thread := _start_next_run(self, take)) is not None:
+                self._threads.append(thread)
+                continue
+            with contextlib.suppress(*GROUP_AWAY):
+                if self._close(coordinator):
+                    break
+        for thread in self._threads:  # a cancelled run finishes its step
+            thread.join()
+
+    def _close(self, coordinator: Handle) -> bool:
+        """Close the pool if it is idle, and return whether it is closed."""
+        pool = coordinator.worker_pools().get(self._pool, {})
+        if pool.get("generation") != self._generation:
+            return True
+        if pool["working"]:
+            return False
+        is_replaceable = pool["runs"] and self._hand_over(coordinator)
+        return bool(coordinator.close_pool(self._pool, self._generation, self._idle_s, not is_replaceable))
+
+    def _hand_over(self, coordinator: Handle) -> bool:
+        """Let the dispatcher replace this worker. Return whether it can."""
+        ensure_dispatcher(coordinator)
+        return preserve(self._group, self._pool, self._environment)
 
 
 def work_apart(group: str, ticket: str) -> None:
@@ -180,8 +198,8 @@ class FlowDispatcher:
 
 def create_workers(group: str, pool: str, generation: int = 0, runtime_env: dict[str, Any] | None = None) -> None:
     """Create a pool's missing workers, in the runtime environment of this process merged with ``runtime_env``."""
-    args = () if pool == SHARED_POOL else (pool, generation)  # a machine may still have the earlier `FlowWorker`
-    create_actors(FlowWorker, group, pool_actors(group, pool, generation), args, runtime_env)
+    cls, args = (FlowWorker, ()) if pool == SHARED_POOL else (PoolWorker, (pool, generation))
+    create_actors(cls, group, pool_actors(group, pool, generation), args, runtime_env)
 
 
 def ensure_dispatcher(coordinator: Handle) -> None:

@@ -99,7 +99,7 @@ BETWEEN_VERSIONS = {
     "rayraft.machine.sealed": ["number", "same"],
     "rayraft.machine.travelling": ["make_cached"],
     "rayraft.ray.ends": ["which_ended"],
-    "rayraft.ray.flows": ["FlowDispatcher", "FlowWorker", "work_apart"],
+    "rayraft.ray.flows": ["FlowDispatcher", "FlowWorker", "PoolWorker", "work_apart"],
     "rayraft.ray.founding": ["founding_machine"],
     "rayraft.ray.ground": ["Ground", "Holder"],
     "rayraft.ray.hosting.handle": ["HostedNode"],
@@ -117,6 +117,7 @@ BETWEEN_VERSIONS = {
 # The methods of actors that a released version has created. Ray starts such an actor again with the code that is
 # installed by then, as `rayraft restart` wants it, and that must have all of them.
 ACTORS = {
+    "rayraft.ray.flows": ("FlowWorker", "__init__ _main _serve _work"),
     "rayraft.ray.node": (
         "Node",
         "__init__ _ask _backup _describe _fail _make_room _may_recover _methods _on_removed _open _open_again "
