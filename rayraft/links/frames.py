@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import mmap
 import socket
 import struct
 from collections import deque
@@ -42,7 +43,7 @@ class BrokenFrame(ConnectionError):
 
 def scratch() -> memoryview:
     """Return a buffer for `FrameReader.read`. Each reading thread needs one."""
-    return memoryview(bytearray(SCRATCH_BYTES))
+    return memoryview(mmap.mmap(-1, SCRATCH_BYTES, mmap.MAP_PRIVATE))  # its pages take no memory until they are used
 
 
 class FrameReader:

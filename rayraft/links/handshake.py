@@ -1,6 +1,6 @@
 """The handshake: two processes prove to each other that they have the same key, and agree on a protocol version.
 
-Each side sends a hello of fixed length with random bytes in it, and an HMAC of both hellos with the key. It reads the
+Each side sends a hello of fixed length with random bytes in it, and an HMAC of both hellos with the key. It trusts the
 other's hello only after checking that HMAC. The key itself is never sent here: both sides must have it before.
 """
 
@@ -12,13 +12,16 @@ import secrets
 import socket
 import struct
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 
 MAGIC = b"rayraft\x01"  # begins every hello, and names the version of the handshake itself
 KEY_BYTES = 32
 SILENT_SECONDS = 5  # a connection ends when the other machine has confirmed nothing for so long
+# An idle connection is probed after 2, 3 and 4 seconds, and ends only if all three probes are lost.
+KEEPALIVE_IDLE_SECONDS, KEEPALIVE_INTERVAL_SECONDS = 2, 1
 _HELLO = struct.Struct("<8s32sHHQ")
+_PEER_TAG = b"raftpeer"  # begins the nonce of a peer, where older versions ignore it
 HELLO_BYTES, PROOF_BYTES = _HELLO.size, 32
 WELCOME_BYTES = HELLO_BYTES + PROOF_BYTES
 
@@ -34,6 +37,7 @@ class Speaker:
     oldest: int
     newest: int
     node: int = 0
+    is_peer: bool = False  # a node that connects without its number, but does not count as a client
 
 
 def prepare(sock: socket.socket) -> None:
@@ -41,8 +45,8 @@ def prepare(sock: socket.socket) -> None:
     with contextlib.suppress(OSError):  # the connection has ended, which its user will notice
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_SECONDS)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENT_SECONDS)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_SECONDS)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_SECONDS)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_SECONDS * 1000)  # the default is minutes
 
 
@@ -51,7 +55,14 @@ def new_key() -> bytes:
 
 
 def new_hello(speaker: Speaker) -> bytes:
-    return _HELLO.pack(MAGIC, secrets.token_bytes(32), speaker.oldest, speaker.newest, speaker.node)
+    tag = _PEER_TAG if speaker.is_peer else b""
+    return _HELLO.pack(MAGIC, tag + secrets.token_bytes(32 - len(tag)), speaker.oldest, speaker.newest, speaker.node)
+
+
+def claims_peer(hello: bytes) -> bool:
+    """Return whether a hello says that it comes from a node."""
+    _, nonce, _, _, node = _HELLO.unpack(hello)
+    return bool(node or nonce.startswith(_PEER_TAG))
 
 
 def proof(key: bytes, side: bytes, caller: bytes, called: bytes) -> bytes:
@@ -73,7 +84,7 @@ def agree(mine: Speaker, hello: bytes) -> tuple[Speaker, int]:
             f"the other side speaks versions {oldest} to {newest} of the protocol, and this side {mine.oldest} to "
             f"{mine.newest}: their versions of rayraft are too far apart"
         )
-    return Speaker(oldest, newest, node), version
+    return Speaker(oldest, newest, node, claims_peer(hello)), version
 
 
 def connect(address: tuple[str, int], key: bytes, speaker: Speaker, timeout_s: float) -> tuple[socket.socket, int]:
@@ -104,13 +115,17 @@ def connect(address: tuple[str, int], key: bytes, speaker: Speaker, timeout_s: f
     return sock, version
 
 
-def accept(sock: socket.socket, key: bytes, speaker: Speaker) -> Generator[None, None, tuple[Speaker, int]]:
+def accept(
+    sock: socket.socket, key: bytes, speaker: Speaker, admit: Callable[[bool], bool]
+) -> Generator[None, None, tuple[Speaker, int]]:
     """Shake hands with a process that has connected. This never waits: it yields until more has arrived.
 
-    It keeps no more than a hello and a proof, and does not read the hello before the proof is right. Return the other
-    side and the version to speak. Raise LinkRefused or OSError.
+    It keeps no more than a hello and a proof. ``admit`` learns whether the caller claims to be a peer, and returns
+    whether there is room for it. Return the other side and the version to speak. Raise LinkRefused or OSError.
     """
     hello = yield from _arrived(sock, HELLO_BYTES)
+    if not admit(claims_peer(hello)):  # before the welcome, so that the caller backs off and sends no call here
+        raise LinkRefused("there are no file descriptors left for clients")
     mine = new_hello(speaker)
     if sock.send(mine + proof(key, b"called", hello, mine)) < WELCOME_BYTES:  # a new socket has room for more than that
         raise LinkRefused("the other side does not read")

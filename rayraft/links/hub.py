@@ -12,11 +12,13 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from rayraft.links import descriptors
+from rayraft.links.eviction import warn_of_limit
 from rayraft.links.frames import BrokenFrame, Frame, FrameReader, FrameWriter, scratch
 from rayraft.links.handshake import LinkRefused, Speaker, accept, prepare
 
 log = logging.getLogger("rayraft")
-MAX_GREETINGS = 64  # handshakes at once; one more ends the oldest
+MAX_GREETINGS = 64  # handshakes at once; one more ends the oldest, that of a peer last
 GREETING_SECONDS = 5.0  # that a handshake may take
 FULL_SECONDS = 1.0  # for which no connection is accepted after this process could open no more files
 BACKLOG = 256  # connections that the system keeps until they are accepted
@@ -77,6 +79,7 @@ class Hub:
     1. For each connection ``on_open`` is called once, after its handshake, then ``on_frames``, and at last ``on_end``
        once. Only `poll` calls ``on_end``.
     2. `poll` never raises because of what the other side does: that connection ends, and the others go on.
+    3. Clients get only their share of the file descriptors (`rayraft.links.descriptors`). Peers are always admitted.
     """
 
     def __init__(
@@ -90,8 +93,10 @@ class Hub:
         self._handlers: dict[int, Connection | Callable[[], None]] = {}  # by file descriptor
         self._scratch = scratch()
         self._connections: set[Connection] = set()
+        self._clients: set[Connection] = set()  # those among them that count against the clients' share
         self.dropped: list[Connection] = []  # to be ended by the next `poll`
         self._greetings: dict[socket.socket, float] = {}  # the deadlines of handshakes
+        self._peer_greetings: set[socket.socket] = set()  # those among them whose hello claims to be a peer's
         self._listener: socket.socket | None = None
         self._accepts_from = 0.0  # when to accept again after a pause; 0 without one
         self._key, self._speaker = b"", Speaker(0, 0)
@@ -120,10 +125,12 @@ class Hub:
     def connections(self) -> int:
         return len(self._connections)
 
-    def add(self, sock: socket.socket, node: int, version: int) -> None:
+    def add(self, sock: socket.socket, node: int, version: int, *, is_client: bool = False) -> None:
         """Take over a socket whose handshake is done."""
         connection = Connection(self, sock, node, version)
         self._connections.add(connection)
+        if is_client:
+            self._clients.add(connection)
         self._register(sock, connection)
         self._on_open(connection)
 
@@ -198,6 +205,7 @@ class Hub:
     def _end(self, connection: Connection) -> None:
         if connection in self._connections:
             self._connections.remove(connection)
+            self._clients.discard(connection)
             connection.ended = True
             self._unregister(connection.sock)
             connection.sock.close()
@@ -219,26 +227,41 @@ class Hub:
         sock.setblocking(False)
         prepare(sock)
         if len(self._greetings) >= MAX_GREETINGS:
-            self._refuse(next(iter(self._greetings)))
+            self._refuse(min(self._greetings, key=self._peer_greetings.__contains__))
         self._greetings[sock] = time.monotonic() + GREETING_SECONDS
-        self._register(sock, partial(self._greet, sock, accept(sock, self._key, self._speaker)))
+        handshake = accept(sock, self._key, self._speaker, partial(self._admit, sock))
+        self._register(sock, partial(self._greet, sock, handshake))
+
+    def _admit(self, sock: socket.socket, is_peer: bool) -> bool:
+        if is_peer:
+            self._peer_greetings.add(sock)
+            return True
+        # A new descriptor is the lowest free one, so a high one shows that something else has taken the others.
+        is_short = sock.fileno() > (descriptors.high_watermark() + descriptors.limit()) // 2
+        if is_short or len(self._clients) + len(self._greetings) > descriptors.max_client_links():
+            warn_of_limit()
+            return False
+        return True
 
     def _greet(self, sock: socket.socket, handshake: Iterator[None]) -> None:
         try:
             next(handshake)
         except StopIteration as end:
-            del self._greetings[sock]
-            self._unregister(sock)
+            self._end_greeting(sock)
             speaker, version = end.value
-            self.add(sock, speaker.node, version)
+            self.add(sock, speaker.node, version, is_client=not speaker.is_peer)
         except OSError as error:
             if isinstance(error, LinkRefused):
                 log.debug("refused a connection: %s", error)
             self._refuse(sock)
 
-    def _refuse(self, sock: socket.socket) -> None:
+    def _end_greeting(self, sock: socket.socket) -> None:
         del self._greetings[sock]
+        self._peer_greetings.discard(sock)
         self._unregister(sock)
+
+    def _refuse(self, sock: socket.socket) -> None:
+        self._end_greeting(sock)
         sock.close()
 
     def _expire_handshakes(self) -> float:

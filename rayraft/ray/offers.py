@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rayraft.links.handshake import Speaker, connect, new_key
 from rayraft.links.hub import listen
@@ -26,12 +26,14 @@ class Offer:
     port: int
     key: bytes
 
-    def accept(self, node: NodeId = NO_NODE, timeout_s: float = CONNECT_SECONDS) -> tuple[socket.socket, int]:
+    def accept(
+        self, node: NodeId = NO_NODE, timeout_s: float = CONNECT_SECONDS, *, is_peer: bool = False
+    ) -> tuple[socket.socket, int]:
         """Connect to that node, as ``node`` or as a client. Returns the connection and the protocol version to speak.
 
-        Raises OSError.
+        ``is_peer`` exempts a connection without ``node`` from the limit on clients. Raises OSError.
         """
-        return connect((self.host, self.port), self.key, speaker(node), timeout_s)
+        return connect((self.host, self.port), self.key, replace(speaker(node), is_peer=is_peer), timeout_s)
 
 
 def speaker(node: NodeId = NO_NODE) -> Speaker:

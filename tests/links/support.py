@@ -1,9 +1,13 @@
-"""A process that listens on loopback, run as a thread of the test."""
+"""A process that listens on loopback, run as a thread of the test; and a network for one test."""
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 import threading
 from collections.abc import Callable
+
+import pytest
 
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.handshake import Speaker, connect, new_key
@@ -12,6 +16,15 @@ from rayraft.links.link import Link, LinkLost
 
 ME = Speaker(1, 1)
 Answer = Callable[[Connection, Frame], None]
+
+
+def in_own_network(*command: str) -> list[str]:
+    """Return ``command`` wrapped to run in a new network namespace. Skips the test where that is not possible."""
+    if not all(map(shutil.which, ("unshare", "ip", "iptables"))):
+        pytest.skip("it needs unshare, ip and iptables")
+    if subprocess.run(["unshare", "--net", "iptables", "-w", "-L"], capture_output=True).returncode:
+        pytest.skip("it needs root, for a network namespace")
+    return ["unshare", "--net", *command]
 
 
 def echo(connection: Connection, frame: Frame) -> None:

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 import ray
 from ray.util.metrics import Counter, Gauge
 
+from rayraft.links.eviction import protect_descriptors
 from rayraft.raft.types import NodeId
 from rayraft.ray.ends import ask_machines
 from rayraft.ray.names import ask_for_address, node_handle
@@ -59,6 +60,9 @@ class InRay:
 
     gauge: Instrument = Gauge
     counter: Instrument = Counter
+
+    def __init__(self) -> None:
+        protect_descriptors()
 
     def address(self) -> str:
         return str(ray.util.get_node_ip_address())

@@ -155,14 +155,17 @@ class RayTransport:
         if len(links) > MAX_LINKS:
             links[0].drop()
         if peer.offer is not None:
-            self._switch = self._switch or DeadManSwitch()
+            try:
+                self._switch = self._switch or DeadManSwitch()
+            except OSError:  # out of file descriptors: the link itself shows a death, some ms later
+                return
             whom = link.node, peer.offer, self._switch
             threading.Thread(target=self._open_deadman, args=whom, name="rayraft-deadman-link", daemon=True).start()
 
     def _open_deadman(self, node: NodeId, offer: Offer, switch: DeadManSwitch) -> None:
         """Give ``node`` a connection that ends at once when this process is killed."""
         with contextlib.suppress(OSError):
-            sock, _ = offer.accept()
+            sock, _ = offer.accept(is_peer=True)
             FrameWriter(sock).put(Kind.DEADMAN, self._node, b"")
             switch.adopt(node, sock)
 

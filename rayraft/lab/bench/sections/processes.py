@@ -17,6 +17,8 @@ from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
+from rayraft.lab.bench.sections.clients import CLIENTS, Clients
+from rayraft.lab.bench.session import reports_of
 from rayraft.lab.bench.witness import BENCH_EVERY, Verification, Witness
 from rayraft.lab.bench.ycsb import PUT
 
@@ -54,9 +56,16 @@ class Loader:
         ended = time.time()
         return Part(ended - result.seconds, ended, result.latencies(), witness.verify(self._handle))
 
+    def connect_clients(self, keys: Sequence[int], value_size: int, seed: int) -> None:
+        self._clients = Clients(self._handle.name, keys, Witness(value_size, seed, BENCH_EVERY))
+
+    def run_clients(self, seconds: float) -> Part:
+        began, latencies = time.time(), self._clients.run(seconds)
+        return Part(began, time.time(), latencies, self._clients.witness.verify(self._handle))
+
 
 def processes(plan: Plan, stage: Stage) -> Results:
-    """Puts from one client process, and from more and more."""
+    """Puts from one client process, from more and more, and from 2,000 clients."""
     most, crowds = max(plan.processes), []
     records = max(plan.put_records, 16 * most)
     with plan.group(stage, records) as target:
@@ -71,6 +80,10 @@ def processes(plan: Plan, stage: Stage) -> Results:
                 with stage.phase(f"{count} client processes"):
                     parts = _run(loaders[:count], load, plan.put_bytes)
                 crowds.append(Crowd.of(parts, len(set(hosts[:count])), each))
+            count = min(CLIENTS, plan.outstanding)
+            parts = _run_clients(plan, stage, loaders[:count], range(records, records + count))
+            links = max(report.callers for report in reports_of(target.handle))
+            crowds.append(replace(Crowd.of(parts, len(set(hosts[:count])), 1), clients=count, links=links))
         finally:
             for loader in loaders:
                 ray.kill(loader)
@@ -81,6 +94,21 @@ def _run(loaders: list[Any], load: Load, value_size: int) -> list[Part]:
     loads = [replace(load, first=number) for number in range(len(loaders))]
     ray.get([loader.warm_up.remote(own) for loader, own in zip(loaders, loads, strict=True)])
     found: list[Part] = ray.get([one.run.remote(own, value_size) for one, own in zip(loaders, loads, strict=True)])
+    return found
+
+
+def _run_clients(plan: Plan, stage: Stage, loaders: list[Any], keys: range) -> list[Part]:
+    """Measure one client for each key, in equal shares on the processes."""
+    with stage.phase(f"Connecting {len(keys):,} clients"):
+        shares = [keys[number :: len(loaders)] for number in range(len(loaders))]
+        ray.get(
+            [
+                one.connect_clients.remote(own, plan.put_bytes, plan.seed)
+                for one, own in zip(loaders, shares, strict=True)
+            ]
+        )
+    with stage.phase(f"{len(keys):,} clients"):
+        found: list[Part] = ray.get([loader.run_clients.remote(plan.seconds) for loader in loaders])
     return found
 
 
@@ -95,6 +123,8 @@ class Crowd:
     slowest: float  # rate of the slowest process
     latency: Latency
     lost: int  # acknowledged writes that were lost, damaged or not read
+    clients: int = 0  # in all processes together; 0: one in each
+    links: int = 0  # of the node with the most, while there are ``clients``
 
     @classmethod
     def of(cls, parts: Sequence[Part], machines: int, outstanding: int) -> Crowd:
@@ -109,11 +139,14 @@ class Crowd:
 def by_processes(value_size: int, crowds: Sequence[Crowd]) -> Results:
     rows, lost = [], sum(crowd.lost for crowd in crowds)
     for crowd in crowds:
-        rates = {"all": rate(f"{crowd.processes}.rate", crowd.rate), "slowest": rate("", crowd.slowest)}
-        cells = {"calls in each": amount(crowd.outstanding), **rates, **crowd.latency.cells(f"{crowd.processes}")}
-        rows.append(Row(f"{crowd.processes} ({crowd.machines} machine{'s' * (crowd.machines > 1)})", cells))
+        name = f"clients_{crowd.clients}" if crowd.clients else f"{crowd.processes}"
+        label = f"{crowd.processes} with {crowd.clients:,} clients" if crowd.clients else name
+        rates = {"all": rate(f"{name}.rate", crowd.rate), "slowest": rate("", crowd.slowest)}
+        cells = {"calls in each": amount(crowd.outstanding), **rates, **crowd.latency.cells(name)}
+        rows.append(Row(f"{label} ({crowd.machines} machine{'s' * (crowd.machines > 1)})", cells))
     notes = (
-        "calls in each: puts that a process keeps under way; all, slowest: puts per second",
+        "calls in each: puts that a client keeps under way; all, slowest: puts per second, of all processes and of one",
+        *(f"links to one node with {each.clients:,} clients: {each.links:,}" for each in crowds if each.clients),
         f"acknowledged writes lost: {lost}",
     )
     title = f"Puts of {value_size} bytes from several client processes"

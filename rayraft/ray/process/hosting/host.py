@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import multiprocessing
 import os
 import tempfile
@@ -17,6 +18,7 @@ from typing import Any
 import ray
 
 from rayraft.errors import NodeRemoved
+from rayraft.links.eviction import protect_descriptors
 from rayraft.raft.types import NodeId
 from rayraft.ray.names import Key
 from rayraft.ray.process.hosting.guest import VITALS_SECONDS, be_node
@@ -28,11 +30,13 @@ from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.ray.wire import join
 from rayraft.versions import pickled_as
 
+log = logging.getLogger("rayraft")
 LONGEST_PATH = 60  # of the directory with the socket of the fork server, whose path may have 107 characters
 SHORT_LIFE, LONGEST_BACKOFF = 5.0, 30.0  # seconds: a process that ended sooner is started again after a pause
 FRESH_SECONDS = 3 * VITALS_SECONDS  # for which a node is taken to be as it was
 NO_FORK_SERVER = 255  # the exit code of a process whose fork server was killed, as `multiprocessing` gives it
 END_SECONDS = 1.0  # for this process to end: then Ray kills its children first, and no others may start
+RETRY_SECONDS = 1.0  # after a process could not be started
 STOP_SECONDS = 10.0  # for a node to close its disk
 
 
@@ -50,6 +54,7 @@ class Host:
             whole = join(machine)
             specs = [replace(spec, machine=spec.machine or whole) for spec in specs]
         self._name = name
+        protect_descriptors()  # before the fork server starts, so that the nodes inherit the limit
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["rayraft.ray.process.hosting.preload"])
         if specs[0].niceness is not None:
@@ -109,8 +114,9 @@ class NodeProcess:
         context = multiprocessing.get_context("forkserver")
         here, there = context.Pipe()
         with _starting:
-            self._process = context.Process(target=be_node, args=(there, self.spec, self._address), daemon=True)
-            self._process.start()
+            process = context.Process(target=be_node, args=(there, self.spec, self._address), daemon=True)
+            process.start()
+            self._process = process
         there.close()
         self._started = time.monotonic()
         self._on_vitals(None)
@@ -136,9 +142,19 @@ class NodeProcess:
             ending = self._process.exitcode == NO_FORK_SERVER
             if self._over.wait(max(self._backoff, END_SECONDS) if ending else self._backoff):
                 return
-            self.pipe = self._start()
+            while not self._restart():
+                if self._over.wait(RETRY_SECONDS):
+                    return
             if self._over.is_set():  # it was ended just before
                 self.kill()
+
+    def _restart(self) -> bool:
+        try:
+            self.pipe = self._start()
+        except (OSError, EOFError) as error:  # out of file descriptors or memory
+            log.warning("cannot start node %s of %r, trying again: %s", self.spec.node_id, self.spec.group, error)
+            return False
+        return True
 
     def kill(self) -> None:
         self._process.kill()

@@ -1,0 +1,47 @@
+"""The last row of section `processes`: thousands of clients at once, each with its own session and links."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from array import array
+from collections.abc import Sequence
+from typing import Final
+
+import rayraft
+from rayraft.lab.bench.stats import clock
+from rayraft.lab.bench.witness import Witness
+from rayraft.lab.bench.ycsb import key_name
+from rayraft.links.descriptors import raise_limit
+
+CLIENTS: Final = 2_000
+
+
+class Clients:
+    """The clients of one process. Each writes one key, with one put at a time."""
+
+    def __init__(self, group: str, keys: Sequence[int], witness: Witness) -> None:
+        raise_limit()  # each client has a link to every node
+        self.witness = witness
+        self._handles = {key: rayraft.connect(group) for key in keys}
+        self.run(0.0)  # the first call opens the session and the links
+
+    def run(self, seconds: float) -> array[float]:
+        """Let every client put at least once, and for ``seconds``. Returns the latencies."""
+        latencies, end = array("d"), time.monotonic() + seconds
+
+        async def write(key: int, handle: rayraft.Handle) -> None:
+            while True:
+                version, value = self.witness.next_value(key)
+                begin = clock()
+                await handle.put.remote(key_name(key), value)
+                latencies.append(clock() - begin)
+                self.witness.wrote(key, version, begin)
+                if time.monotonic() >= end:
+                    return
+
+        async def write_all() -> None:
+            await asyncio.gather(*(write(key, handle) for key, handle in self._handles.items()))
+
+        asyncio.run(write_all())
+        return latencies

@@ -1,0 +1,50 @@
+"""The file descriptor budget of a node's process. Storage and peers come first: RocksDB fails without descriptors."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+from collections.abc import Sequence
+
+MAX_LIMIT = 1 << 20  # Linux's default ceiling; some containers have a hard limit of a billion
+RESERVED = 512  # for RocksDB (up to 256 tables, and its logs), snapshots, peers and the runtime
+HEADROOM = 256  # stay unused, for what opens between two checks
+_OPEN = "/proc/self/fd"
+
+
+def raise_limit() -> None:
+    """Raise the soft limit on open files to the hard limit. Child processes inherit it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < min(hard, MAX_LIMIT):
+        with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid it
+            resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, MAX_LIMIT), hard))
+
+
+def limit() -> int:
+    """Return the soft limit. It is not cached, because `prlimit` can change it."""
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+def max_client_links() -> int:
+    """Return how many links clients may have. A quarter of their share is left for the connections of Ray calls."""
+    return max(0, limit() - RESERVED) * 3 // 4
+
+
+def high_watermark() -> int:
+    """Return how many descriptors may be open before the process counts as short of them."""
+    allowed = limit()
+    return allowed - min(HEADROOM, allowed // 4)
+
+
+def open_descriptors() -> Sequence[int]:
+    """Return the open descriptors, or all possible ones if there is none left to list them with."""
+    try:
+        return [int(name) for name in os.listdir(_OPEN)]
+    except OSError:
+        return range(limit())
+
+
+def count_open() -> int:
+    """Return how many descriptors are open. Raises OSError without ``/proc``."""
+    return os.stat(_OPEN).st_size or len(open_descriptors())  # the size is 0 before Linux 6.2

@@ -1,0 +1,98 @@
+"""Bounds the connections of a server that has no limit of its own, such as the gRPC server of a Ray worker.
+
+Every process that has called an actor keeps a connection to it, also while it uses a link. A connection that is shut
+down is reopened by the next call. A call under way on it fails, and its client retries.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import socket
+import struct
+import threading
+import time
+from collections.abc import Collection, Iterator
+
+from rayraft.links import descriptors
+
+log = logging.getLogger("rayraft")
+MIN_CONNECTIONS = 32  # the most recently used ones are never evicted: peers and operators need them
+EXTRA_EVICTIONS = 32  # beyond the excess, so that not every new connection causes a scan
+BACKLOG = 64  # of the server after an eviction: a longer queue, accepted at once, would use up the headroom
+CONNECTS_PER_SECOND = 10_000  # the fastest arrival that the interval between two checks allows for
+MIN_INTERVAL, MAX_INTERVAL = 0.02, 10.0
+_LAST_DATA_RECEIVED = struct.Struct("52xI")  # in ``struct tcp_info``: milliseconds ago
+
+
+@functools.cache
+def protect_descriptors() -> None:
+    """Raise the limit on open files, and bound the connections of the servers that listen in this process now."""
+    descriptors.raise_limit()
+    ports = {port for sock, port in _tcp_sockets() if _is_listening(sock)}
+    if ports:
+        threading.Thread(target=_monitor, args=(ports,), name="rayraft-descriptors", daemon=True).start()
+
+
+def _monitor(ports: Collection[int]) -> None:
+    while True:
+        spare = descriptors.high_watermark() - descriptors.count_open()
+        if spare < 0 and not evict(ports, EXTRA_EVICTIONS - spare):
+            time.sleep(1.0)  # something else holds the descriptors, so scanning again at once is pointless
+        time.sleep(min(max(spare / CONNECTS_PER_SECOND, MIN_INTERVAL), MAX_INTERVAL))
+
+
+def evict(ports: Collection[int], count: int) -> int:
+    """Shut down up to ``count`` connections accepted on ``ports``, least recently used first. Returns how many."""
+    idle_ms: dict[int, int] = {}
+    for sock, port in _tcp_sockets():
+        with contextlib.suppress(OSError):  # its owner has just closed it
+            if port in ports and _is_listening(sock):
+                sock.listen(BACKLOG)
+            elif port in ports:
+                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECEIVED.size)
+                (idle_ms[sock.fileno()],) = _LAST_DATA_RECEIVED.unpack(info)
+    victims = sorted(idle_ms, key=idle_ms.__getitem__, reverse=True)[:-MIN_CONNECTIONS][:count]
+    for sock, port in _tcp_sockets(victims):
+        if port in ports:  # the descriptor may have been reused since
+            with contextlib.suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)  # its owner notices that, and closes it
+    if victims:
+        warn_of_limit()
+    return len(victims)
+
+
+@functools.cache
+def warn_of_limit() -> None:
+    """Log once that clients have used up their share of the descriptors."""
+    log.warning(
+        "this process may open %d files, which is too few for its clients, so some get slower answers or wait: "
+        "raise the hard limit (ulimit -Hn) before `ray start`",
+        descriptors.limit(),
+    )
+
+
+def _is_listening(sock: socket.socket) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
+    return False
+
+
+def _tcp_sockets(among: Collection[int] | None = None) -> Iterator[tuple[socket.socket, int]]:
+    """Borrow each TCP socket of this process in turn, with its local port.
+
+    Descriptors are not duplicated: none may be free, and closing a duplicate releases the POSIX locks on its file.
+    """
+    for descriptor in descriptors.open_descriptors() if among is None else among:
+        try:  # with SOCK_NONBLOCK, Python leaves the descriptor's blocking mode alone
+            sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+        except OSError:  # closed, or not a socket
+            continue
+        try:
+            if sock.proto == socket.IPPROTO_TCP:
+                yield sock, sock.getsockname()[1]
+        except (OSError, IndexError):  # closed or reused since
+            continue
+        finally:
+            sock.detach()

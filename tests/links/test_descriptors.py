@@ -1,0 +1,125 @@
+"""Clients get only their share of the file descriptors."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import resource
+import select
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from types import SimpleNamespace
+
+import pytest
+
+from rayraft.links import descriptors, eviction
+from rayraft.links import hub as hub_module
+from rayraft.links.handshake import (
+    HELLO_BYTES,
+    WELCOME_BYTES,
+    LinkRefused,
+    Speaker,
+    connect,
+    new_hello,
+    new_key,
+    proof,
+)
+from rayraft.links.hub import Hub, listen
+from tests.links.support import ME, Called
+
+PEER, DEADMAN = Speaker(1, 1, node=2), Speaker(1, 1, is_peer=True)
+
+
+@pytest.fixture
+def sockets() -> Iterator[contextlib.ExitStack]:
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+def test_the_soft_limit_is_raised_to_the_hard_one() -> None:
+    hard = min(4096, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+    program = (
+        f"import resource, runpy; resource.setrlimit(resource.RLIMIT_NOFILE, (64, {hard})); "
+        f"module = runpy.run_path({descriptors.__file__!r}); module['raise_limit'](); print(module['limit']())"
+    )
+    assert int(subprocess.check_output([sys.executable, "-I", "-c", program])) == hard
+
+
+def test_peers_get_links_when_clients_have_used_up_their_share(
+    monkeypatch: pytest.MonkeyPatch, sockets: contextlib.ExitStack
+) -> None:
+    monkeypatch.setattr(descriptors, "max_client_links", lambda: 2)
+    with Called() as called:
+
+        def join(speaker: Speaker) -> socket.socket:
+            return sockets.enter_context(connect(called.address, called.key, speaker, 30.0)[0])
+
+        first, _ = join(ME), join(ME)
+        with pytest.raises(LinkRefused):
+            join(ME)
+        join(PEER)
+        join(DEADMAN)
+        first.close()
+        assert called.ended.wait(30.0)
+        join(ME)
+
+
+def test_no_client_is_admitted_when_other_files_fill_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(descriptors, "limit", lambda: 4)
+    monkeypatch.setattr(descriptors, "max_client_links", lambda: 100)
+    with Called() as called, pytest.raises(LinkRefused):
+        connect(called.address, called.key, ME, 30.0)
+
+
+def test_half_open_handshakes_do_not_displace_that_of_a_peer(
+    monkeypatch: pytest.MonkeyPatch, sockets: contextlib.ExitStack
+) -> None:
+    monkeypatch.setattr(hub_module, "MAX_GREETINGS", 2)
+    with Called() as called:
+        peer, hello = sockets.enter_context(socket.create_connection(called.address, 30.0)), new_hello(PEER)
+        peer.sendall(hello)
+        welcome = peer.recv(WELCOME_BYTES)
+        silent = [sockets.enter_context(socket.create_connection(called.address, 30.0)) for _ in range(3)]
+        assert silent[1].recv(1) == b""
+        peer.sendall(proof(called.key, b"caller", hello, welcome[:HELLO_BYTES]))
+        peer.sendall(b"\x01\x00\x00\x00\x02" + bytes(8) + b"x")
+        assert peer.recv(100).endswith(b"X")
+
+
+def test_a_hub_without_descriptors_pauses_accepting() -> None:
+    attempts: list[None] = []
+
+    def accept() -> None:
+        attempts.append(None)
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    hub = Hub(lambda *_: None, lambda _: None)
+    with listen("127.0.0.1") as listener, socket.create_connection(listener.getsockname()):
+        full = SimpleNamespace(accept=accept, fileno=listener.fileno, setblocking=bool, close=listener.close)
+        hub.accept_at(full, new_key(), ME)  # type: ignore[arg-type]
+        hub.poll(30.0)
+        assert attempts
+        assert not hub._epoll.poll(0), "the waiting connection no longer wakes the hub"
+        hub.close()
+
+
+def test_eviction_spares_other_servers_and_a_minimum(sockets: contextlib.ExitStack) -> None:
+    def connected(server: socket.socket) -> socket.socket:
+        client = sockets.enter_context(socket.create_connection(server.getsockname()))
+        sockets.enter_context(server.accept()[0])
+        return client
+
+    server, other = (sockets.enter_context(listen("127.0.0.1")) for _ in range(2))
+    spared = connected(other)
+    ended = select.poll()
+    for client in (spared, *(connected(server) for _ in range(eviction.MIN_CONNECTIONS + 5))):
+        ended.register(client, select.POLLIN)
+    ports = {server.getsockname()[1]}
+    assert eviction.evict(ports, 100) == 5
+    while len(found := dict(ended.poll(30_000))) < 5:
+        assert found
+    assert len(found) == 5
+    assert spared.fileno() not in found
+    connected(server)

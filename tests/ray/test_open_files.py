@@ -1,0 +1,56 @@
+"""A node with a hard limit of 1,024 open files survives more clients than that."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import socket
+from collections.abc import Callable
+
+import pytest
+import ray
+
+import rayraft
+from rayraft.links import eviction
+from rayraft.links.descriptors import raise_limit
+from rayraft.links.handshake import LinkRefused
+from rayraft.ray.spec import NodeReport
+from tests.ray.support import report, signal_node, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("with_links")]
+LIMIT = 1024
+
+
+def test_storage_and_peers_keep_their_descriptors(start_group: Callable[..., rayraft.Handle]) -> None:
+    if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 4 * LIMIT:
+        pytest.skip("the test itself needs 4,096 open files")
+    raise_limit()
+    kv = start_group(rayraft.KeyValue, "crowded")
+    kv.put("warm", 0)
+    leader = kv.cluster.leader()
+    pid = wait_until(lambda: report(kv, leader)).pid
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (LIMIT, LIMIT))
+    actor = kv.cluster.actor(leader)
+    offer = ray.get(actor.offer_link.remote())
+    ports = actor.__ray_call__.remote(
+        lambda _: {port for sock, port in eviction._tcp_sockets() if eviction._is_listening(sock)}
+    )
+    (ray_port,) = ray.get(ports) - {offer.port}
+    with contextlib.ExitStack() as held:
+        with contextlib.suppress(LinkRefused):
+            for _ in range(LIMIT):
+                held.enter_context(offer.accept(timeout_s=30.0)[0])
+        for _ in range(LIMIT):  # as client processes do that make Ray calls
+            held.enter_context(socket.create_connection((offer.host, ray_port), 60.0))
+        wait_until(lambda: len(os.listdir(f"/proc/{pid}/fd")) < LIMIT - 200, what="free descriptors")
+        late = rayraft.connect("crowded")
+        for _ in range(12):  # RocksDB opens new files
+            late.put("large", os.urandom(1 << 20))
+        held.enter_context(offer.accept(is_peer=True)[0])
+        follower = next(node for node in kv.cluster.nodes if node != leader)
+        signal_node(kv, follower)
+        late.put("after", 1)
+        wait_until(lambda: len(kv.cluster.digests()) == 3, what="the restarted follower")
+        assert isinstance(found := kv.cluster.reports()[leader], NodeReport)
+        assert found.pid == pid
