@@ -12,12 +12,15 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, BinaryIO, TypeVar
 
 import cloudpickle
+
+from rayraft.machine.memo import CompactMemo
 
 Result = TypeVar("Result")
 ROOM = 1000  # calls that a command may go deep: Python's default, without those that the thread is in already
@@ -81,9 +84,23 @@ def has_room() -> bool:
     return getattr(_here, "has_room", False)
 
 
+@contextmanager
+def compact_memo() -> Iterator[None]:
+    """Let `dump` in this thread trade time for memory. The result is an ordinary pickle."""
+    _here.compact = True
+    try:
+        yield
+    finally:
+        _here.compact = False
+
+
 def dump(value: Any, stream: BinaryIO) -> None:
     """Pickle ``value`` as cloudpickle does. Where there is no room (`is_too_deep`), begin again in `with_room`."""
-    (_DeepPickler if ON_THE_HEAP and has_room() else cloudpickle.Pickler)(stream, PROTOCOL).dump(value)
+    compact = getattr(_here, "compact", False)
+    pickler: Any = (_DeepPickler if compact or (ON_THE_HEAP and has_room()) else cloudpickle.Pickler)(stream, PROTOCOL)
+    if compact:
+        pickler.memo = CompactMemo()
+    pickler.dump(value)
 
 
 def dumps(value: Any) -> bytes:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import sys
+from collections import deque
 from collections.abc import Iterable
 from types import BuiltinFunctionType, FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 import cloudpickle
 
@@ -14,6 +16,20 @@ from rayraft.machine.state import cached_names
 
 _SIZE = 16
 _BY_NAME = (type, FunctionType, BuiltinFunctionType)
+_MANY = 10_000  # items or bytes from which a value is hashed in place, not from the copy that pickle would make
+
+
+class _Streamed(NamedTuple):
+    """Hashes as a list of ``length`` items."""
+
+    length: int
+    items: Iterable[Any]
+
+
+class _Raw(NamedTuple):
+    """Hashes as the bytes of ``view``."""
+
+    view: memoryview
 
 
 def digest_of(value: Any) -> bytes:
@@ -60,6 +76,13 @@ def _feed_compound(hasher: Any, value: Any, above: dict[int, int]) -> None:
         hasher.update(f"{kind.__name__}{len(value)}:".encode())
         for item in value:
             _feed(hasher, item, above)
+    elif kind is _Streamed:
+        hasher.update(b"list%d:" % value.length)
+        for item in value.items:
+            _feed(hasher, item, above)
+    elif kind is _Raw:
+        hasher.update(b"b%d:" % value.view.nbytes)
+        hasher.update(value.view)
     elif isinstance(value, (set, frozenset)):
         hasher.update(f"u{kind.__module__}.{kind.__qualname__}{len(value)}:".encode())
         _feed_set(hasher, value, above)
@@ -80,7 +103,7 @@ def _feed_object(hasher: Any, value: Any, above: dict[int, int]) -> None:
     """Hash any other object by its class and by what pickle would store of it."""
     hasher.update(f"o{type(value).__module__}.{type(value).__qualname__}:".encode())
     try:
-        reduced = value.__reduce_ex__(2)
+        reduced = _reduce(value)
     except Exception:
         hasher.update(cloudpickle.dumps(value))
         return
@@ -92,5 +115,25 @@ def _feed_object(hasher: Any, value: Any, above: dict[int, int]) -> None:
     kind: type = type(value)
     if type(state) is dict and (caches := cached_names(kind)) and not caches.isdisjoint(state):
         state = {name: item for name, item in state.items() if name not in caches}  # queries fill them on one node only
-    for part in (args, state, None if items is None else list(items), None if pairs is None else list(pairs)):
+    for part in (args, state, _listed(value, items, 3), _listed(value, pairs, 4)):
         _feed(hasher, part, above)
+
+
+def _reduce(value: Any) -> Any:
+    """Return ``value.__reduce_ex__(2)``, but without copying the data of a large NumPy array."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or type(value) is not numpy.ndarray or value.nbytes < _MANY or value.dtype.kind not in "biufcSU":
+        return value.__reduce_ex__(2)
+    if not value.flags.c_contiguous:
+        return value.__reduce_ex__(2)
+    make, args, (version, _, dtype, fortran, _) = numpy.empty(0, value.dtype).__reduce_ex__(2)
+    return make, args, (version, value.shape, dtype, fortran, _Raw(memoryview(value.reshape(-1).view("B"))))
+
+
+def _listed(value: Any, items: Iterable[Any] | None, position: int) -> Any:
+    """Return what hashes as the list of ``items``, which are at this position of what ``value`` reduces to."""
+    if items is None:
+        return None
+    if isinstance(value, (dict, list, deque)) and len(value) >= _MANY:
+        return _Streamed(sum(1 for _ in items), value.__reduce_ex__(2)[position])
+    return list(items)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -41,7 +42,7 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.code.migration import migrate
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.unpicklable import why_not_saved
-from rayraft.machine.depth import dump, dumps, has_room, is_too_deep
+from rayraft.machine.depth import dump, dumps, has_room, is_too_deep, with_room
 from rayraft.machine.digest import digest_of
 from rayraft.machine.guard import QueryGuard
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
@@ -349,9 +350,14 @@ class ObjectMachine:
     def check_saves(self) -> None:
         """Raise BadConfiguration when the state cannot be pickled, because no snapshot could ever be saved."""
         try:
-            dumps(object_state(self._object))
+            with open(os.devnull, "wb") as sink:
+                with_room(lambda: dump(object_state(self._object), sink))
         except Exception as error:
             raise BadConfiguration(why_not_saved(self._object, error)) from error
+
+    def discard_state(self) -> None:
+        """Drop the object, so that it and its successor are never in memory together. `restore` must follow."""
+        self._replace(None)
 
     def restore(self, stream: BinaryIO) -> None:
         try:

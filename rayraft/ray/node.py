@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -14,6 +15,7 @@ import ray
 from rayraft.client.leader import View
 from rayraft.errors import (
     StorageError,
+    UpgradeFailed,
 )
 from rayraft.machine.code.classes import load_class, sources_with
 from rayraft.machine.code.fingerprint import Code, code_of
@@ -32,13 +34,17 @@ from rayraft.ray.process.runtime import InRay, Runtime
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.wire import join
 from rayraft.replica import Replica
-from rayraft.replica.forked import Copy, CopyFailed, fork
+from rayraft.replica.forked import POLL_EVERY, Copy, CopyFailed, OutOfHeadroom, fork, fork_fits
+from rayraft.replica.headroom import headroom, megabytes, memo_bytes, state_bytes
+from rayraft.replica.pausing import Reader
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.journal import read_events
 
+Result = TypeVar("Result")
 Method = TypeVar("Method", bound=Callable[..., Any])
 WATCH_SECONDS = 30.0
 PRESENCE_SECONDS = 60.0
+SMALL_STATE = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
 DIGEST_SECONDS = 120.0  # a copy waits for its turn on the machine, for up to `forked.LONGEST_WAIT`
 
 
@@ -186,8 +192,11 @@ class Node(Lifecycle):
                 load_class(packed, machine.cls)
             return machine.pickled_state(), machine.version
 
-        state, version = self._running().run(between_turns)
         if stores:
+            self._check_upgrade_fits(0)
+        state, version = self._when_not_paused(between_turns)
+        if stores:
+            self._check_upgrade_fits(len(state))
             machine.rehearse(state, packed)
         store_founding(self._spec.directory, self._spec.machine)
         expect_upgrades(self._spec.directory)
@@ -206,16 +215,45 @@ class Node(Lifecycle):
             with loaded.installed():
                 return new_attributes(state, loaded, self._spec.machine)
 
-        found: NewAttributes = self._running().run(between_turns)
-        return found
+        return self._when_not_paused(between_turns)
 
     def left_behind(self, packed: bytes) -> list[str]:
         """Return the classes of stored objects that the code of the class in ``packed`` does not have."""
         machine = self._machine
         if machine is None:
             return []
-        found: list[str] = self._running().run(lambda _: machine.left_behind(packed))
-        return found
+        self._check_upgrade_fits(0)
+        return self._when_not_paused(lambda _: machine.left_behind(packed))
+
+    def _check_upgrade_fits(self, pickled: int) -> None:
+        """Raise UpgradeFailed unless there is headroom for an upgrade: in the log, it would get every node killed.
+
+        A migration holds the old object, the new one, and a pickle and a memo of each. Colocated nodes migrate at the
+        same time. ``pickled`` is the size of the pickle that this process holds already, or 0 before there is one.
+        """
+        size = state_bytes() - pickled
+        if size < SMALL_STATE:
+            return
+        witnesses = self._identity.witnesses if self._identity is not None else ()
+        here = sum(place == self._spec.home and node not in witnesses for node, place in self._places.items())
+        # Until the pickle exists, the object's size stands in for that of both pickles.
+        needed, free = max(1, here) * (size + (2 * pickled or size) + 2 * memo_bytes()), headroom() + pickled
+        if needed > free:
+            raise UpgradeFailed(
+                f"node {self._spec.node_id} has too little memory for an upgrade, which copies the object: its machine "
+                f"needs about {megabytes(needed)} free and has {megabytes(free)}. Nothing was changed. Give it more "
+                "memory, or make the object smaller first"
+            )
+
+    def _when_not_paused(self, function: Callable[[Replica], Result]) -> Result:
+        """Run ``function`` between two turns while no thread reads the state: loading a class would disturb that."""
+        while True:
+            done: list[Result] = self._running().run(
+                lambda replica: [] if replica.pause.readers else [function(replica)]
+            )
+            if done:
+                return done[0]
+            time.sleep(POLL_EVERY)
 
     def code(self, modules: Collection[str]) -> Code:
         """Return the code of this node's class. ``modules`` are those that the caller's class uses."""
@@ -227,13 +265,18 @@ class Node(Lifecycle):
 
         So a copy that was made from a backup has the same digest. A witness has no state, and an empty digest.
         """
-        index, found = self._running().run(_begin_digest)
         try:
-            return index, found.wait(DIGEST_SECONDS) if isinstance(found, Copy) else found
+            with contextlib.suppress(OutOfHeadroom):
+                return self._digest(may_fork=True)
+            return self._digest(may_fork=False)
         except CopyFailed as error:
             raise StorageError(
                 f"node {self._spec.node_id} could not compute the digest of its state: {error}"
             ) from None
+
+    def _digest(self, *, may_fork: bool) -> tuple[int, bytes]:
+        index, worker = self._running().run(lambda replica: _begin_digest(replica, may_fork=may_fork))
+        return index, b"" if worker is None else worker.wait(DIGEST_SECONDS)
 
     def spec(self) -> NodeSpec:
         """Return what this node was started with: the pattern for another node."""
@@ -292,15 +335,17 @@ class Node(Lifecycle):
         return self._backups
 
 
-def _begin_digest(replica: Replica) -> tuple[int, Copy | bytes]:
-    """Compute the digest in a forked copy of the process.
+def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, Copy | Reader | None]:
+    """Compute the digest in a forked copy of the process if one fits, else in a thread while the node pauses.
 
     With a million keys it takes a second. A leader that stands still for so long is deposed.
     """
     index, digest = replica.raft.log.applied, replica.machine.machine.digest
     if replica.raft.is_witness:
-        return index, b""
-    try:
-        return index, fork(digest)
-    except OSError:  # forking failed: compute it here
-        return index, digest()
+        return index, None
+    if may_fork and fork_fits():
+        with contextlib.suppress(OSError):
+            return index, fork(digest)
+    reader = Reader(digest)
+    replica.pause.during(reader, index)
+    return index, reader

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections import deque
 from collections.abc import Sequence
@@ -9,13 +10,14 @@ from typing import TYPE_CHECKING
 
 from rayraft.raft.quorum import UNBOUNDED
 from rayraft.raft.types import RECORD_BYTES, Entry, HardState, SnapshotMeta
-from rayraft.replica.snapshotter import SnapshotNotSaved, Snapshotter
+from rayraft.replica.snapshotter import ForkSnapshotter, RetryWithoutFork, SnapshotNotSaved, Snapshotter
 from rayraft.storage.protocol import LogStore
 
 if TYPE_CHECKING:
     from rayraft.replica.replica import Replica
 
 log = logging.getLogger("rayraft")
+LARGE_SNAPSHOT = 8 << 20  # bytes; from here on, freeing the old state first is worth a full garbage collection
 
 
 class Compaction:
@@ -40,6 +42,7 @@ class Compaction:
         # The index of the last attempt to save the state, or of the snapshot that it came from.
         self._tried_at = store.snapshot().index
         self._ordered = False
+        self._handed_over = False  # it has tried to, for the snapshot that is due
         self._keep_from = 0  # the log's first index once the snapshot that is being saved is durable
         self._candidate: SnapshotMeta | None = None  # durable, and recorded only when it is checked
         self.has_work = True  # whether `compact_if_due` may have something to do
@@ -81,7 +84,12 @@ class Compaction:
     def load(self, snapshot: SnapshotMeta) -> None:
         """Replace the state by that of ``snapshot``, which is recorded, and delete all others."""
         if snapshot.index:
-            self._replica.applying.restore(self._snapshots.load(snapshot), snapshot.index)
+            state = self._snapshots.load(snapshot)
+            self._replica.pause.wait()
+            if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT:
+                self._replica.machine.machine.discard_state()
+                gc.collect()
+            self._replica.applying.restore(state, snapshot.index)
         self._snapshots.discard_except(snapshot)
 
     def adopt(self, snapshot: SnapshotMeta) -> None:
@@ -132,7 +140,19 @@ class Compaction:
     def _may_save(self) -> bool:
         """Return whether saving can begin. A leader prepares first, because everyone waits while it is copied."""
         free = not self._snapshotter.busy and self._raft.apply_limit == UNBOUNDED
-        return free and (not self._raft.is_leader or self._snapshotter.prepare())
+        return free and (not self._raft.is_leader or (not self._hands_over() and self._snapshotter.prepare()))
+
+    def _hands_over(self) -> bool:
+        """Transfer leadership before a long pause, once per snapshot; return whether that is under way.
+
+        Not for a snapshot that was ordered: a node may wait for the leader's, and all may have got the same order.
+        """
+        snapshotter = self._snapshotter
+        may = not (self._handed_over or self._ordered)
+        if may and isinstance(snapshotter, ForkSnapshotter) and snapshotter.pauses_long():
+            self._handed_over = True
+            self._raft.hand_over()
+        return self._handed_over and bool(self._raft.transferring)
 
     # --- taking and recording snapshots -------------------------------------------------------------------------------
 
@@ -149,6 +169,8 @@ class Compaction:
                 if self._due():
                     self._record()  # without a verdict for so long: the log must not grow for ever
                 self.begin_snapshot()
+        except RetryWithoutFork:
+            self._tried_at, self._due_after = self._store.snapshot().index, 1
         except SnapshotNotSaved as error:  # the log is complete without it; the next attempt is when one is due
             if not self.error:
                 log.warning("node %d: %s", self._raft.id, error)
@@ -157,7 +179,7 @@ class Compaction:
 
     def begin_snapshot(self) -> None:
         """Begin to save the state as it is. Raise SnapshotNotSaved."""
-        self._ordered, self.has_work = False, True
+        self._ordered, self._handed_over, self.has_work = False, False, True
         index = self._raft.log.applied
         term = self._raft.log.term(index)
         members = self._raft.log.configurations.at(index)
@@ -171,7 +193,8 @@ class Compaction:
         self._bytes_since, self._tried_at = 0, index
         self._due_after = self._config.snapshot_entries
         self._keep_from = index + 1 - self._trailing()
-        self._snapshotter.begin(SnapshotMeta(index, term, members), self._replica.machine.save)
+        reader = self._snapshotter.begin(SnapshotMeta(index, term, members), self._replica.machine.save)
+        self._replica.pause.during(reader, index)
 
     def _trailing(self) -> int:
         """Return how many entries stay in the log, so that a follower a little behind needs no snapshot."""

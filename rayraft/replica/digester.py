@@ -1,4 +1,4 @@
-"""Computing the digest of a state in a forked copy of the process, while commits go on."""
+"""Computing the digest of a state in a forked copy of the process, or in a thread if no copy fits."""
 
 from __future__ import annotations
 
@@ -6,8 +6,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from rayraft.replica.forked import Copy, CopyFailed, fork
+from rayraft.replica.forked import Copy, CopyFailed, fork, fork_fits
+from rayraft.replica.headroom import headroom, state_bytes
 from rayraft.replica.hugepages import LargePages
+from rayraft.replica.pausing import Reader
+
+QUERIES = 0  # instead of an index: the search for queries that change the state
 
 
 class Digester:
@@ -25,9 +29,21 @@ class Digester:
         """Prepare the process, so that `begin` takes little time; return whether that is done, else call it again."""
         return True
 
-    def begin(self, index: int, digest: Callable[[], bytes]) -> None:
-        """Start on the digest of the state as it is now, after entry ``index``."""
+    def pauses(self) -> bool:
+        """Return whether a digest that begins now would pause the node."""
+        return False
+
+    def has_headroom(self, copies: int, extra: int) -> bool:
+        """Return whether so many more copies of the state, and ``extra`` bytes, fit into memory."""
+        return True
+
+    def begin(self, index: int, digest: Callable[[], bytes]) -> Reader | None:
+        """Start on the digest of the state as it is now, after entry ``index``.
+
+        If this returns a reader, the state must not change until it ends.
+        """
         self.busy, self._index, self._digest = True, index, digest()
+        return None
 
     def poll(self) -> tuple[int, bytes] | None:
         """Return (index, digest) if one has ended since the last call; the digest is empty if it failed."""
@@ -45,30 +61,43 @@ class ForkDigester(Digester):
     """Computes in a child process that shares the memory copy-on-write, so that the parent stops only for the fork.
 
     A child that does not end within ``timeout`` seconds (a lock was held at the moment of the fork) is killed, and
-    there is no digest of that index. Nor is there one if no child can be started.
+    there is no digest of that index. Nor is there one if no child can be started, or if it runs out of headroom.
+
+    Without headroom for a child, a thread computes while the node pauses (`rayraft.replica.pausing`).
     """
 
     def __init__(self, *, timeout: float = 300.0) -> None:
         super().__init__()
         self._timeout = timeout
         self._child: Copy | None = None
+        self._reader: Reader | None = None
         self._deadline = 0.0
         self._pages = LargePages()
 
     def prepare(self) -> bool:
-        return self._pages.prepare()
+        return self.pauses() or self._pages.prepare()
 
-    def begin(self, index: int, digest: Callable[[], bytes]) -> None:
+    def pauses(self) -> bool:
+        return not fork_fits()
+
+    def has_headroom(self, copies: int, extra: int) -> bool:
+        return copies * state_bytes() + extra <= headroom()
+
+    def begin(self, index: int, digest: Callable[[], bytes]) -> Reader | None:
         self.close()
         self.busy, self._index, self._digest = True, index, b""
-        with suppress(OSError):
-            self._child = fork(digest)
+        if fork_fits():
+            with suppress(OSError):
+                self._child = fork(digest)
+        elif index != QUERIES:  # that search changes the state, so it needs a copy
+            self._reader = Reader(digest)
         self._deadline = time.monotonic() + self._timeout
+        return self._reader
 
     def poll(self) -> tuple[int, bytes] | None:
-        if self._child is not None:
+        if (worker := self._child or self._reader) is not None:
             with suppress(CopyFailed):
-                digest = self._child.result()
+                digest = worker.result()
                 if digest is None and time.monotonic() < self._deadline:
                     return None
                 self._digest = digest or b""
@@ -76,6 +105,7 @@ class ForkDigester(Digester):
 
     def close(self) -> None:
         super().close()
+        self._reader = None
         if self._child is not None:
             self._child.end()
             self._child = None

@@ -19,7 +19,7 @@ from rayraft.machine.guard import WATCHED_CALLS
 from rayraft.raft.quorum import UNBOUNDED, majority
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import NO_NODE, Entry, NodeId, StateDigest, size_of
-from rayraft.replica.digester import Digester
+from rayraft.replica.digester import QUERIES, Digester
 from rayraft.replica.halting import HaltReason
 from rayraft.versions import between_versions
 
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
 
 MAX_EVIDENCE = 256 << 20  # bytes of the snapshot, and of the entries after it, that are searched for a bad command
 PATIENCE = 10  # election timeouts that the leader waits for the digest of a node that answers messages
-QUERIES = 0  # instead of an index: the search for queries that change the state
 STAGGER = 0.15  # s between turns: forking 400 MB stops a node for 30 ms, or for 60 if two do it on two processors
 FAR_BEHIND = 100  # entries; a node so far behind reaches a mark later than the others, and needs no turn
 TENFOLD = 10  # a young group compares after this many entries, then after this many times as many
 AT_LEAST_EVERY = 60.0  # s, while anything changes
 SHARE = 0.002  # the part of its time that a node spends at most on digests that are due only because of that
+PAUSED_SHARE = 0.1  # of its time, at most, that a leader without headroom for a fork pauses for counted digests
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
@@ -118,6 +118,7 @@ class StateCheck:
         self._every = replica.config.digest_entries  # entries between two marks; 0: never
         snapshot_index = replica.recorded_snapshot.index
         self._took = 0.0  # s, the newest digest of this node as the leader
+        self._paused = False  # whether this node paused for its newest digest
         self._newest = Comparison(snapshot_index, replica.raft.now)
         self._proposed = (0, 0)  # (term, index) of the DIGEST entry that this node logged last
         self.settled = snapshot_index  # marks up to here have their verdict
@@ -133,6 +134,11 @@ class StateCheck:
     def marked(self) -> int:
         """Return the index of the newest mark."""
         return self._newest.index
+
+    @property
+    def apply_limit(self) -> int:
+        """Return the last entry that may be applied before this node has begun with its digest."""
+        return UNBOUNDED if self._newest.turn is None else self.marked
 
     def compare(self) -> bool:
         """Take in a digest that is ready, and as the leader log what is due; return whether something was logged."""
@@ -177,7 +183,9 @@ class StateCheck:
             return
         self._newest = Comparison(entry.index, self._raft.now)
         self._count_from(entry.index)
-        if self._replica.halted is None:
+        # A node that paused at every mark of a backlog might never catch up.
+        skips = self._raft.log.commit - entry.index > self._every and self.digester.pauses()
+        if self._replica.halted is None and not skips:
             self._wait(self._turns_before() * STAGGER)
             self._begin_if_its_turn()
         else:
@@ -199,14 +207,16 @@ class StateCheck:
         self._newest.turn, self._raft.apply_limit = self._raft.now + seconds, self.marked
 
     def _release_apply(self) -> None:
-        self._newest.turn, self._raft.apply_limit = None, UNBOUNDED
+        self._newest.turn, self._raft.apply_limit = None, self._replica.pause.limit
 
     def _begin_if_its_turn(self) -> None:
         """Begin with the digest if it is this node's turn. A node that has just won an election does not wait."""
         turn = self._newest.turn
         if turn is not None and (self._raft.now >= turn or self._raft.is_leader):
             self._release_apply()
-            self.digester.begin(self.marked, self._machine.digest)
+            reader = self.digester.begin(self.marked, self._machine.digest)
+            self._paused = reader is not None
+            self._replica.pause.during(reader, self.marked)
 
     def _poll(self) -> None:
         """Take in a digest that is ready, and judge this node if the verdict has waited for it."""
@@ -284,11 +294,16 @@ class StateCheck:
             return
         self._investigated = found.index
         snapshots, snapshot = self._replica.snapshots, self._replica.recorded_snapshot
-        if snapshot.index and snapshots.size(snapshot) > MAX_EVIDENCE:
+        stored = snapshots.size(snapshot) if snapshot.index else 0
+        if stored > MAX_EVIDENCE:
             self.name("the state is too large to search for the command")
             return
         entries, size = list[Entry](), 0
         while (low := snapshot.index + 1 + len(entries)) <= found.index and size < MAX_EVIDENCE:
+            # Two processes rebuild the state. Each holds the evidence, and this one holds it twice.
+            if not self.digester.has_headroom(copies=2, extra=4 * (stored + size)):
+                self.name("there is not enough free memory to search for the command: try rayraft.check_determinism")
+                return
             more = self._raft.log.entries(low, self._raft.config.max_apply_bytes, found.index + 1)
             entries += more
             size += size_of(more)
@@ -324,8 +339,10 @@ class StateCheck:
         if not self._every:
             return False
         applied = self._raft.log.applied
-        if applied >= self.due_at or self._replica.compaction.unchecked > max(self.checked, self._newest.index):
+        if self._replica.compaction.unchecked > max(self.checked, self._newest.index):
             return True
+        if applied >= self.due_at:
+            return not self._paused or self._raft.now >= self._newest.began + self._took / PAUSED_SHARE
         return self._raft.now >= self.due and applied > self._counted_from
 
     def _have_enough(self) -> bool:

@@ -6,6 +6,7 @@
 3. It gets the processor last, and one copy on a machine works at a time.
 4. Its result and its failures come through its pipe, never from its exit status. If SIGCHLD is ignored, which Ray may
    leave so, the kernel reaps the copy, and its process id may already belong to another process.
+5. It gives up before its pages exhaust the memory, and is the OOM killer's first choice if that comes too late.
 """
 
 from __future__ import annotations
@@ -21,16 +22,21 @@ import tempfile
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Final
+
+from rayraft.replica.headroom import headroom, heap_bytes
 
 NICENESS = 5  # added to the parent's: a third of its share if both want a processor, so that the copy ends in time
 LONGEST_WAIT = 60.0  # s that a copy waits for others on the machine; one that hangs must not stop the rest
 POLL_EVERY = 0.02  # s
+COPY_RATE = 4 << 30  # bytes per second at which the headroom may shrink between two checks
 MAX_RESULT: Final = 4095  # bytes; a pipe takes them and `_DONE` at once, without a reader
 
 _DONE: Final = b"+"  # precedes the result; any other byte precedes the reason of a failure
 _FAILED: Final = b"-"
+_NO_HEADROOM: Final = b"m"
 _copies: set[Copy] = set()  # copies of this process that may not have ended yet
 _made = 0
 _SET_PARENT_DEATH_SIGNAL = 1  # Linux: PR_SET_PDEATHSIG
@@ -43,6 +49,10 @@ class Orphaned(Exception):
 
 class CopyFailed(Exception):
     """A copy has ended without a result."""
+
+
+class OutOfHeadroom(CopyFailed):
+    """A copy has given up because memory ran low. The work may still fit without a fork."""
 
 
 class Copy:
@@ -65,6 +75,8 @@ class Copy:
             if not ended:
                 return None
             said = b""  # another process has inherited the pipe
+        if said[:1] == _NO_HEADROOM:
+            raise OutOfHeadroom("memory ran low, so its forked process gave up")
         if said[:1] != _DONE:
             raise CopyFailed(said[1:].decode(errors="replace") or "its process ended without a word: was it killed?")
         return said[1:]
@@ -113,6 +125,14 @@ class Copy:
         return os.waitid(os.P_PID, self.pid, os.WEXITED | options)
 
 
+def fork_fits(extra: int = 0) -> bool:
+    """Return whether there is headroom for a copy that allocates ``extra`` bytes.
+
+    Reading a Python object writes its reference count, so a pass over the state may duplicate every page.
+    """
+    return heap_bytes() + extra <= headroom()
+
+
 def fork(work: Callable[[], bytes]) -> Copy:
     """Fork a copy of this process that calls ``work``, which returns at most `MAX_RESULT` bytes.
 
@@ -129,15 +149,25 @@ def fork(work: Callable[[], bytes]) -> Copy:
         os.close(pipe_end)
         raise
     if pid == 0:
+        answering = threading.Lock()  # never released: the headroom guard must not append to a result
+
+        def answer(said: bytes) -> None:
+            answering.acquire()
+            try:
+                os.write(pipe_end, said)
+            finally:
+                os._exit(0)
+
         try:
             _end_with(node)
             _close_all_but(pipe_end)
             gc.disable()  # a collection writes to every object that it visits, and so copies shared pages
             os.nice(NICENESS)
-            _wait_for_other_copies(node)
-            os.write(pipe_end, _DONE + work())
+            _guard_headroom(lambda: answer(_NO_HEADROOM))
+            with machine_turn(lambda: _check_parent(node)):
+                answer(_DONE + work())  # exits while it holds the turn: the next copy needs this one's memory
         except BaseException as error:
-            os.write(pipe_end, _FAILED + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT])
+            answer(_FAILED + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT])
         finally:
             os._exit(0)
     os.close(pipe_end)
@@ -165,8 +195,26 @@ def any_copy() -> bool:
 def _end_with(node: int) -> None:
     if _prctl is not None:
         _prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
-    if os.getppid() != node:  # it ended before that took effect
+    _check_parent(node)  # it may have ended before that took effect
+
+
+def _check_parent(node: int) -> None:
+    if os.getppid() != node:
         raise Orphaned
+
+
+def _guard_headroom(give_up: Callable[[], None]) -> None:
+    """End this copy when the headroom is used up: the node and its neighbours may grow after the fork."""
+
+    def watch() -> None:
+        while (left := headroom()) >= 0:
+            time.sleep(min(max(left / COPY_RATE, POLL_EVERY), 1.0))
+        give_up()
+
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    with contextlib.suppress(RuntimeError):  # no thread can be started
+        threading.Thread(target=watch, name="rayraft-headroom", daemon=True).start()
 
 
 def _close_all_but(kept: int) -> None:
@@ -176,15 +224,21 @@ def _close_all_but(kept: int) -> None:
     os.closerange(kept + 1, highest + 1)
 
 
-def _wait_for_other_copies(node: int) -> None:
-    """Wait until no other copy works on this machine: many at once leave no processor for commits, nor for syncs."""
-    with contextlib.suppress(OSError):  # nothing depends on taking turns
-        lock = os.open(tempfile.gettempdir(), os.O_RDONLY)  # every copy finds this; locked until this process ends
-        deadline = time.monotonic() + LONGEST_WAIT
-        while time.monotonic() < deadline:
-            with contextlib.suppress(BlockingIOError):
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                return
-            time.sleep(POLL_EVERY)
-            if os.getppid() != node:
-                raise Orphaned
+@contextlib.contextmanager
+def machine_turn(check: Callable[[], None]) -> Iterator[None]:
+    """Wait until no other copy works on this machine: many at once leave no processor for commits, and no memory.
+
+    ``check`` is called while waiting, and may raise.
+    """
+    with contextlib.ExitStack() as held:
+        with contextlib.suppress(OSError):  # correctness does not depend on taking turns
+            lock = os.open(tempfile.gettempdir(), os.O_RDONLY)  # every copy finds this
+            held.callback(os.close, lock)
+            deadline = time.monotonic() + LONGEST_WAIT
+            while time.monotonic() < deadline:
+                with contextlib.suppress(BlockingIOError):
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                time.sleep(POLL_EVERY)
+                check()
+        yield

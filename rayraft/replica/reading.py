@@ -40,6 +40,7 @@ class Reading:
     2. A read is answered from a state at or after the index at which the core confirmed it; a stale read from a state
        that is no older than its caller allows.
     3. A node that is halted refuses them all.
+    4. None runs while the node is paused.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -50,7 +51,7 @@ class Reading:
 
     def at_once(self, queries: bytes, now: float) -> bytes | None:
         """Return the answer if there is nothing to wait for, else None: then `submit` the queries."""
-        if self._replica.halted is not None:
+        if self._replica.halted is not None or self._replica.pause.readers:
             return None
         kind = consistency_of(queries)
         if kind == Consistency.LEASE:
@@ -87,6 +88,9 @@ class Reading:
                 self._answer(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
 
     def _answer_stale(self, pending: PendingRead) -> None:
+        if self._replica.pause.readers and self._raft.is_leader:  # no other node is fresher, so wait
+            self._raft.read_index(pending)
+            return
         found = self.at_once(pending.queries, self._raft.now)
         if found is None:
             self._raft.wake()  # heartbeats make the state fresher
@@ -98,6 +102,8 @@ class Reading:
 
     def answer_ready(self) -> None:
         """Answer the reads whose index is applied."""
+        if self._replica.pause.readers:
+            return
         applied = self._raft.log.applied
         waiting = self.confirmed
         self.confirmed = [state for state in waiting if state.index > applied]

@@ -41,6 +41,7 @@ from rayraft.replica.durations import Timing
 from rayraft.replica.halting import Halt, HaltReason
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
+from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.reading import Reading
 from rayraft.replica.snapshot_exchange import SnapshotExchange
 from rayraft.replica.snapshotter import Snapshotter
@@ -115,6 +116,7 @@ class Replica:
         self._upgrade = 0  # the last entry of this leader that replaces the class
         self._was_leader = False
 
+        self.pause = ApplyPause(self)
         self.admission = Admission(machine.sessions)
         self.applying = Applying(self, deaths or Deaths())
         self._reading = Reading(self)
@@ -151,7 +153,8 @@ class Replica:
         compares = self.state_check.digester.busy or raft.apply_limit < UNBOUNDED
         if compares or (compaction.has_work and compaction.busy) or self.sender.outgoing:
             deadline = min(deadline, self.now + 0.02, self.sender.next_chunk)
-        return self.now if self.halted is not None and self.halted.reason is HaltReason.BEHIND else deadline
+        behind = self.halted is not None and self.halted.reason is HaltReason.BEHIND and not self.pause.readers
+        return self.now if behind else deadline
 
     def status(self) -> ReplicaStatus:
         raft, stuck = self.raft, self.stuck
@@ -438,6 +441,9 @@ class Replica:
         What has nothing to do is not even called: each call takes about a thousandth of the time of a command.
         """
         raft, check, compaction = self.raft, self.state_check, self.compaction
+        if self.pause.readers and self.pause.end_if_done():
+            self._reading.answer_ready()
+            self._serve()
         compares = check.has_work or raft.log.applied >= check.due_at or self.now >= check.due
         compares = compares or (compaction.has_work and compaction.unchecked > 0)
         if compares and check.compare():
@@ -448,7 +454,7 @@ class Replica:
             self._follow_role()
         if compares:
             check.send_digest()
-        if self.halted is not None:
+        if self.halted is not None and not self.pause.readers:
             self.halted.advance()
         if (compaction.has_work or self.sender.outgoing) and self.applying.settled:
             compaction.compact_if_due()

@@ -1,24 +1,33 @@
-"""Taking snapshots while commits go on: a forked copy of the process saves the state."""
+"""Taking snapshots while commits go on: a forked copy of the process saves the state, if one fits."""
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import BinaryIO, Protocol
+from typing import BinaryIO, NamedTuple, Protocol
 
 from rayraft.machine.depth import with_room
 from rayraft.raft.types import SnapshotMeta
-from rayraft.replica.forked import LONGEST_WAIT, Copy, CopyFailed, fork
+from rayraft.replica.forked import LONGEST_WAIT, Copy, CopyFailed, OutOfHeadroom, fork, fork_fits
+from rayraft.replica.headroom import memo_bytes, state_bytes
 from rayraft.replica.hugepages import LargePages
+from rayraft.replica.lowmemory import save_in_process
+from rayraft.replica.pausing import Reader
 from rayraft.storage.protocol import SnapshotStore
 from rayraft.storage.snapshots import FileSnapshotStore
 
 Save = Callable[[BinaryIO], None]
+LARGE_STATE = 64 << 20  # bytes; pausing for a smaller one costs callers less than a change of leader
 
 
 class SnapshotNotSaved(Exception):
     """The state could not be saved. The log still has everything, so work goes on."""
+
+
+class RetryWithoutFork(SnapshotNotSaved):
+    """The forked process ran out of headroom. The next attempt needs less, so make it now."""
 
 
 class Snapshotter(Protocol):
@@ -30,8 +39,8 @@ class Snapshotter(Protocol):
     def prepare(self) -> bool:
         """Prepare the process, so that `begin` takes little time; return whether that is done, else call it again."""
 
-    def begin(self, meta: SnapshotMeta, save: Save) -> None:
-        """Start to save the state as it is now."""
+    def begin(self, meta: SnapshotMeta, save: Save) -> Reader | None:
+        """Start to save the state as it is now. If this returns a reader, the state must not change until it ends."""
 
     def poll(self) -> SnapshotMeta | None:
         """Return the snapshot that has become durable since the last call, if there is one."""
@@ -53,12 +62,13 @@ class InlineSnapshotter:
     def prepare(self) -> bool:
         return True
 
-    def begin(self, meta: SnapshotMeta, save: Save) -> None:
+    def begin(self, meta: SnapshotMeta, save: Save) -> Reader | None:
         try:
             with_room(lambda: self._store.save(meta, save))
         except Exception as error:
             raise SnapshotNotSaved(_failure(meta, f"{type(error).__name__}: {error}")) from error
         self._done = meta
+        return None
 
     def poll(self) -> SnapshotMeta | None:
         done, self._done = self._done, None
@@ -78,11 +88,21 @@ class SaveProcess:
     saved: int | None = None  # bytes at the last look; None while it waits for its turn
 
 
+class SaveThread(NamedTuple):
+    """A thread that saves a snapshot."""
+
+    reader: Reader
+    meta: SnapshotMeta
+    cancelled: threading.Event
+
+
 class ForkSnapshotter(InlineSnapshotter):
     """Saves in a child process that shares the memory copy-on-write, so that the parent stops only for the fork.
 
     The child touches nothing but the state and the new file. A child that writes nothing for ``timeout`` seconds (a
     lock was held at the moment of the fork) is killed, and the next snapshot is saved in this process.
+
+    Without headroom for a child, a thread saves while the node pauses (`rayraft.replica.pausing`).
     """
 
     _store: FileSnapshotStore
@@ -93,19 +113,30 @@ class ForkSnapshotter(InlineSnapshotter):
         self._child: SaveProcess | None = None
         self._pages = LargePages()
         self._hung = False  # the last child hung
+        self._starved = False  # the last child ran out of headroom
+        self._thread: SaveThread | None = None
 
     @property
     def busy(self) -> bool:
-        return self._child is not None or super().busy
+        return self._child is not None or self._thread is not None or super().busy
 
     def prepare(self) -> bool:
-        return self._hung or self._pages.prepare()
+        return self._hung or not self._may_fork() or self._pages.prepare()
 
-    def begin(self, meta: SnapshotMeta, save: Save) -> None:
+    def pauses_long(self) -> bool:
+        """Return whether a snapshot that begins now pauses the node for long enough that a leader should hand over."""
+        return state_bytes() >= LARGE_STATE and not self._may_fork()
+
+    def _may_fork(self) -> bool:
+        return not self._starved and fork_fits(memo_bytes())
+
+    def begin(self, meta: SnapshotMeta, save: Save) -> Reader | None:
+        if not self._may_fork():
+            self._starved = self._hung = False
+            return self._begin_in_thread(meta, save)
         if self._hung:
             self._hung = False
-            super().begin(meta, save)
-            return
+            return super().begin(meta, save)
 
         def work() -> bytes:
             with_room(lambda: self._store.save(meta, save))
@@ -116,21 +147,37 @@ class ForkSnapshotter(InlineSnapshotter):
         except OSError as error:
             raise SnapshotNotSaved(_failure(meta, str(error))) from error
         self._child = SaveProcess(copy, meta, time.monotonic() + LONGEST_WAIT + self._timeout)
+        return None
+
+    def _begin_in_thread(self, meta: SnapshotMeta, save: Save) -> Reader:
+        cancelled = threading.Event()
+
+        def work() -> bytes:
+            save_in_process(self._store, meta, save, cancelled)
+            return b""
+
+        self._thread = SaveThread(Reader(work), meta, cancelled)
+        return self._thread.reader
 
     def poll(self) -> SnapshotMeta | None:
-        child = self._child
-        if child is None:
+        if self._thread is not None:
+            return self._outcome(self._thread.reader, self._thread.meta)
+        if (child := self._child) is None:
             return super().poll()
+        if (done := self._outcome(child.copy, child.meta)) is None:
+            self._end_if_hung(child)
+        return done
+
+    def _outcome(self, saver: Copy | Reader, meta: SnapshotMeta) -> SnapshotMeta | None:
         try:
-            done = child.copy.result() is not None
+            if saver.result() is None:
+                return None
         except CopyFailed as error:
             self.close()
-            raise SnapshotNotSaved(_failure(child.meta, str(error))) from error
-        if done:
-            self.close()
-            return child.meta
-        self._end_if_hung(child)
-        return None
+            self._starved = isinstance(error, OutOfHeadroom)
+            raise (RetryWithoutFork if self._starved else SnapshotNotSaved)(_failure(meta, str(error))) from error
+        self.close()
+        return meta
 
     def _end_if_hung(self, child: SaveProcess) -> None:
         """End a child that hangs. A large state takes its time, so a child hangs only if it writes nothing more."""
@@ -144,6 +191,10 @@ class ForkSnapshotter(InlineSnapshotter):
 
     def close(self) -> None:
         super().close()
+        if self._thread is not None:
+            self._thread.cancelled.set()
+            self._thread.reader.join()
+            self._thread = None
         if self._child is not None:
             self._child.copy.end()
             self._store.abandon(self._child.meta, self._child.copy.pid)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import collections
 import os
 import pickle
 import subprocess
 import sys
+import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -79,3 +81,26 @@ def test_every_process_finds_the_same_digests() -> None:
     states = [*map(gallery.describe, gallery.different()), "a replica"]
     found = zip(states, gallery.all_digests(), digests_elsewhere(), strict=True)
     assert [state for state, here, there in found if here != there] == []
+
+
+def large_values() -> list[Any]:
+    numpy = pytest.importorskip("numpy")
+    pairs = [(str(number), [number]) for number in range(10_000)]
+    cyclic = collections.OrderedDict(pairs)
+    cyclic["self"] = [cyclic]  # type: ignore[list-item]
+    grid = numpy.arange(400_000).reshape(400, -1)
+    arrays = [grid, grid.astype(">f4"), grid > 7, grid.astype("U3"), grid[:, :1].copy().repeat(900), grid.T, grid[::2]]
+    return [collections.defaultdict(list, pairs), cyclic, collections.deque(pairs), *arrays]
+
+
+def test_large_values_are_hashed_in_place_with_the_same_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+    values = large_values()
+    in_place = list(map(digest_of, values))
+    tracemalloc.start()
+    try:
+        digest_of([values[0], values[3]])
+        assert tracemalloc.get_traced_memory()[1] < 100_000
+    finally:
+        tracemalloc.stop()
+    monkeypatch.setattr("rayraft.machine.digest._MANY", 1 << 60)
+    assert list(map(digest_of, values)) == in_place

@@ -17,7 +17,7 @@ from rayraft.raft.types import SnapshotMeta
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import NodeSpec
 from rayraft.replica.replica import Replica
-from rayraft.replica.snapshotter import ForkSnapshotter, SnapshotNotSaved
+from rayraft.replica.snapshotter import ForkSnapshotter, RetryWithoutFork, SnapshotNotSaved
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.snapshots import FileSnapshotStore
 from rayraft.versions import __version__
@@ -73,7 +73,7 @@ class BackupSource:
             )
 
     def _save(self, replica: Replica) -> SnapshotMeta:
-        """Begin the snapshot, in the node's thread: the child that is forked here has the state of one moment."""
+        """Begin the snapshot, in the node's thread: so it has the state of one moment."""
         index = replica.raft.log.applied
         term = replica.raft.log.term(index)
         if replica.halted is not None or term is None:
@@ -82,7 +82,8 @@ class BackupSource:
         self._class_name = full_name(replica.machine.machine.cls)  # this need not be the founding class
         sessions = SessionTable()
         sessions.advance(replica.machine.time)
-        self._snapshotter.begin(meta, ReplicatedMachine(replica.machine.machine, sessions).save)
+        reader = self._snapshotter.begin(meta, ReplicatedMachine(replica.machine.machine, sessions).save)
+        replica.pause.during(reader, index)
         return meta
 
     def header(self, ticket: str) -> BackupHeader | None:
@@ -109,6 +110,9 @@ class BackupSource:
     def _poll(self) -> SnapshotMeta | None:
         try:
             return self._snapshotter.poll()
+        except RetryWithoutFork:
+            self._meta = self._loop.run(self._save)
+            return None
         except SnapshotNotSaved as error:
             self._clear()
             raise StorageError(f"node {self._spec.node_id} could not save its state for a backup: {error}") from error

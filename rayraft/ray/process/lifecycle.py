@@ -53,7 +53,8 @@ from rayraft.ray.process.diskwatch import DiskWatch, snapshot_damaged
 from rayraft.ray.process.loop import RESTART_DELAY, RaftLoop
 from rayraft.ray.process.metrics import Metrics, WaitingMetrics, resident_bytes
 from rayraft.ray.process.observer import Observer
-from rayraft.ray.process.priority import set_niceness, use_few_heaps
+from rayraft.ray.process.oom import PressureWatch, note_clean_exit, note_oom_kill
+from rayraft.ray.process.priority import lower_oom_score, set_niceness, use_few_heaps
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import create_symlink, read_places, write_places
@@ -107,6 +108,7 @@ class Lifecycle:
         _collect_seldom()
         os.umask(PRIVATE_UMASK)
         use_few_heaps()
+        lower_oom_score()
         if spec.niceness is not None:
             set_niceness(spec.niceness)
         self._open()
@@ -152,6 +154,7 @@ class Lifecycle:
         lease = self._lease = acquire_lease(self._spec.directory)
         lease.keep_alive(lambda error: self._loop.fail(error) if self._loop is not None else None)
         try:
+            note_oom_kill(self._spec.directory)  # first: loading the state may be what exhausts the memory
             yield
             lease.renew()  # replaying a long log may have outlasted it
         except BaseException:
@@ -210,6 +213,7 @@ class Lifecycle:
         Metrics(self._spec, loop, self._runtime).start()
         self._journal = Journal(self._spec.directory)
         self._journal.note(f"has started on {os.uname().nodename}, as process {os.getpid()}")
+        PressureWatch(self._journal).start(loop.stopped)
         Observer(loop, self._journal, self._warning, self._runtime.report_vitals).start()
 
     def _may_recover(self) -> bool:
@@ -420,6 +424,7 @@ class Lifecycle:
         with self._changing:
             if self._loop is not None:
                 self._loop.stop()
+                note_clean_exit(self._spec.directory)
             self._release_lease()
             self._state = NodeState.STOPPED
 

@@ -14,6 +14,7 @@ from rayraft.replica import Replica, ReplicaStatus
 from rayraft.storage.journal import Journal
 
 POLL_SECONDS = 1.0
+PAUSES = "has too little free memory to fork, so it pauses for snapshots and digests: see docs/memory.md"
 REFRESH_SECONDS = 30.0  # after which an idle node is asked although nothing seems to have changed
 
 
@@ -33,6 +34,7 @@ class Observer:
         self._journal = journal
         self._warning = warning  # of the node's disk
         self._warned = ""
+        self._paused = False  # whether the events say that the node pauses
         self._idle_state: tuple[int, ...] | None = None  # of the last look for which the node was asked
         self._read_at = 0.0
         self._vitals = Vitals(0, 0, (), well=False)
@@ -61,7 +63,10 @@ class Observer:
             self._report(self._vitals)
             return
         self._idle_state, self._read_at = idle_state, time.monotonic()
-        now = self._loop.run(_read)
+        now, pauses = self._loop.run(lambda replica: (_read(replica), replica.pause.count))
+        if pauses and not self._paused:
+            self._paused = True
+            self._journal.note(PAUSES)
         if self._before is not None:
             for what, of_group in changes(*self._before, *now):
                 self._journal.note(what, of_group=of_group)

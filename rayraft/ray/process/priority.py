@@ -12,11 +12,13 @@ import os
 import platform
 import struct
 import sys
+from pathlib import Path
 from typing import Final
 
 NICENESS: Final = -5  # a little before Ray's own processes
 M_ARENA_MAX = -8
 HEAPS = 4
+WORKER_OOM_SCORE: Final = 1000
 SLICE_NS: Final = 100_000  # the shortest that Linux allows
 _SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}  # numbers of the system call; most C libraries lack it
 
@@ -29,6 +31,22 @@ def use_few_heaps() -> None:
     if sys.platform == "linux":
         with contextlib.suppress(OSError, AttributeError):  # another C library
             ctypes.CDLL(None).mallopt(M_ARENA_MAX, HEAPS)
+
+
+def lower_oom_score() -> None:
+    """Let the kernel's OOM killer take ordinary workers first. Ray gives all of them the highest score, 1000.
+
+    The target is the raylet's score, that of the nearest ancestor with a lower one. Going below it would need
+    privileges and gain nothing: the node ends with its raylet.
+    """
+    with contextlib.suppress(OSError, ValueError):
+        own = Path("/proc/self/oom_score_adj")
+        score, process = int(own.read_text()), os.getppid()
+        while process and score == WORKER_OOM_SCORE:  # any other score is the operator's choice
+            if (lower := int(Path(f"/proc/{process}/oom_score_adj").read_text())) < score:
+                own.write_text(str(lower))
+                return
+            process = int(Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1])
 
 
 def use_short_slices() -> None:

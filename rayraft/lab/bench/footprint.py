@@ -1,0 +1,91 @@
+"""Peak memory of each pass over the whole state, as a multiple of the object: `python -m rayraft.lab.bench.footprint`.
+
+It needs Linux and no Ray. Each figure comes from a fresh process.
+"""
+
+from __future__ import annotations
+
+import gc
+import multiprocessing
+import os
+import tempfile
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from rayraft.machine.code.classes import pack_class
+from rayraft.machine.depth import compact_memo
+from rayraft.machine.marks import command
+from rayraft.machine.objects import ObjectMachine
+from rayraft.replica.forked import fork
+
+SHAPES: dict[str, Callable[[], Any]] = {
+    "short strings": lambda: {f"key-{number}": f"{number:020}" for number in range(600_000)},
+    "300-byte strings": lambda: {f"key-{number}": f"{number:0300}" for number in range(250_000)},
+    "small objects": lambda: [SimpleNamespace(name=f"user-{number}", tags=[number]) for number in range(250_000)],
+    "1 MB blobs": lambda: [os.urandom(1 << 20) for _ in range(100)],
+}
+PASSES = ("fork: snapshot", "fork: digest", "pause: snapshot", "pause: compact", "pause: digest", "install", "upgrade")
+
+
+class Sized:
+    def __init__(self) -> None:
+        self.data: Any = None
+
+    @command
+    def clear(self) -> None:
+        self.data = None
+
+
+def _kilobytes(file: str, name: str) -> int:
+    lines = Path("/proc/self", file).read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith(name))
+
+
+def _growth(work: Callable[[], object]) -> int:
+    """Return by how many kilobytes the resident memory peaks above its present size during ``work``."""
+    Path("/proc/self/clear_refs").write_text("5")
+    before = _kilobytes("status", "VmRSS")
+    work()
+    return _kilobytes("status", "VmHWM") - before
+
+
+def _in_fork(work: Callable[[], object]) -> int:
+    def measured() -> bytes:
+        return b"%d" % (_growth(work) + _kilobytes("smaps_rollup", "Private_Dirty"))
+
+    return int(fork(measured).wait(600))
+
+
+def factor(shape: str, way: str) -> float:
+    machine, packed = ObjectMachine(Sized), pack_class(Sized)
+    before = _kilobytes("status", "VmRSS")
+    machine._object.data = SHAPES[shape]()
+    size = _kilobytes("status", "VmRSS") - before
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory) / "state"
+
+        def save() -> None:
+            with file.open("wb") as stream, compact_memo() if way == "pause: compact" else nullcontext():
+                machine.save(stream)
+
+        def install() -> None:
+            machine.discard_state()
+            gc.collect()
+            with file.open("rb") as stream:
+                machine.restore(stream)
+
+        if way == "install":
+            _in_fork(save)
+        others = {"install": install, "upgrade": lambda: machine.rehearse(machine.pickled_state(), packed)}
+        work: Callable[[], object] = machine.digest if way.endswith("digest") else others.get(way, save)
+        return 1 + (_in_fork if way.startswith("fork") else _growth)(work) / size
+
+
+if __name__ == "__main__":
+    print("|", " | ".join(["pass", *SHAPES]), "|")
+    with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
+        for name in PASSES:
+            print("|", " | ".join([name, *(f"{pool.apply(factor, (shape, name)):.2f}" for shape in SHAPES)]), "|")

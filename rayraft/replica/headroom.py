@@ -1,0 +1,148 @@
+"""How much more memory this process may allocate before Ray's memory monitor or the kernel kills something.
+
+Every cgroup above the process (v1 or v2) may set a limit, and so does the machine. Usage is that of the whole cgroup,
+so it includes other nodes in the same container. The page cache is reclaimable and does not count.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+PROC = Path("/proc")
+CGROUPS = Path("/sys/fs/cgroup")
+RAY_THRESHOLD: Final = 0.95  # the default of RAY_memory_usage_threshold
+RESERVE: Final = 0.02  # of the limit, left for commands and connections
+MIN_RESERVE: Final = 32 << 20
+MAX_RESERVE: Final = 512 << 20
+UNLIMITED: Final = sys.maxsize
+MEMO_SLOT: Final = 16  # bytes in the hash table of the C pickler's memo
+
+
+class Usage(NamedTuple):
+    """One memory limit and what counts against it, in bytes."""
+
+    used: int
+    limit: int
+
+    @property
+    def threshold(self) -> int:
+        """The usage at which Ray's memory monitor kills workers. They inherit its settings from the raylet."""
+        by_share = int(self.limit * min(1.0, _setting("RAY_memory_usage_threshold", RAY_THRESHOLD)))
+        free = int(_setting("RAY_min_memory_free_bytes", -1))
+        return by_share if free < 0 else max(by_share, self.limit - free)
+
+    @property
+    def headroom(self) -> int:
+        """What may still be allocated; negative once the reserve below the threshold is in use."""
+        return self.threshold - self.used - min(max(int(self.limit * RESERVE), MIN_RESERVE), MAX_RESERVE)
+
+
+def usage() -> Usage | None:
+    """Return the limit with the least headroom, or None where the system reports none."""
+    machine = _numbers(PROC / "meminfo")
+    total = machine.get("MemTotal:", UNLIMITED >> 10) << 10
+    found = [Usage(total - (machine["MemAvailable:"] << 10), total)] if "MemAvailable:" in machine else []
+    for cgroup in _cgroups():
+        if (limited := _usage_of(cgroup, total)) is not None:
+            found.append(limited)
+    return min(found, key=lambda each: each.headroom, default=None)
+
+
+def headroom() -> int:
+    found = usage()
+    return UNLIMITED if found is None else found.headroom
+
+
+def heap_bytes() -> int:
+    """Return the anonymous resident memory of this process: the most that copy-on-write can duplicate."""
+    try:
+        _, resident, shared, *_ = map(int, (PROC / "self/statm").read_text().split())
+    except (OSError, ValueError):
+        return 0
+    return (resident - shared) * mmap.PAGESIZE
+
+
+_AT_IMPORT: Final = heap_bytes()
+
+
+def state_bytes() -> int:
+    """Return an upper estimate of the replicated object's size: what the heap has grown by since the node started."""
+    return max(0, heap_bytes() - _AT_IMPORT)
+
+
+def memo_bytes() -> int:
+    """Estimate the peak size of the C pickler's memo if it meets every object of this process.
+
+    The table is at most two thirds full and doubles, and the old one is still allocated while it does.
+    """
+    slots = 1 << (sys.getallocatedblocks() * 3 // 2).bit_length()
+    return MEMO_SLOT * slots * 3 // 2
+
+
+def oom_kills() -> int:
+    """Return how many processes the kernel's OOM killer has killed in this cgroup, or else on this machine."""
+    files = [cgroup / name for cgroup in _cgroups() for name in ("memory.events", "memory.oom_control")]
+    counts = (_numbers(file).get("oom_kill") for file in (*files, PROC / "vmstat"))
+    return next((count for count in counts if count is not None), 0)
+
+
+def megabytes(size: float) -> str:
+    return f"{max(0, round(size / 1e6)):,} MB"
+
+
+def _cgroups() -> Iterator[Path]:
+    """Yield the memory cgroups of this process, innermost first.
+
+    A container may see its own cgroup at the root of the mount, and then the directories below do not exist.
+    """
+    paths = {"": "", "memory": ""}  # by mount: v2, v1
+    with contextlib.suppress(OSError, ValueError):
+        for line in (PROC / "self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            for mount in paths.keys() & controllers.split(","):
+                paths[mount] = path
+    for mount, path in paths.items():
+        inner = Path(path.lstrip("/"))
+        yield from (CGROUPS / mount / each for each in (inner, *inner.parents))
+
+
+def _usage_of(cgroup: Path, total: int) -> Usage | None:
+    """Return the usage of a cgroup, if it is limited to less than the ``total`` of the machine."""
+    if (used := _number(cgroup / "memory.current")) is not None:
+        limits, prefix = [_number(cgroup / "memory.max"), _number(cgroup / "memory.high")], ""
+    elif (used := _number(cgroup / "memory.usage_in_bytes")) is not None:
+        limits, prefix = [_number(cgroup / "memory.limit_in_bytes")], "total_"
+    else:
+        return None
+    stat = _numbers(cgroup / "memory.stat")
+    limit = min((each for each in (*limits, stat.get("hierarchical_memory_limit")) if each), default=total)
+    cache = stat.get(f"{prefix}inactive_file", 0) + stat.get(f"{prefix}active_file", 0)
+    return Usage(max(0, used - cache), limit) if limit < total else None
+
+
+def _number(file: Path) -> int | None:
+    try:
+        return int(file.read_bytes())
+    except (OSError, ValueError):  # "max" is no limit
+        return None
+
+
+def _numbers(file: Path) -> dict[str, int]:
+    try:
+        rows = map(str.split, file.read_text().splitlines())
+    except OSError:
+        return {}
+    return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdigit()}
+
+
+def _setting(name: str, default: float) -> float:
+    try:
+        return float(os.environ.get(name, default))
+    except ValueError:
+        return default

@@ -1,0 +1,74 @@
+"""Saving a snapshot in the node's own process, where the only large allocation is the pickler's memo."""
+
+from __future__ import annotations
+
+import io
+import threading
+import time
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, BinaryIO, Final, cast
+
+from rayraft.machine.depth import compact_memo, with_room
+from rayraft.raft.types import SnapshotMeta
+from rayraft.replica.forked import POLL_EVERY, machine_turn
+from rayraft.replica.headroom import UNLIMITED, headroom, heap_bytes, megabytes, memo_bytes
+from rayraft.storage.protocol import SnapshotStore
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+FAST_SHARE: Final = 0.7  # of the headroom for the C pickler; the rest is for a second attempt with the compact memo
+HARMLESS: Final = 16 << 20  # bytes that saving may always allocate: a small state is not the cause of any pressure
+
+
+class Cancelled(MemoryError):
+    """Nobody needs the snapshot any more. As a MemoryError it is not blamed on the state."""
+
+
+def save_in_process(
+    store: SnapshotStore, meta: SnapshotMeta, save: Callable[[BinaryIO], None], cancelled: threading.Event
+) -> None:
+    """Save with the C pickler if its memo fits, else with the slower compact one. Raise MemoryError if neither fits."""
+
+    def check_cancelled() -> None:
+        if cancelled.is_set():
+            raise Cancelled
+
+    def attempt(budget: int, *, compact: bool) -> None:
+        def write(stream: BinaryIO) -> None:
+            with compact_memo() if compact else nullcontext():
+                save(cast(BinaryIO, _Metered(stream, budget, check_cancelled)))
+
+        with_room(lambda: store.save(meta, write))
+
+    with machine_turn(check_cancelled):  # nodes in one container must not count on the same headroom
+        budget = int(headroom() * FAST_SHARE)
+        if memo_bytes() <= budget:
+            try:
+                return attempt(budget, compact=False)
+            except MemoryError:  # it also caches the UTF-8 form of each non-ASCII string, which no estimate shows
+                check_cancelled()
+        return attempt(UNLIMITED, compact=True)
+
+
+class _Metered(io.RawIOBase):
+    """Passes writes on to ``target``, and raises MemoryError once the writer exceeds its budget or the headroom."""
+
+    def __init__(self, target: BinaryIO, budget: int, check_cancelled: Callable[[], None]) -> None:
+        super().__init__()
+        self._target, self._budget, self._check_cancelled = target, budget, check_cancelled
+        self._heap = heap_bytes()
+        self._next_check = 0.0
+
+    def write(self, data: ReadableBuffer, /) -> int:
+        self._check_cancelled()
+        if time.monotonic() >= self._next_check:
+            self._next_check = time.monotonic() + POLL_EVERY
+            grown = heap_bytes() - self._heap
+            if grown > HARMLESS and (grown > self._budget or headroom() < 0):
+                raise MemoryError(
+                    f"pickling needs more than the {megabytes(grown)} that were free below the OOM threshold. Give "
+                    "the node more memory, or make the object smaller"
+                )
+        return self._target.write(data)

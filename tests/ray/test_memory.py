@@ -1,0 +1,100 @@
+"""Nodes in a container with little memory: what they still do, what they refuse, and what their events say."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rayraft.ray.process.oom import PROCESS_FILE, PressureWatch, note_clean_exit, note_oom_kill
+from rayraft.storage.journal import Journal, read_events
+from tests.replica.containers import GB, Container
+
+LOWERED = """
+from pathlib import Path
+from rayraft.ray.process.priority import lower_oom_score
+score = Path("/proc/self/oom_score_adj")
+score.write_text("1000")
+lower_oom_score()
+print(score.read_text())
+"""
+
+
+@pytest.fixture
+def container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Container:
+    return Container(tmp_path / "container", monkeypatch)
+
+
+def events(directory: Path) -> list[str]:
+    return [event.what for event in read_events(directory)]
+
+
+def test_pressure_is_noted_once_until_it_has_ended(container: Container, tmp_path: Path) -> None:
+    watch = PressureWatch(Journal(tmp_path))
+    for used, noted in ((8, 0), (14, 1), (15, 1), (13, 1), (14, 1), (8, 1), (15, 2)):
+        container.write("cgroup/memory.current", used * GB)
+        watch.check()
+        assert len(events(tmp_path)) == noted
+    assert "memory is low: 15,032 MB of 17,180 MB" in events(tmp_path)[0]
+
+
+@pytest.mark.parametrize(("kills", "stopped", "noted"), [(5, False, True), (4, False, False), (5, True, False)])
+def test_the_oom_killer_is_named_only_if_it_has_struck_and_the_process_ended_abruptly(
+    container: Container, tmp_path: Path, kills: int, stopped: bool, noted: bool
+) -> None:
+    container.write("cgroup/memory.events", "oom 9\noom_kill 4")
+    note_oom_kill(str(tmp_path))
+    record = tmp_path / PROCESS_FILE
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"pid": 1}))
+    if stopped:
+        note_clean_exit(str(tmp_path))
+    container.write("cgroup/memory.events", f"oom 9\noom_kill {kills}")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("rayraft.ray.process.oom.LOOKUP_SECONDS", 60.0)
+        note_oom_kill(str(tmp_path))
+    assert ["run out of memory and killed 1 of" in what for what in events(tmp_path)] == [True] * noted
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="oom_score_adj is Linux's")
+def test_a_node_takes_the_oom_score_of_its_raylet() -> None:
+    own = int(Path("/proc/self/oom_score_adj").read_text())
+    lowered = subprocess.run([sys.executable, "-c", LOWERED], capture_output=True, check=True, timeout=120)
+    if own == 1000:
+        pytest.skip("this process has the highest score itself")
+    assert int(lowered.stdout) == own
+
+
+def in_container(story: str) -> Any:
+    """Run a story of `tests.ray.cramped` where Ray and the nodes see cgroup files that the story writes."""
+    private = ["unshare", "--mount", "--propagation=private"]
+    if os.geteuid() or subprocess.run([*private, "true"], check=False).returncode:
+        pytest.skip("a mount namespace needs root")
+    with tempfile.TemporaryDirectory(prefix="rr") as directory:
+        done = subprocess.run(
+            [*private, sys.executable, "-m", "tests.ray.cramped", story, directory],
+            env={**os.environ, "RAY_TMPDIR": directory},
+            cwd=Path(__file__).parents[2],
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+        )
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_without_room_for_a_fork_a_group_saves_compares_and_backs_up_and_refuses_an_upgrade() -> None:
+    in_container("no_room_to_fork")
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_a_kill_by_the_memory_monitor_is_in_the_events_and_another_kill_is_not_blamed_on_memory() -> None:
+    in_container("killed_by_ray")

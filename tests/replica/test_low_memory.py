@@ -1,0 +1,277 @@
+"""Without headroom for a fork, a node reads its state in a thread and pauses, and keeps its part in Raft."""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import pytest
+
+import rayraft
+from rayraft.machine import depth
+from rayraft.machine.requests import Consistency
+from rayraft.raft.types import NodeId, SnapshotMeta
+from rayraft.replica import Replica, compaction, forked, lowmemory, snapshotter
+from rayraft.replica.digester import QUERIES, ForkDigester
+from rayraft.replica.lowmemory import save_in_process
+from rayraft.replica.snapshotter import ForkSnapshotter, RetryWithoutFork
+from rayraft.storage.snapshots import FileSnapshotStore
+from tests.replica.containers import GB, Container
+from tests.replica.support import Caller, Group, ask, result_of
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+META = SnapshotMeta(7, 2)
+gate = threading.Event()  # reader threads wait for it
+
+
+@pytest.fixture(autouse=True)
+def container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Container]:
+    monkeypatch.setattr(forked.tempfile, "tempdir", str(tmp_path))  # type: ignore[attr-defined]
+    container = Container(tmp_path / "container", monkeypatch)
+    container.leave(1 << 20)
+    gate.set()
+    yield container
+    gate.set()
+
+
+class Tally:
+    def __init__(self) -> None:
+        self.count = 0
+
+    def __getstate__(self) -> dict[str, Any]:
+        if threading.current_thread().name == "rayraft-reader":
+            assert gate.wait(60)
+        return vars(self)
+
+    @rayraft.command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @rayraft.query
+    def get(self) -> int:
+        return self.count
+
+
+class Cramped(Group):
+    """Nodes with the snapshotter and the digester of a real process."""
+
+    def start(self, node: NodeId, **more: Any) -> None:
+        super().start(node, digester=ForkDigester(), **more)
+        store: Any = self.snapshots[node]
+        self.replicas[node].compaction._snapshotter = ForkSnapshotter(store)
+
+    def step(self, seconds: float = 0.01) -> None:
+        if gate.is_set():  # simulated time must not outrun the threads
+            for replica in self.replicas.values():
+                replica.pause.wait()
+        super().step(seconds)
+
+
+def eventually(result: Callable[[], Any]) -> Any:
+    deadline = time.monotonic() + 60
+    while (found := result()) is None:
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+    return found
+
+
+def write(group: Group, count: int) -> Caller:
+    caller = Caller(group, group.elect())
+    for _ in range(count):
+        caller.run(group.elect(), "add")
+    return caller
+
+
+def test_states_are_compared_and_saved_without_a_fork() -> None:
+    forks, group = forked.copies_made(), Cramped(Tally, digest_entries=5, snapshot_entries=10)
+    write(group, 25)
+    group.until(lambda: all(each.status().checked and each.status().snapshot for each in group.replicas.values()))
+    assert forked.copies_made() == forks
+    assert not any(each.status().divergence for each in group.replicas.values())
+    group.kill(1)
+    group.start(1)
+    group.until(group.all_equal)
+
+
+def test_a_paused_leader_keeps_its_term_and_commits_but_leaves_the_state_alone() -> None:
+    group = Cramped(Tally)
+    caller, leader = write(group, 3), group.elect()
+    term, index = leader.raft.term, leader.raft.log.applied
+    gate.clear()
+    leader.compaction.order()
+    group.until(lambda: leader.pause.readers)
+    queries = [ask(leader, "get", reads=reads, max_age=60) for reads in Consistency]
+    group.rest()
+    command = caller.submit(leader, "add")
+    group.rest(10)
+    assert (leader.raft.term, leader.raft.is_leader) == (term, True)
+    assert leader.raft.log.commit > leader.raft.log.applied == index
+    assert not any([command, *queries])
+    gate.set()
+    group.until(lambda: all([command, *queries]) and leader.status().snapshot == index)
+    assert result_of(command) == 4
+    assert {result_of(query) for query in queries} <= {3, 4}
+
+
+def test_a_leader_hands_over_before_it_pauses_for_a_large_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshotter, "LARGE_STATE", 0)
+    group = Cramped(Tally, snapshot_entries=30)
+    caller, first = write(group, 1), group.elect()
+    while not first.pause.count:
+        caller.submit(group.elect(), "add")
+        group.step()
+        assert not (first.pause.count and first.raft.is_leader)
+    group.until(lambda: first.status().snapshot)
+
+
+def test_a_node_with_a_backlog_does_not_pause_at_every_mark() -> None:
+    group = Group(Tally, digest_entries=5)
+    for _ in range(8):
+        write(group, 5)
+        group.rest()
+    node = group.followers()[0].raft.id
+    group.kill(node)
+    group.start(node, digester=ForkDigester())
+    while not group.all_equal():
+        group[node].pause.wait()
+        group.step()
+    assert group[node].pause.count <= 2
+
+
+def test_a_fork_gives_up_when_the_headroom_shrinks_and_the_retry_does_not_fork(
+    container: Container, tmp_path: Path
+) -> None:
+    store = FileSnapshotStore(tmp_path / "snapshots")
+    saver, parent = ForkSnapshotter(store), os.getpid()
+
+    def save(stream: BinaryIO) -> None:
+        if os.getpid() != parent:
+            container.leave(-1)
+            threading.Event().wait()
+        stream.write(b"state")
+
+    container.leave(8 * GB)
+    assert saver.begin(META, save) is None
+    with pytest.raises(RetryWithoutFork):
+        eventually(saver.poll)
+    container.leave(8 * GB)
+    assert saver.begin(META, save) is not None
+    assert eventually(saver.poll) == META
+    with store.load(META) as file:
+        assert file.read() == b"state"
+
+
+def test_a_snapshot_whose_fork_gave_up_is_taken_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Group(Tally)
+    write(group, 3)
+    leader = group.elect()
+    saver = group.snapshotters[leader.raft.id]
+
+    def give_up() -> None:
+        saver.close()
+        del vars(saver)["poll"]
+        raise RetryWithoutFork
+
+    vars(saver)["poll"] = give_up
+    leader.compaction.order()
+    group.until(lambda: leader.status().snapshot)
+
+
+def test_the_search_for_harmful_queries_never_runs_on_the_real_state() -> None:
+    digester = ForkDigester()
+    assert digester.begin(QUERIES, lambda: b"found") is None
+    assert digester.poll() == (QUERIES, b"")
+
+
+def test_the_search_for_a_command_is_skipped_if_its_copies_do_not_fit(container: Container) -> None:
+    container.leave(-1)
+    evidence: list[Any] = []
+    group = Cramped(Tally, digest_entries=5)
+    caller = write(group, 1)
+    wrong = group.followers()[0]
+    wrong.state_check._on_divergence = evidence.append
+    wrong.machine.machine._object.count += 100
+    for _ in range(6):
+        caller.run(group.elect(), "add")
+    group.until(lambda: wrong.state_check.found)
+    assert "not enough free memory" in str(wrong.state_check.found)
+    assert not evidence
+
+
+class Witnessed:
+    """Records on loading whether the object before it still lives."""
+
+    previous: Callable[[], object] = staticmethod(lambda: None)
+
+    def __init__(self) -> None:
+        self.cycle = self
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, overlapped=Witnessed.previous() is not None)
+
+
+class Holder(Tally):
+    def __init__(self) -> None:
+        super().__init__()
+        self.part = Witnessed()
+
+
+def test_the_old_state_is_freed_before_a_large_snapshot_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compaction, "LARGE_SNAPSHOT", 0)
+    group = Group(Holder)
+    write(group, 1)
+    leader: Replica = group.elect()
+    leader.compaction.order()
+    group.until(lambda: leader.status().snapshot)
+    monkeypatch.setattr(Witnessed, "previous", weakref.ref(leader.machine.machine._object.part))
+    leader.compaction.load(leader.recorded_snapshot)
+    assert not leader.machine.machine._object.part.overlapped
+
+
+# --- the pickler's memo -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("free", "compact"), [(8 * GB, False), (1 << 20, True)])
+def test_the_memo_is_compact_only_where_the_fast_one_does_not_fit(
+    container: Container, tmp_path: Path, free: int, compact: bool
+) -> None:
+    container.leave(free)
+    seen: list[bool] = []
+    store = FileSnapshotStore(tmp_path / "snapshots")
+    save_in_process(store, META, lambda _: seen.append(getattr(depth._here, "compact", False)), threading.Event())
+    assert seen == [compact]
+
+
+def test_a_snapshot_that_does_not_fit_at_all_fails_and_leaves_no_file(
+    container: Container, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lowmemory, "HARMLESS", -GB)
+    container.leave(-1)
+    store = FileSnapshotStore(tmp_path / "snapshots")
+    with pytest.raises(MemoryError, match="Give the node more memory"):
+        save_in_process(store, META, lambda stream: depth.dump([1], stream), threading.Event())
+    assert not list((tmp_path / "snapshots").iterdir())
+
+
+def test_the_compact_memo_gives_the_bytes_of_the_ordinary_one() -> None:
+    shared = [[str(number)] for number in range(3000)]
+    ring: list[Any] = []
+    ring.append((ring, frozenset({"é"}), Tally()))
+    value = [shared, shared[::-7], ring[0], ring, bytearray(b"x")]
+    compact, ordinary = io.BytesIO(), io.BytesIO()
+    with depth.compact_memo():
+        depth.dump(value, compact)
+    depth._DeepPickler(ordinary, depth.PROTOCOL).dump(value)
+    assert compact.getvalue() == ordinary.getvalue()
+    lists, some, member, cycle, _ = pickle.loads(compact.getvalue())
+    assert some[0] is lists[-1]
+    assert cycle[0] is member
+    assert member[0] is cycle
