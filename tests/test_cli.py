@@ -115,7 +115,7 @@ def no_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ray.nodes", list)
 
     @contextlib.contextmanager
-    def session(address: str | None = None, *, local: bool = True) -> Iterator[None]:
+    def session(address: str | None = None, **options: object) -> Iterator[None]:
         yield
 
     for module in (cli.status, cli.operations):

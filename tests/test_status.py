@@ -9,6 +9,8 @@ import pytest
 from ray.exceptions import ActorUnavailableError
 
 from rayraft.errors import CommandFailed, DiskFull, StateDiverged
+from rayraft.raft.types import Configuration
+from rayraft.ray.placement import ZONE_LABEL, Machine, Place
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.supervision import Rules, Supervision
 from rayraft.replica.divergence import Divergence
@@ -36,6 +38,21 @@ def shown(ledger: None, monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[s
 def healthy() -> Reports:
     leader, follower = replica("leader", 9, 9), replica("follower", 9, 9)
     return {n: report(n, NodeState.RUNNING, None, leader if n == 1 else follower) for n in (1, 2, 3)}
+
+
+def test_a_zone_with_a_majority_is_named(shown: Callable[..., list[str]], monkeypatch: pytest.MonkeyPatch) -> None:
+    reports = {node: replace(found, home=Place("", f"ip-{node}")) for node, found in healthy().items()}
+    voters = Configuration(voters=(1, 2, 3))
+    reports = {
+        node: replace(each, replica=replace(each.replica, configuration=voters)) for node, each in reports.items()
+    }
+    for zones, is_named in (("aab", True), ("abc", False)):
+        machines = [
+            Machine(Place("", f"ip-{node}"), f"ip-{node}", "", {ZONE_LABEL: zone}, ())
+            for node, zone in enumerate(zones, 1)
+        ]
+        monkeypatch.setattr("rayraft.cli.status.alive_machines", lambda _, machines=machines: machines)
+        assert ("warning: zone a holds 2 of the 3 voters of ledger" in shown(reports)[0]) is is_named
 
 
 def test_a_healthy_group_needs_no_words(shown: Callable[..., list[str]]) -> None:

@@ -5,13 +5,14 @@ From top to bottom:
 | modules | what they do |
 | --- | --- |
 | `starting`, `connecting`, `restore`, `cluster` | what users call |
-| `supervisor`, `supervision`, `draining` | the actor that replaces nodes, and how it decides |
+| `supervisor`, `inspection`, `supervision` | the actor that moves and replaces nodes, and how it decides |
 | `flows` | the actors that work on runs of functions |
 | `spread/` | the same for an object in many groups |
 | `operate/` | to found, resume, change and repair a group |
-| `survey`, `ground`, `ends` | tasks that ask each machine about its disks and processes |
+| `scheduling`, `autoscaler`, `draining`, `registry` | where auxiliary actors run, and what the head knows |
+| `surveying`, `survey`, `ground`, `ends` | tasks that ask each machine about its disks and processes |
 | `client/` | how a program reaches the nodes |
-| `node`, `founding`, `process/` | the process of a node |
+| `node`, `founding`, `leases`, `process/` | the process of a node |
 | `spec`, `offers`, `placement`, `settings`, `names`, `wire` | what processes send each other, and what users choose |
 | `session`, `context`, `pending` | this process's connection to Ray, and its calls under way |
 

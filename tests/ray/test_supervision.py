@@ -62,6 +62,18 @@ def test_a_node_that_stays_away_is_replaced_when_its_time_is_over() -> None:
     assert step(view(member(3, Health.AWAY, 100))) == Step(Action.BEGIN, 3)
 
 
+@pytest.mark.parametrize("health", [Health.AWAY, Health.GONE, Health.DAMAGED])
+def test_a_node_follows_its_disk_at_once_also_without_a_leader(health: Health) -> None:
+    for ill_for in (0, 500):
+        assert step(view(member(3, health, ill_for, can_move=True), led=False)) == Step(Action.MOVE, 3)
+
+
+def test_a_node_that_serves_moves_only_while_a_majority_stays() -> None:
+    leaving = member(3, Health.LEAVING, can_move=True)
+    assert step(view(leaving)) == Step(Action.MOVE, 3)
+    assert step(GroupView((member(1), member(2, Health.AWAY), leaving))) is None
+
+
 def test_a_step_says_what_is_done() -> None:
     assert str(Step(Action.BEGIN, 3)) == "starting a new node to replace node 3"
     assert str(Step(Action.FINISH, 3, 4)) == "replacing node 3 with node 4"
@@ -200,7 +212,7 @@ ages = st.sampled_from([0.0, 5.0, 50.0, 500.0])
 silences = st.builds(lambda age, ended: Silence(NOW - age, ended), ages, st.integers(0, 3))
 members = st.lists(
     st.builds(
-        lambda node, votes, health, age, up, room, replaces, ordered, silence: member(
+        lambda node, votes, health, age, up, room, replaces, ordered, silence, can_move: member(
             node,
             health,
             age,
@@ -210,6 +222,7 @@ members = st.lists(
             replaces=replaces if replaces != node else 0,
             ordered=ordered,
             silence=silence,
+            can_move=can_move,
         ),
         st.integers(1, 6),
         st.booleans(),
@@ -220,6 +233,7 @@ members = st.lists(
         st.sampled_from([0, 0, 0, 1, 2, 3]),
         st.booleans(),
         st.one_of(st.none(), st.none(), silences),
+        st.sampled_from([False] * 7 + [True]),
     ),
     unique_by=lambda found: found.node,
     max_size=6,

@@ -1,0 +1,223 @@
+"""Ray clusters as people run them: pods that come back under new addresses, and Ray's own autoscaler."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import logging
+import os
+import secrets
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+import rayraft
+from rayraft.ray.placement import MACHINE_LABEL
+from rayraft.ray.spec import NodeReport
+from tests.conftest import LIGHT_RAY
+from tests.ray.machines import patiently
+from tests.ray.support import wait_until
+
+WORKERS = {"pool": "workers"}
+SMALL_STORE = 80 << 20
+BIN = Path(sys.executable).parent
+PATIENCE = 180.0
+
+
+def homes(cluster: rayraft.Cluster) -> dict[int, str]:
+    """Return the machine of each node that runs."""
+    cluster.look_again()
+    reports = cluster.reports().items()
+    return {node: str(each.home) for node, each in reports if isinstance(each, NodeReport) and each.replica is not None}
+
+
+def wait_for_homes(cluster: rayraft.Cluster, machines: set[str]) -> None:
+    wait_until(lambda: set(homes(cluster).values()) == machines, PATIENCE, f"nodes on {sorted(machines)}")
+
+
+def live_actors() -> dict[str, str]:
+    """Return the Ray node of each actor that runs or waits to, by its name or else its class."""
+    import ray
+
+    actors = [actor for actor in ray._private.state.actors().values() if actor["State"] != "DEAD"]
+    return {actor["Name"] or actor["ActorClassName"]: actor["Address"]["NodeID"] for actor in actors}
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+@contextlib.contextmanager
+def own_ray_directory() -> Iterator[str]:
+    with tempfile.TemporaryDirectory(prefix="ray", dir="/tmp", ignore_cleanup_errors=True) as directory:
+        os.environ.update(LIGHT_RAY, RAY_TMPDIR=directory, RAY_USAGE_STATS_ENABLED="0")
+        yield directory
+
+
+class Pods:
+    """A head, and workers that are known by their addresses alone. No address is used twice."""
+
+    def __init__(self, directory: Path, first: int, cpus: int) -> None:
+        from ray.cluster_utils import Cluster
+
+        head = {"num_cpus": cpus, "include_dashboard": False, "object_store_memory": SMALL_STORE}
+        self._cluster = patiently(lambda: Cluster(initialize_head=True, head_node_args=head))
+        self._directory, self._numbers = directory, itertools.count(first)
+        self.nodes: dict[str, Any] = {}
+
+    @property
+    def address(self) -> str:
+        return str(self._cluster.address)
+
+    def add(self, labels: Mapping[str, str] = WORKERS, *, installed: bool = True) -> str:
+        """Start a worker and return its address."""
+        address, options = (
+            f"127.0.0.{next(self._numbers)}",
+            {"object_store_memory": SMALL_STORE, "labels": dict(labels)},
+        )
+        if not installed:
+            (self._directory / "sitecustomize.py").write_text("import sys\nsys.modules['rayraft'] = None\n")
+            options["env_vars"] = {"PYTHONPATH": str(self._directory)}
+        self.nodes[address] = patiently(lambda: self._cluster.add_node(node_ip_address=address, num_cpus=0, **options))
+        return address
+
+    def remove(self, address: str) -> None:
+        self._cluster.remove_node(self.nodes.pop(address))
+
+    def drain(self, address: str) -> None:
+        command = [BIN / "ray", "drain-node", "--address", self.address, "--node-id", self.nodes[address].node_id]
+        command += ["--reason", "DRAIN_NODE_REASON_PREEMPTION", "--reason-message", "maintenance"]
+        subprocess.run([*command, "--deadline-remaining-seconds", "600"], check=True, capture_output=True)
+
+    def end(self) -> None:
+        self._cluster.shutdown()
+
+
+@contextlib.contextmanager
+def pods(count: int, *, first: int = 11, cpus: int = 0) -> Iterator[Pods]:
+    """Start a head and ``count`` workers, and connect to them."""
+    import ray
+
+    with own_ray_directory() as directory:
+        cluster = Pods(Path(directory), first, cpus)
+        try:
+            ray.init(address=cluster.address, log_to_driver=False, logging_level=logging.CRITICAL)
+            for _ in range(count):
+                cluster.add()
+            yield cluster
+        finally:
+            ray.shutdown()
+            cluster.end()
+
+
+class Autoscaled:
+    """A head whose autoscaler starts workers on this computer."""
+
+    def __init__(self, head: subprocess.Popen[bytes], address: str, dashboard: str) -> None:
+        self._head, self.address, self.dashboard = psutil.Process(head.pid), address, dashboard
+
+    def workers(self) -> set[str]:
+        """Return Ray's ids of the workers that are up."""
+        import ray
+
+        alive = [node for node in ray.nodes() if node["Alive"]]
+        return {node["NodeID"] for node in alive if "node:__internal_head__" not in node["Resources"]}
+
+    def terminate(self, worker: str) -> None:
+        """End a worker's raylet, as the deletion of its pod does."""
+        for process in self._head.children(recursive=True):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if process.name() == "raylet" and f"--node_id={worker}" in process.cmdline():
+                    process.terminate()
+        wait_until(lambda: worker not in self.workers(), PATIENCE, "the end of the worker")
+
+    def end(self) -> None:
+        for process in [*self._head.children(recursive=True), self._head]:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+
+
+@contextlib.contextmanager
+def autoscaled(
+    node_types: Mapping[str, Mapping[str, Any]], *, version: int, idle_s: float = 600.0, jobs: bool = False
+) -> Iterator[Autoscaled]:
+    """Start a head without CPUs, and connect to it. ``jobs`` adds the dashboard, for `ray job submit`."""
+    os.environ.update(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN=secrets.token_hex())
+    import ray
+
+    with own_ray_directory() as directory:
+        port, dashboard = free_port(), free_port()
+        address = f"{ray.util.get_node_ip_address()}:{port}"
+        config, log = Path(directory, "cluster.json"), Path(directory, "head.log")
+        config.write_text(json.dumps(_autoscaling_config(node_types, address, idle_s)))
+        options = {
+            "port": port,
+            "num-cpus": 0,
+            "autoscaling-config": config,
+            "labels": f"{MACHINE_LABEL}=head",
+            "include-dashboard": str(jobs).lower(),
+            "dashboard-port": dashboard,
+            "dashboard-agent-listen-port": free_port(),
+            "ray-client-server-port": free_port(),
+            "min-worker-port": 0,
+            "max-worker-port": 0,
+            "object-store-memory": SMALL_STORE,
+        }
+        environment = os.environ | {
+            "RAY_FAKE_CLUSTER": "1",
+            "AUTOSCALER_UPDATE_INTERVAL_S": "1",
+            "RAY_enable_autoscaler_v2": str(version - 1),
+            "RAY_CLOUD_INSTANCE_ID": f"{'f' * 51}00000",  # the fake provider's id of the head
+        }
+        command = [BIN / "ray", "start", "--head", "--block", *(f"--{name}={value}" for name, value in options.items())]
+        with log.open("w") as output:
+            head = subprocess.Popen(command, env=environment, stdout=output, stderr=output, start_new_session=True)
+        cluster = Autoscaled(head, address, f"http://127.0.0.1:{dashboard}")
+        try:
+            wait_until(lambda: "Ray runtime started" in log.read_text() or head.poll(), PATIENCE, "the head")
+            assert head.poll() is None, log.read_text()
+            ray.init(address, log_to_driver=False, logging_level=logging.CRITICAL)
+            yield cluster
+        finally:
+            ray.shutdown()
+            cluster.end()
+            head.wait()
+
+
+def _autoscaling_config(node_types: Mapping[str, Mapping[str, Any]], address: str, idle_s: float) -> dict[str, Any]:
+    workers = {
+        name: {"node_config": {}, "min_workers": 0, "max_workers": 1, **given}
+        | {"resources": {"CPU": 1, "object_store_memory": SMALL_STORE, **given.get("resources", {})}}
+        for name, given in node_types.items()
+    }
+    commands = ("initialization", "setup", "head_setup", "worker_setup", "head_start_ray", "worker_start_ray")
+    return {
+        "cluster_name": "test",
+        "provider": {
+            "type": "external",
+            "module": "ray.autoscaler._private.fake_multi_node.node_provider.FakeMultiNodeProvider",
+            "gcs_address": address,
+            "use_node_id_as_ip": True,
+            "disable_node_updaters": True,
+            "disable_launch_config_check": True,
+        },
+        "available_node_types": {"ray.head.default": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0}}
+        | workers,
+        "head_node_type": "ray.head.default",
+        "max_workers": sum(worker["max_workers"] for worker in workers.values()),
+        "idle_timeout_minutes": idle_s / 60,
+        "upscaling_speed": 10,
+        "auth": {},
+        "docker": {},
+        "file_mounts": {},
+        "cluster_synced_files": [],
+        **{f"{kind}_commands": [] for kind in commands},
+    }

@@ -1,0 +1,133 @@
+"""Groups on clusters with Ray's own autoscaler."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import sys
+from contextlib import redirect_stderr
+from functools import partial
+from pathlib import Path
+
+import pytest
+import ray
+
+import rayraft
+from rayraft.lab.bench.session import enough_machines
+from rayraft.ray.placement import MACHINE_LABEL, NODE_ID_LABEL
+from tests.clusters.support import BIN, PATIENCE, WORKERS, autoscaled, homes, live_actors, wait_for_homes
+from tests.ray.machines import alone
+from tests.ray.support import Ledger, Marker, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(600)]
+# The fake provider gives all its workers one address, so each is named by its id, and never comes back.
+BY_ID = rayraft.Placement(label=NODE_ID_LABEL)
+
+
+def has_demand() -> bool:
+    return "RayraftMachineRequest" in live_actors()
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_machines_are_asked_for_as_far_as_the_cluster_can_grow(tmp_path: Path, version: int) -> None:
+    alone(partial(grow, version), tmp_path)
+
+
+def grow(version: int, path: Path) -> None:
+    from ray.autoscaler.sdk import request_resources
+
+    types = {"raft": {"max_workers": 3}, "other": {"resources": {"own": 1}, "max_workers": 1}}
+    with autoscaled(types, version=version) as cluster, redirect_stderr(io.StringIO()) as said:
+        request_resources(bundles=[{"own": 1}])
+        (requested,) = wait_until(cluster.workers, PATIENCE)
+        ledger = rayraft.start(
+            Ledger, name="bank", data_dir=path, placement=BY_ID, supervise=False, start_timeout_s=PATIENCE
+        )
+        assert "'bank' is waiting for 2 more machines from the autoscaler" in said.getvalue()
+        assert "the autoscaler deletes a worker's disk" in said.getvalue()
+        assert set(homes(ledger.cluster).values()) == cluster.workers(), "the head is left alone"
+        wait_until(lambda: not has_demand(), what="the withdrawal of the demand")
+
+        with pytest.raises(rayraft.NotEnoughMachines):  # an error of the timeout would come after the test's own
+            ledger.cluster.scale(7, timeout_s=3000)
+        assert ledger.cluster.configuration().members() == [1, 2, 3]
+        with enough_machines(7, print):
+            assert len(cluster.workers()) == 4
+        wait_until(lambda: not has_demand(), what="the withdrawal of the demand")
+
+        ledger.cluster.shutdown()
+        cluster.terminate(requested)
+        wait_until(lambda: ray.cluster_resources().get("own"), PATIENCE, "the user's own request")
+
+
+def test_the_placement_decides_which_machines_come_and_which_may_go(tmp_path: Path) -> None:
+    alone(obey_placement, tmp_path)
+
+
+def obey_placement(path: Path) -> None:
+    types = {
+        "raft": {"labels": {MACHINE_LABEL: "raft", **WORKERS}},
+        "gpu": {"labels": {MACHINE_LABEL: "gpu"}, "resources": {"GPU": 1}},
+    }
+    with autoscaled(types, version=2, idle_s=8) as cluster:
+        training = ray.remote(num_gpus=1)(type("Training", (), {})).remote()
+        ray.get(training.__ray_ready__.remote(), timeout=PATIENCE)
+        (gpu,) = cluster.workers()
+        options = {"name": "coord", "nodes": 1, "data_dir": path / "{machine}", "placement": WORKERS}
+        coordinator = rayraft.start(rayraft.Coordinator, **options)
+        assert rayraft.Flow(coordinator, "report", lambda: "done").start().result(PATIENCE) == "done"
+        assert homes(coordinator.cluster) == {1: "raft"}
+        ray.kill(training)
+        wait_until(lambda: gpu not in cluster.workers(), PATIENCE, "the end of the GPU machine")
+
+        coordinator.cluster.shutdown()
+        wait_until(lambda: not cluster.workers(), PATIENCE, "the end of the idle worker")
+        (path / "raft").rename(path.with_name(f"{path.name}-deleted-with-the-worker"))
+        with pytest.raises(rayraft.LostDisk, match=r"last ran it in .*/raft/node-1 on raft, .*`rayraft forget coord`"):
+            rayraft.start(rayraft.Coordinator, **options)
+        assert rayraft.forget("coord")
+        assert rayraft.Flow(rayraft.start(rayraft.Coordinator, **options), "report").status()["state"] == "not begun"
+
+
+JOB = """
+import rayraft
+from tests.ray.support import Ledger
+
+placement = rayraft.Placement(label="ray.io/node-id", where={{"pool": "workers"}})
+rayraft.start(Ledger, name="bank", data_dir={data!r}, placement=placement, start_timeout_s=300).deposit("ann", 5)
+"""
+
+
+@pytest.mark.timeout(900)
+def test_a_job_starts_a_group_that_is_scaled_and_loses_every_machine(tmp_path: Path) -> None:
+    alone(whole_story, tmp_path, 850.0)
+
+
+def whole_story(path: Path) -> None:
+    (path / "job").mkdir()
+    (path / "job" / "job.py").write_text(JOB.format(data=str(path / "volume")))
+    with autoscaled({"raft": {"max_workers": 6, "labels": WORKERS}}, version=2, jobs=True) as cluster:
+        environment = f'{{"env_vars": {{"PYTHONPATH": "{Path(__file__).parents[2]}"}}}}'
+        submit = [BIN / "ray", "job", "submit", "--address", cluster.dashboard, "--runtime-env-json", environment]
+        job = subprocess.run(
+            [*submit, "--working-dir", path / "job", "--", sys.executable, "job.py"], capture_output=True
+        )
+        assert job.returncode == 0, job.stdout.decode() + job.stderr.decode()
+        assert len(cluster.workers()) == 3
+
+        subprocess.run([BIN / "rayraft", "scale", "bank", "5", "--address", cluster.address], check=True)
+        ledger = rayraft.connect("bank", timeout_s=PATIENCE)
+        old = cluster.workers()
+        assert set(homes(ledger.cluster).values()) == old
+        with Marker(ledger, "load") as load:
+            for worker in sorted(old):
+                load.wait_for_more(20)
+                cluster.terminate(worker)
+                wait_until(lambda: len(cluster.workers()) == 5, PATIENCE, "a machine in its place")
+                wait_for_homes(ledger.cluster, cluster.workers())
+            load.wait_for_more(20)
+        load.assert_exactly_once()
+        assert ledger.balance_of("ann") == 5
+        assert old.isdisjoint(cluster.workers())
+        assert ledger.cluster.configuration().voters == (1, 2, 3, 4, 5), "no node was rebuilt"
+        wait_until(lambda: not has_demand(), what="the withdrawal of the demand")

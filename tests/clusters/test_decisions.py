@@ -1,0 +1,231 @@
+"""Where nodes go and when a group may bootstrap, decided from real directories and without Ray."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+from hypothesis import Phase, find, given, settings
+from hypothesis import strategies as st
+
+from rayraft.errors import LostDisk
+from rayraft.ray import ground
+from rayraft.ray.ground import Ground
+from rayraft.ray.leases import acquire_lease
+from rayraft.ray.operate import earlier_data as evidence
+from rayraft.ray.operate import relocation
+from rayraft.ray.operate.provisioning import Shortfall
+from rayraft.ray.operate.relocation import check_moves, plan_moves
+from rayraft.ray.placement import (
+    MACHINE_LABEL,
+    MARKET_LABEL,
+    ZONE_LABEL,
+    Machine,
+    Placement,
+    evening_out,
+    label_selector,
+    machines_of,
+    majority_zone,
+    plan,
+)
+from rayraft.ray.registry import GroupRecord, make_record
+from rayraft.ray.settings import Settings
+from rayraft.ray.spec import NodeSpec
+from rayraft.ray.survey import Answer, NodeDirectory, Survey, examine_machine, write_places
+from rayraft.storage.identity import Identity
+from tests.ray.test_survey import at, decided, founded
+
+
+def machine(name: str, zone: str = "", *, gpu: bool = False, spot: bool = False, head: bool = False) -> Machine:
+    labels = {MACHINE_LABEL: name} | ({ZONE_LABEL: zone} if zone else {}) | ({MARKET_LABEL: "spot"} if spot else {})
+    return Machine(at(name), f"ip-{name}", name, labels, (f"id-{name}",), None, head, gpu)
+
+
+def names(places: Mapping[int, object]) -> list[str]:
+    return sorted(map(str, places.values()))
+
+
+def record(places: Mapping[int, str], data_dir: str = "/data", group: str = "g", **rules: object) -> GroupRecord:
+    template = NodeSpec(
+        group, 1, "", b"", Settings().replica_config(1), placement=Placement(**rules), data_dir=data_dir
+    )
+    homes = {node: at(name) for node, name in places.items()}
+    return make_record(template, "c", homes, [machine(name) for name in places.values()])
+
+
+# --- new nodes --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("group", ["kv", "jobs", "kv#0", "kv#5"])
+def test_nodes_spread_over_zones_before_they_avoid_costly_machines(group: str) -> None:
+    machines = [machine("a1", "a"), machine("a2", "a"), machine("b1", "b"), machine("b2", "b", gpu=True)]
+    chosen = names(plan(group, [1, 2, 3], [*machines, machine("c1", "c", head=True)], Placement(), {}))
+    assert chosen[1:] == ["b1", "c1"]
+
+
+@pytest.mark.parametrize("group", ["kv", "jobs", "kv#0", "kv#5"])
+def test_gpus_are_the_last_choice_then_spot_instances_then_the_head(group: str) -> None:
+    machines = [machine("gpu", gpu=True), machine("spot", spot=True), machine("head", head=True), machine("plain", "a")]
+    chosen = [set(names(plan(group, range(count), machines, Placement(), {}))) for count in (1, 2, 3)]
+    assert chosen == [{"plain"}, {"plain", "head"}, {"plain", "head", "spot"}]
+
+
+def test_ray_s_own_resources_and_labels_say_what_a_machine_is() -> None:
+    node = {"Alive": True, "NodeManagerAddress": "1.1", "NodeManagerHostname": "h", "NodeID": "id"}
+    (head,) = machines_of([node | {"Resources": {"node:__internal_head__": 1, "GPU": 2}}], MACHINE_LABEL)
+    (tpu,) = machines_of(
+        [node | {"Labels": {"ray.io/accelerator-type": "TPU-V4", MARKET_LABEL: "spot"}}], MACHINE_LABEL
+    )
+    assert (head.cost, tpu.cost) == ((True, False, True), (True, True, False))
+
+
+def test_rebalancing_keeps_each_shard_in_three_zones() -> None:
+    zones = {at(name): name[0] for name in ("a1", "b1", "c1", "a2")}
+    homes = {shard: {1: at("a1"), 2: at("b1"), 3: at("c1")} for shard in range(6)}
+    for shard, node, place in evening_out(homes, [*zones], zones):
+        homes[shard][node] = place
+    assert Counter(names(each)[0] for each in homes.values()) == {"a1": 3, "a2": 3}
+    assert all(names(each)[1:] == ["b1", "c1"] for each in homes.values())
+
+
+@pytest.mark.parametrize(("zones", "zone"), [("abc", ""), ("aab", "a"), ("aabbc", ""), ("abbb", "b"), ("a", "")])
+def test_the_zone_without_which_there_is_no_majority(zones: str, zone: str) -> None:
+    assert majority_zone(range(len(zones)), dict(enumerate(zones))) == zone
+
+
+def test_the_autoscaler_is_asked_for_workers_though_the_head_would_do() -> None:
+    up = [machine("head", head=True), machine("a")]
+    assert Shortfall.of(3, up, Placement()) == Shortfall(needed=1, wanted=2)
+    assert Shortfall.of(2, up, Placement(), [at("a")]) == Shortfall(needed=1, wanted=2)
+    assert Shortfall.of(3, up, Placement(allow_colocated=True)) == Shortfall()
+    lack = Shortfall(2, 2, True, [at("z")])
+    assert lack.selectors(Placement(where={"pool": "raft"})) == [{MACHINE_LABEL: "z"}, {"pool": "in(raft)"}]
+
+
+def test_only_what_ray_accepts_becomes_a_label_selector() -> None:
+    rules = Placement(where={"disk": "!in(hdd, nfs)", "rack": "row 7"}, machines=("b", "a"))
+    assert label_selector(rules, [machine("a")]) == {"disk": "!in(hdd,nfs)", MACHINE_LABEL: "in(a,b)"}
+    assert label_selector(Placement(machines=("ip-a",)), [machine("a")]) == {}
+
+
+# --- nodes that move --------------------------------------------------------------------------------------------------
+
+
+def disk(node: int, cluster: str, copied: bool) -> NodeDirectory:
+    identity = Identity(group="g", cluster_id=cluster, node_id=node, disk_id=f"{node}", voters=(1, 2, 3), sealed=True)
+    return NodeDirectory(node, f"/data/node-{node}", identity, False, {}, file=1 + copied, copied=copied)
+
+
+disks = st.lists(
+    st.builds(disk, st.integers(1, 3), st.sampled_from("ccd"), st.booleans()), unique_by=lambda each: each.node
+)
+situations = st.tuples(st.dictionaries(st.sampled_from("abcxyz"), disks), st.sets(st.integers(1, 3)))
+
+
+def breaks_an_invariant(situation: tuple[dict[str, list[NodeDirectory]], set[int]]) -> bool:
+    seen, stranded = situation
+    group, up = record({1: "a", 2: "b", 3: "c"}, machines=tuple("abcxy")), [machine(name) for name in seen]
+    found = Survey({at(name): Answer(there, Ground()) for name, there in seen.items()}, up)
+    try:
+        check_moves(group, stranded, found, plan_moves(group, stranded, found, up))
+    except AssertionError:
+        return True
+    return False
+
+
+@given(situations)
+def test_every_move_keeps_the_invariants(situation: tuple[dict[str, list[NodeDirectory]], set[int]]) -> None:
+    assert not breaks_an_invariant(situation)
+
+
+def test_a_move_to_any_directory_with_the_node_s_number_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    def careless(_: object, node: int, found: Survey) -> dict[object, object]:
+        return {each.place: each for each in found.disks if each.node == node}
+
+    monkeypatch.setattr(relocation, "_disks_of", careless)
+    assert find(situations, breaks_an_invariant, settings=settings(phases=[Phase.generate], max_examples=500))
+
+
+def test_machines_that_have_exchanged_their_volumes_exchange_their_nodes() -> None:
+    up = [machine(name) for name in "abc"]
+    seen = {"a": disk(2, "c", False), "b": disk(1, "c", False)}
+    found = Survey({at(name): Answer([there], Ground()) for name, there in seen.items()}, up)
+    moves = plan_moves(record({1: "a", 2: "b", 3: "c"}), [1, 2], found, up)
+    assert {node: spec.home for node, spec in moves.items()} == {1: at("b"), 2: at("a")}
+
+
+def test_a_disk_that_has_missed_a_move_is_outvoted(tmp_path: Path) -> None:
+    for node, home in ((1, "old"), (2, "new"), (3, "new")):
+        founded(tmp_path / f"node-{node}", node)
+        write_places(tmp_path / f"node-{node}", {2: at(home)})
+    assert Survey({at("a"): examine_machine(str(tmp_path), "a")}).recorded() == {2: at("new")}
+
+
+# --- never empty ------------------------------------------------------------------------------------------------------
+
+
+def ran_on(directory: Path, node: int, group: str = "g") -> None:
+    founded(directory, node, group, voters=(1,))
+    acquire_lease(directory).release()
+
+
+def plan_on_new_machine(monkeypatch: pytest.MonkeyPatch, data_dir: str, group: str = "g") -> list[str]:
+    answers = {at("new"): examine_machine(data_dir, "new", group)}
+    planned = decided(monkeypatch, answers, [machine("new")], data_dir, Placement(), 1, group)
+    return [] if planned.is_new else [spec.directory for spec in planned.specs]
+
+
+@pytest.mark.parametrize("template", ["{machine}", "{machine}/kv", "raft-{machine}.d/[kv]", "{machine}/{machine}"])
+def test_data_under_another_machine_s_name_is_used(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, template: str
+) -> None:
+    old = tmp_path / template.replace("{machine}", "cn017") / "node-1"
+    ran_on(old, 1)
+    assert plan_on_new_machine(monkeypatch, f"{tmp_path}/{template}") == [str(old)]
+    assert plan_on_new_machine(monkeypatch, f"{tmp_path}/{template}", "another") == []
+
+
+def test_a_copy_under_another_name_is_neither_used_nor_ignored(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    ran_on(tmp_path / "lost" / "node-1", 1)
+    shutil.copytree(tmp_path / "lost", tmp_path / "data" / "backup")
+    with pytest.raises(LostDisk, match=r"data/backup/node-1, which was copied or renamed"):
+        plan_on_new_machine(monkeypatch, f"{tmp_path}/data/{{machine}}")
+
+
+def test_the_first_shard_does_not_start_empty_beside_others(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    ran_on(tmp_path / "shard-1" / "node-1", 1, "g#1")
+    with pytest.raises(LostDisk, match="other shards have data"):
+        plan_on_new_machine(monkeypatch, f"{tmp_path}/shard-0", "g#0")
+
+
+@pytest.mark.parametrize(("up", "refused"), [("ab", False), ("a", True), ("x", True)])
+def test_a_record_forbids_an_empty_start_unless_the_data_was_deleted_on_purpose(
+    monkeypatch: pytest.MonkeyPatch, up: str, refused: bool
+) -> None:
+    records = {("g", "/data"): record({1: "a", 2: "b"})}
+    monkeypatch.setattr(evidence, "find_record", lambda *key: records.get(key))
+    found = Survey({at(name): Answer([], Ground()) for name in up}, map(machine, up))
+    for group, data_dir in (("g", "/data"), ("g#0", "/data/shard-0")):
+        assert ("/data/node-1 on a, /data/node-2 on b" in evidence.earlier_data(group, data_dir, found)) is refused
+    assert not evidence.earlier_data("g", "/elsewhere", found)
+
+
+def test_data_on_a_machine_without_rayraft_forbids_an_empty_start() -> None:
+    assert "on gpu, where rayraft cannot" in evidence.earlier_data("g", "/data", Survey({}, (), {at("gpu"): True}))
+    assert not evidence.earlier_data("g", "/data", Survey({}, (), {at("gpu"): False}))
+
+
+def test_an_empty_dir_volume_is_not_permanent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    (tmp_path / "mounts").write_text("/dev/sda1 /scratch ext4 rw 0 0\n/dev/sdb /volume ext4 rw 0 0\n")
+    (tmp_path / "mountinfo").write_text(
+        "51 40 8:1 /var/lib/kubelet/pods/7c/volumes/kubernetes.io~empty-dir/scratch /scratch rw - ext4 /dev/sda1 rw\n"
+        "52 40 8:16 / /volume rw - ext4 /dev/sdb rw\n"
+    )
+    monkeypatch.setattr(ground, "MOUNTS", tmp_path / "mounts")
+    monkeypatch.setattr(ground, "MOUNT_SOURCES", tmp_path / "mountinfo")
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "set by Kubernetes")
+    assert "/scratch is an emptyDir volume" in ground.ground_of("/scratch/kv", []).volatile
+    assert ground.ground_of("/volume/kv", []) == Ground()
