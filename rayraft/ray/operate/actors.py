@@ -141,7 +141,8 @@ def process_of(node: Any) -> Any:
 
 @cache
 def _host_class() -> Any:
-    return ray.remote(num_cpus=0)(Host)
+    # Without links, the open watch and presence calls of 64 nodes exceed the default.
+    return ray.remote(num_cpus=0, max_concurrency=10_000)(Host)
 
 
 @own_deadline()  # a host that got too little time would be ended with the nodes of other groups
