@@ -464,7 +464,7 @@ def worker_pools() -> None:
     for turn in (1, 2):
         for pool in (f"open {turn}", f"closed {turn}", f"lost {turn}"):
             group("open_pool", pool, 1e9)
-            group("begin_run", f"later in {pool}", code, 1e9, 1e8, pool)
+            group("begin_run", f"later in {pool}", code, 1e9, 2e9, pool)
         for run in ("at work", "waits"):
             group("begin_run", f"{run} {turn}", code, 1e9, 0.0, f"open {turn}")
         generations = {pool: summary["generation"] for pool, summary in group.handle.worker_pools().items()}
