@@ -30,8 +30,8 @@ from rayraft.ray.cluster import connect
 from rayraft.ray.context import require_ray
 from rayraft.ray.names import Groups, actor_names, is_worker_of, worker_names
 from rayraft.ray.operate.notices import warn_once
-from rayraft.ray.scheduling import beside_nodes
-from rayraft.ray.workflows.actors import create_actors, has_pools, is_misplaced, pool_actors, serve_group
+from rayraft.ray.scheduling import beside_nodes, is_misplaced
+from rayraft.ray.workflows.actors import create_actors, has_pools, pool_actors, serve_group
 from rayraft.ray.workflows.dispatching import Dispatching
 from rayraft.ray.workflows.environment import Environment, find_environment, preserve
 from rayraft.ray.workflows.tasks import launch
@@ -113,7 +113,7 @@ class PoolWorker(FlowWorker):
         super().__init__(group)
 
     def _serve(self, coordinator: Handle) -> None:
-        if self._may_be_misplaced and is_misplaced(self._group) and self._hand_over(coordinator):
+        if self._may_be_misplaced and is_misplaced([self._group]) and self._hand_over(coordinator):
             return
         self._may_be_misplaced = False
         take = partial(serve_pool, coordinator, self._idle_s / 2, self._pool, self._generation)
@@ -187,7 +187,7 @@ class FlowDispatcher:
                     next_clock = time.monotonic() + ASK_SECONDS
                 if time.monotonic() >= next_maintenance:
                     dispatching.maintain_environments()
-                    if (next_maintenance or self._was_restarted) and is_misplaced(self._group):
+                    if (next_maintenance or self._was_restarted) and is_misplaced([self._group]):
                         coordinator.close_pool(DISPATCHER, self._generation)
                     next_maintenance = time.monotonic() + MAINTENANCE_SECONDS
             time.sleep(POLL_SECONDS)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections.abc import Callable, Collection
 from functools import cache
@@ -54,17 +53,6 @@ def create_actors(
         options = DETACHED | beside_nodes(group, index) | ({"runtime_env": runtime_env} if runtime_env else {})
         with creating:
             _actor_class(cls).options(name=name, get_if_exists=True, **options).remote(group, *args)
-
-
-def is_misplaced(group: str) -> bool:
-    """Return whether this actor runs on no machine of a node: Ray restarts it elsewhere if its machine dies."""
-    hosts: set[str | None] = set()
-    for index in itertools.count():
-        host = getattr(beside_nodes(group, index)["scheduling_strategy"], "node_id", None)
-        if host in hosts:
-            break
-        hosts.add(host)
-    return hosts.isdisjoint((None, ray.get_runtime_context().get_node_id()))
 
 
 def serve_group(group: str, serve: Callable[[Handle], None]) -> None:
