@@ -14,7 +14,7 @@ STEPS = re.compile(
     r'<span class="n">Steps</span><span class="p">\[</span>(.*?)<span class="p">(\]*)\]</span>(?=\n|</code>)'
 )
 INTERFACE = {
-    "Groups": ["start", "connect", "restore", "Cluster"],
+    "Groups": ["start", "connect", "restore", "forget", "Cluster"],
     "Calls": ["Handle", "Batch", "Result"],
     "Classes": [
         *("command", "query", "now", "after", "after_end", "cancel", "emit", "new_token"),

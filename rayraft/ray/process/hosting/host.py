@@ -25,7 +25,7 @@ from rayraft.ray.process.hosting.guest import VITALS_SECONDS, be_node
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.hosting.services import RayServices
 from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
-from rayraft.ray.process.priority import set_niceness
+from rayraft.ray.process.priority import lower_oom_score, set_niceness
 from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.ray.wire import join
 from rayraft.versions import pickled_as
@@ -54,6 +54,7 @@ class Host:
             whole = join(machine)
             specs = [replace(spec, machine=spec.machine or whole) for spec in specs]
         self._name = name
+        lower_oom_score()
         protect_descriptors()  # before the fork server starts, so that the nodes inherit the limit
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["rayraft.ray.process.hosting.preload"])
