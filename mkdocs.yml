@@ -17,6 +17,7 @@ nav:
       - flows.md
       - upgrades.md
       - members.md
+      - deploy.md
       - shards.md
       - failures.md
       - monitoring.md

@@ -82,9 +82,9 @@ def test_the_readme_is_short() -> None:
 def test_names_in_the_text_exist(page: Path) -> None:
     """`rayraft.name`, `cluster.name` and `Settings(name=...)` in code marks."""
     for code in _CODE.findall(prose(page)):
-        for name in re.findall(r"^rayraft\.(\w+)", code):
+        for name in re.findall(r"^rayraft\.(?!io/)(\w+)", code):
             assert hasattr(rayraft, name), f"{page.name}: {code}"
-        for name in re.findall(r"\bcluster\.(\w+)", code):
+        for name in re.findall(r"\bcluster\.(?!yaml)(\w+)", code):
             known_to = (rayraft.Cluster, ShardedCluster)
             assert any(hasattr(kind, name) for kind in known_to) or name == "found", f"{page.name}: {code}"
         for kind, arguments in re.findall(r"\b(Settings|ClientConfig)\(([^()]*)", code):
