@@ -82,6 +82,14 @@ def test_only_a_clean_run_is_good(outcome: Outcome) -> None:
     assert not replace(outcome, digests={}).good
 
 
+def test_a_wrong_recovery_fails_the_run(outcome: Outcome) -> None:
+    rebuilt = Injection(FaultKind.MACHINE_REPLACED, 5.0, "m2", 9.0, 11.0, recovery_error="a node was rebuilt")
+    wrong = replace(outcome, injections=[rebuilt])
+    assert not wrong.good
+    assert wrong.recovery_errors == ["machine replaced: a node was rebuilt"]
+    assert str(rebuilt) == "m2; whole 2.0 s later; WRONG RECOVERY: a node was rebuilt"
+
+
 def test_the_copies_of_one_group_are_compared_and_not_those_of_several(outcome: Outcome) -> None:
     digests = {"0.1": (900, "ab"), "0.2": (900, "ab"), "1.1": (70, "cd"), "1.3": (70, "cd")}
     assert replace(outcome, digests=digests).good

@@ -66,6 +66,23 @@ def test_a_spread_object_keeps_everything_while_its_keys_move() -> None:
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "kind",
+    [FaultKind.MACHINE_REPLACED, FaultKind.ALL_MACHINES_REPLACED, FaultKind.MACHINE_WITHOUT_RAYRAFT],
+    ids=lambda kind: kind.name.lower(),
+)
+def test_a_group_recovers_when_its_machines_change(kind: FaultKind) -> None:
+    need_machines()
+    kinds = kind, FaultKind.MEMBER_REPLACED  # an operator can still address the machines afterwards
+    outcome = run_chaos(ChaosPlan(seed=1, machines=3, kinds=kinds, repeats=1, pause_s=0.05), Console())
+    assert outcome.good, outcome.recovery_errors or outcome.violation or outcome.lost or outcome.repeated
+    assert outcome.by_kind == {each.value: 1 for each in kinds}, outcome.injections
+    assert not outcome.not_whole, outcome.injections
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+@pytest.mark.timeout(900)
 def test_a_short_run_is_clean() -> None:
     need_machines()
     kinds = (FaultKind.LEADER_KILLED, FaultKind.FOLLOWER_CUT, FaultKind.LEADER_PAUSED, FaultKind.LEADER_MOVED)

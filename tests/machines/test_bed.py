@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from rayraft.lab.chaos import disks
-from rayraft.lab.chaos.machines import BedError, Direction, Machines, RayOptions, wait_for
+from rayraft.lab.chaos.machines import INDEX_LABEL, BedError, Direction, Machines, RayOptions, wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -94,6 +94,34 @@ def test_power_off_and_on() -> None:
         assert not hears(machines, 1, 2, 0.3), "a cut outlives the machine's restart"
         machines.heal()
         assert hears(machines, 1, 2, 20)
+
+
+def test_a_replacement_has_a_new_name_and_address_and_the_old_disk() -> None:
+    with Machines(2, ray=None) as machines:
+        machines.run(2, ["touch", str(machines.data / "kept")])
+        head, old = machines.head, machines.machines[2].address
+        machines.cut(2, 1, Direction.FORTH)
+        machines.replace_machine(2)
+        assert machines.run(2, ["hostname"]) == "m2-1\n"
+        assert machines.machines[2].address != old
+        assert machines.machines[2].labels == {INDEX_LABEL: "2"}
+        assert machines.run(2, ["ls", str(machines.data)]) == "kept\n"
+        assert not hears(machines, 2, 1, 0.3), "a cut applies to the new address"
+        machines.heal()
+        machines.replace_machine(1)
+        assert (machines.run(1, ["hostname"]), machines.head) == ("m1-1\n", head)
+        assert hears(machines, 2, 1, 20)
+
+
+def test_a_machine_without_rayraft_joins_and_leaves() -> None:
+    with Machines(1, ray=None) as machines:
+        for _ in range(2):
+            with machines.machine_without_rayraft() as i:
+                assert hears(machines, i, 1, 20)
+                assert not machines.machines[i].labels
+                with pytest.raises(BedError, match="ModuleNotFoundError"):
+                    machines.run(i, [sys.executable, "-c", "import rayraft"])
+            assert list(machines.machines) == [1]
 
 
 def test_full_disk() -> None:

@@ -21,7 +21,7 @@ GROUP: Final = "The group"
 
 @command(
     MEASURE,
-    exit_codes="0 when all answers were right, 1 when not or when the run failed, 2 for a wrong option.",
+    exit_codes="0 when all answers and recoveries were right, 1 when not or when the run failed, 2 for a wrong option.",
 )
 def chaos(
     minutes: Annotated[

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from rayraft.errors import RayraftError
-from rayraft.lab.chaos.machines import HEAD, BedError, Machines, Process, wait_for
+from rayraft.lab.chaos.machines import HEAD, BedError, Machines, Process, selector, wait_for
 from rayraft.lab.chaos.orders import NAME, read_everything, start_group, transfer_leadership
 from rayraft.lab.chaos.records import Books, Seen, Tail, Worked, lost_commands, repeated_commands
 from rayraft.lab.chaos.station import STOP, ClientPlan, Station, start_on_each
@@ -48,13 +48,23 @@ class Group:
     or of the node on a machine, is said of this group.
     """
 
-    def __init__(self, machines: Machines, homes: Sequence[int], settings: Settings, shards: int | None = None) -> None:
+    def __init__(
+        self,
+        machines: Machines,
+        homes: Sequence[int],
+        settings: Settings,
+        shards: int | None = None,
+        *,
+        by_label: bool = False,
+    ) -> None:
         """Place one node on each machine in ``homes``: node 1 on the first, and so on.
 
-        With ``shards`` so many groups have `NODES` nodes each, on any of these machines.
+        With ``shards`` so many groups have `NODES` nodes each, on any of these machines. With ``by_label`` the
+        placement is a label selector, which also matches replacement machines, and the nodes come in any order.
         """
         self.machines = machines
         self.homes = list(homes)
+        self._placement = selector(homes) if by_label else [machines.machines[home].name for home in homes]
         self.shards = shards
         self.nodes = len(self.homes) if shards is None else NODES
         self.chosen = 0
@@ -76,7 +86,7 @@ class Group:
 
     def start(self) -> None:
         """Start the group, or resume it from the machines' disks."""
-        self.order(start_group, self.homes, self.nodes, self.shards, self.machines.data, self.settings)
+        self.order(start_group, self._placement, self.nodes, self.shards, self.machines.data, self.settings)
 
     def start_stations(self, plan: ClientPlan) -> None:
         """Start clients and an observer on every machine."""
@@ -158,9 +168,26 @@ class Group:
             and min(each.applied for each in seen) >= goal
         )
 
-    def wait_until_replaced(self, node: int) -> None:
+    def wait_until_replaced(self, node: int, timeout_s: float = EVERYTHING_SECONDS) -> None:
         """Wait until ``node`` is no voter any more."""
-        self.wait_until(lambda: (leader := self.leader()) and node not in leader.voters, f"node {node} is not replaced")
+        self.wait_until(
+            lambda: (leader := self.leader()) and node not in leader.voters, f"node {node} is not replaced", timeout_s
+        )
+
+    def nodes_on(self, machine: int) -> dict[int, int]:
+        """Return, by group, the id of the node that runs on ``machine``."""
+        found = {group: self.now(group).get(machine) for group in self.numbers}
+        return {group: seen.node for group, seen in found.items() if seen is not None and seen.state == "running"}
+
+    def voters(self) -> dict[int, list[int]]:
+        """Return the voters of each group, as soon as all groups have a leader."""
+
+        def find() -> dict[int, list[int]] | None:
+            leaders = {group: self.leader(group=group) for group in self.numbers}
+            found = {group: sorted(leader.voters) for group, leader in leaders.items() if leader is not None}
+            return found if len(found) == len(leaders) else None
+
+        return wait_for(find, EVERYTHING_SECONDS, "a group has no leader")
 
     def disk_of(self, seen: Seen) -> Path:
         """Return the directory of a node, as a path for this process."""

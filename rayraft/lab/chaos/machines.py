@@ -41,11 +41,13 @@ T = TypeVar("T")
 
 HEAD: Final = 1  # the machine of Ray's head
 RAY_PORT: Final = 6379
+INDEX_LABEL: Final = "rayraft.io/chaos-index"  # unlike its name and address, a machine's index survives replacement
 OBJECT_STORE_BYTES: Final = 80_000_000  # Ray's minimum; rayraft stores nothing there
 SHARED_MEMORY: Final = "160m"
 LOOP_DISK_BYTES: Final = 2 << 30  # a sparse file: only what is written takes room on the real disk
 START_SECONDS: Final = 240.0
 START_ATTEMPTS: Final = 3
+SHUTDOWN_SECONDS: Final = 30.0  # the default grace period of a Kubernetes pod
 # Ray gives up its start if one of its processes takes longer than 15 s to get ready. That can happen here, where all
 # machines share the processors. So these processes start with a higher priority, and lose it once Ray runs.
 START_NICENESS: Final = -10
@@ -59,6 +61,8 @@ while True:
     except ChildProcessError:
         time.sleep(0.2)
 """
+# A sitecustomize module. Changing PYTHONPATH is not enough: Ray adds the driver's directories to a worker's path.
+_HIDE_RAYRAFT: Final = "import sys\nsys.modules['rayraft'] = None\n"
 
 
 class BedError(Exception):
@@ -89,10 +93,24 @@ class Machine:
     holder: subprocess.Popen[bytes] | None = None
     init: int = 0  # the process that keeps the namespaces alive, by its id for this process
     boots: int = 0
+    generation: int = 0  # how often it was replaced
+    has_rayraft: bool = True
 
     @property
     def name(self) -> str:
-        return f"m{self.index}"
+        return f"m{self.index}-{self.generation}" if self.generation else f"m{self.index}"
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """Its Ray labels. Like a Kubernetes pod, a replacement has no label that names it."""
+        name = {} if self.generation else {MACHINE_LABEL: self.name}
+        return name | ({INDEX_LABEL: str(self.index)} if self.has_rayraft else {})
+
+    def rename(self) -> None:
+        """Take a new host name and address. The head keeps its address, as it does behind a Kubernetes service."""
+        self.generation += 1
+        if self.index != HEAD:
+            self.address = _address(self.index, self.generation)
 
     @property
     def disk(self) -> Path:
@@ -158,7 +176,8 @@ class Machines:
         self.data = self.base / "data"
         self.shared = self.base / "shared"  # seen by all machines, on the disk of none
         self._ray_dir = self.base / "ray"
-        self.machines = {i: Machine(i, f"10.77.0.{i}", self.base / f"m{i}") for i in range(1, count + 1)}
+        self.machines = {i: Machine(i, _address(i), self.base / f"m{i}") for i in range(1, count + 1)}
+        self._outsider = Machine(count + 1, _address(count + 1), self.base / f"m{count + 1}", has_rayraft=False)
         self.loop_disks = {i: LoopDisk(self.machines[i].room / "image", self.machines[i].disk) for i in loop_disks}
 
     # --- the life of the bed ------------------------------------------------------------------------------------------
@@ -191,9 +210,10 @@ class Machines:
     def _make_rooms(self) -> None:
         for directory in (self.data, self.shared, self._ray_dir):
             directory.mkdir()
-        for machine in self.machines.values():
+        for machine in (*self.machines.values(), self._outsider):
             machine.disk.mkdir(parents=True)
             (machine.room / "ray").mkdir()
+        (self._outsider.room / "sitecustomize.py").write_text(_HIDE_RAYRAFT)
         for i, size in self.small_disks.items():
             _run("mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(self.machines[i].disk))
         for loop in self.loop_disks.values():
@@ -230,6 +250,43 @@ class Machines:
             holder.wait(5.0)  # it ends after the last process of the machine
         holder.kill()
         holder.wait()
+
+    def stop_machine(self, i: int) -> None:
+        """Shut the machine down as Kubernetes deletes a pod: its raylet gets SIGTERM and leaves the Ray cluster."""
+
+        def raylets() -> list[Process]:
+            return [each for each in self.processes(i) if each.command.partition(" ")[0].endswith("/raylet")]
+
+        for raylet in raylets():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(raylet.id, signal.SIGTERM)
+        with contextlib.suppress(BedError):  # killed after the grace period
+            wait_for(lambda: not raylets(), SHUTDOWN_SECONDS, "the raylet does not exit", every_s=0.2)
+        self.kill_machine(i)
+
+    def replace_machine(self, i: int) -> None:
+        """Kill the machine if it is up, and start one with a new name and address on the same disk."""
+        self.kill_machine(i)
+        self.machines[i].rename()
+        for source, target in self._cuts:
+            if source == i and self.machines[target].up:
+                self._drop(source, target)
+        for other in self.up:  # their ARP caches have the old network card for an address that stays
+            _run(*self.machines[other].enter(processes=False), "ip", "neigh", "flush", "to", self.machines[i].address)
+        self.start_machine(i)
+
+    @contextlib.contextmanager
+    def machine_without_rayraft(self) -> Iterator[int]:
+        """Add a machine that runs Ray but cannot import rayraft for the ``with`` block, and yield its index."""
+        i = self._outsider.index
+        self.machines[i] = self._outsider
+        try:
+            self.replace_machine(i)
+            yield i
+        finally:
+            self.stop_machine(i)
+            del self.machines[i]
+            self._cuts = {cut for cut in self._cuts if i not in cut}
 
     def lose_power(self, i: int) -> None:
         """Power the machine off and lose what was not synced. It must be one of the ``loop_disks``."""
@@ -279,7 +336,7 @@ class Machines:
         _run("ip", "link", "set", cable, "master", self.network, "up")
         inside = ["nsenter", "-t", str(machine.init), "--net", "--"]
         _run(*inside, "ip", "link", "set", "lo", "up")
-        _run(*inside, "ip", "addr", "add", f"{machine.address}/24", "dev", "eth0")
+        _run(*inside, "ip", "addr", "add", f"{machine.address}/16", "dev", "eth0")
         _run(*inside, "ip", "link", "set", "eth0", "up")
 
     def _start_ray(self, machine: Machine, options: RayOptions) -> subprocess.Popen[bytes]:
@@ -289,7 +346,7 @@ class Machines:
             f"--node-ip-address={machine.address}",
             "--num-cpus=1",
             f"--object-store-memory={OBJECT_STORE_BYTES}",
-            f"--labels={MACHINE_LABEL}={machine.name}",
+            f"--labels={','.join(f'{key}={value}' for key, value in machine.labels.items())}",
             f"--temp-dir={self._ray_dir}",
             "--include-log-monitor=false",
             "--disable-usage-stats",
@@ -357,12 +414,13 @@ class Machines:
     ) -> subprocess.Popen[bytes]:
         """Start a command on machine ``i``. If ``tied``, it ends when the returned process is killed."""
         words = [*self.machines[i].enter(), *(("setpriv", "--pdeathsig", "KILL") if tied else ()), *command]
+        variables = self.environment() | dict(environment or {})
+        if not self.machines[i].has_rayraft:
+            variables["PYTHONPATH"] = str(self.machines[i].room)
         with contextlib.ExitStack() as stack:
             if log is not None:
                 options |= {"stdout": stack.enter_context(log.open("ab")), "stderr": subprocess.STDOUT}
-            return subprocess.Popen(
-                words, env=self.environment() | dict(environment or {}), stdin=subprocess.DEVNULL, **options
-            )
+            return subprocess.Popen(words, env=variables, stdin=subprocess.DEVNULL, **options)
 
     def run(self, i: int, command: Sequence[str], *, timeout_s: float = 120.0) -> str:
         """Run a command on machine ``i`` and return its output. Raise BedError if it fails or takes too long."""
@@ -493,6 +551,15 @@ def wait_for(probe: Callable[[], T | None], timeout_s: float, otherwise: str, ev
             raise BedError(f"{otherwise} (waited {timeout_s:g} s)")
         time.sleep(every_s)
     return found
+
+
+def selector(indexes: Sequence[int]) -> dict[str, str]:
+    """Return a label selector for these machines and their replacements."""
+    return {INDEX_LABEL: f"in({','.join(map(str, indexes))})"}
+
+
+def _address(index: int, generation: int = 0) -> str:
+    return f"10.77.{generation % 256}.{index}"
 
 
 def _reset_priority(process: Process) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import shutil
 import signal
 import time
@@ -15,7 +16,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from rayraft.errors import StorageError
 from rayraft.lab.chaos import disks, orders
 from rayraft.lab.chaos.damage import Part, flip
-from rayraft.lab.chaos.group import Group
+from rayraft.lab.chaos.group import FRESH_SECONDS, Group
 from rayraft.lab.chaos.machines import HEAD, BedError, Direction, paused
 from rayraft.lab.chaos.records import Seen
 from rayraft.lab.chaos.schedule import Fault, FaultKind
@@ -30,6 +31,10 @@ LEADER_SECONDS: Final = 20.0  # the limit for finding the leader to strike, also
 MOST_GROUPS: Final = 4  # over which keys are spread
 
 
+class RecoveryError(Exception):
+    """The group did not recover from a fault the way it must. This fails the run."""
+
+
 @dataclass(slots=True)
 class Injection:
     """A fault that was injected, or could not be."""
@@ -41,10 +46,12 @@ class Injection:
     whole: float = 0.0  # when all nodes ran and had caught up; 0: not before the next fault
     failed: str = ""  # why it could not be injected
     missing: str = ""  # what was still wrong when the wait for a whole group ended
+    recovery_error: str = ""
 
     def __str__(self) -> str:
         whole = f"whole {self.whole - self.healed:.1f} s later" if self.whole else f"NOT WHOLE in time: {self.missing}"
-        return f"{self.target or 'nobody'}; {whole}" + (f"; failed: {self.failed}" if self.failed else "")
+        problems = {"failed": self.failed, "WRONG RECOVERY": self.recovery_error}
+        return "; ".join([self.target or "nobody", whole, *(f"{what}: {why}" for what, why in problems.items() if why)])
 
 
 Call: TypeAlias = tuple[Any, ...]  # a function and its arguments
@@ -84,6 +91,9 @@ class Nemesis:
             FaultKind.ROLLING_RESTART: self._restart_all,
             FaultKind.CLASS_UPGRADED: self._upgrade,
             FaultKind.OPERATOR_KILLED: self._kill_operator,
+            FaultKind.MACHINE_REPLACED: self._replace_machine,
+            FaultKind.ALL_MACHINES_REPLACED: self._replace_all_machines,
+            FaultKind.MACHINE_WITHOUT_RAYRAFT: self._add_machine_without_rayraft,
             FaultKind.HOST_KILLED: self._kill_host,
             FaultKind.KEYS_MOVED: self._move_keys,
             FaultKind.NODES_MOVED: self._move_nodes,
@@ -113,6 +123,8 @@ class Nemesis:
                 if companion is not None:
                     self._inject(companion, 1.0)
                 time.sleep(seconds / 2)
+        except RecoveryError as error:
+            injection.recovery_error = str(error)
         except Exception as error:  # an operator's order may fail in a fault: go on
             injection.failed = f"{type(error).__name__}: {error}"
         injection.healed = time.monotonic()
@@ -158,6 +170,9 @@ class Nemesis:
     def _leader_or_follower(self) -> Seen:
         return self._follower() if self._pick % 2 else self._leader()
 
+    def _host_name(self, seen: Seen) -> str:
+        return self._machines.machines[seen.machine].name
+
     # --- what a fault does --------------------------------------------------------------------------------------------
 
     def _kill_process(self, seen: Seen) -> Effect:
@@ -173,6 +188,51 @@ class Nemesis:
         self._machines.kill_machine(machine)
         yield f"m{machine}"
         self._machines.start_machine(machine)
+
+    def _replace_machine(self) -> Effect:
+        machine = self._machine()
+        with self._expect_same_nodes(machine):
+            self._machines.kill_machine(machine)
+            yield f"m{machine}"
+            self._machines.replace_machine(machine)
+
+    def _replace_all_machines(self) -> Effect:
+        """Replace one machine after the other, the head included, as a Kubernetes node upgrade does."""
+        order = random.Random(self._pick).sample(self._machines.up, len(self._machines.up))
+        yield _names(order)
+        for machine in order:
+            with self._expect_same_nodes(machine):
+                self._machines.stop_machine(machine)
+                self._machines.replace_machine(machine)
+
+    @contextlib.contextmanager
+    def _expect_same_nodes(self, machine: int) -> Iterator[None]:
+        """Raise RecoveryError unless the machine's nodes are back after the block, and no group has a new member."""
+        group = self._group
+        group.wait_until_whole(WHOLE_SECONDS)
+        nodes, voters = group.nodes_on(machine), group.voters()
+        yield
+        time.sleep(FRESH_SECONDS)  # until the old machine's last reports have expired
+        with _recovery():
+            group.wait_until(
+                lambda: group.nodes_on(machine).items() >= nodes.items() or group.voters() != voters,
+                f"the nodes of m{machine} did not resume on {self._machines.machines[machine].name}",
+                WHOLE_SECONDS,
+            )
+            if (now := group.voters()) != voters:
+                raise RecoveryError(f"a node was rebuilt although its disk is intact: voters {voters} became {now}")
+
+    def _add_machine_without_rayraft(self) -> Effect:
+        """While it is in the cluster, the supervisor must restart elsewhere and rebuild a node that loses its disk."""
+        with self._machines.machine_without_rayraft():
+            seen = self._follower()
+            for i in self._machines.up:
+                for supervisor in self._machines.processes(i, "ray::Supervisor"):
+                    os.kill(supervisor.id, signal.SIGKILL)
+            shutil.rmtree(self._group.disk_of(seen), ignore_errors=True)
+            yield f"supervisor killed, directory of {_name(seen)} deleted"
+            with _recovery():
+                self._group.wait_until_replaced(seen.node, WHOLE_SECONDS)
 
     def _isolate(self, seen: Seen, direction: Direction) -> Effect:
         self._machines.isolate(seen.machine, direction)
@@ -228,7 +288,7 @@ class Nemesis:
 
     def _replace(self) -> Effect:
         old = self._follower()
-        new = self._group.order(orders.replace_member, self._group.name, old.node, old.machine)
+        new = self._group.order(orders.replace_member, self._group.name, old.node, self._host_name(old))
         yield f"node {old.node} by node {new} on m{old.machine}"
 
     def _rescale(self) -> Effect:
@@ -236,7 +296,7 @@ class Nemesis:
         followers = self._followers()
         turn = self._pick % len(followers)
         leaving = [followers[turn], followers[turn - 1]]
-        self._group.order(orders.rescale, self._group.name, [(seen.node, seen.machine) for seen in leaving])
+        self._group.order(orders.rescale, self._group.name, [(seen.node, self._host_name(seen)) for seen in leaving])
         yield " and ".join(map(_name, leaving))
 
     def _move_leader(self) -> Effect:
@@ -255,7 +315,7 @@ class Nemesis:
     def _kill_operator(self) -> Effect:
         """Kill an operator in the middle of an order, and have the next operator repair what was left half done."""
         everybody, old, shards = self._group.nodes, self._follower(), self._other_number()
-        replaced = self._group.name, old.node, old.machine
+        replaced = self._group.name, old.node, self._host_name(old)
         calls: dict[str, tuple[Call, Call]] = {
             "scaling down": ((orders.scale_to, everybody - 2), (orders.scale_to, everybody)),
             "scaling up": ((orders.scale_to, everybody), (orders.scale_to, everybody)),
@@ -302,6 +362,15 @@ class Nemesis:
     def _move_nodes(self) -> Effect:
         """Spread the nodes evenly: the faults before have driven them together."""
         yield f"{self._group.order(orders.rebalance)} nodes"
+
+
+@contextlib.contextmanager
+def _recovery() -> Iterator[None]:
+    """Turn a wait that times out into a RecoveryError."""
+    try:
+        yield
+    except BedError as error:
+        raise RecoveryError(str(error)) from error
 
 
 def _is_of_removed_node(disk: Path) -> bool:

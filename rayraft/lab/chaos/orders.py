@@ -17,6 +17,7 @@ from rayraft.lab.chaos.machines import wait_for
 from rayraft.lab.chaos.store import VERSIONS
 from rayraft.ray.cluster import Cluster, find_cluster
 from rayraft.ray.names import list_groups, number_of, shards_in
+from rayraft.ray.placement import PlacementLike
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.cluster import ShardedCluster, groups_of
@@ -34,14 +35,14 @@ def _groups() -> list[Cluster]:
     return [find_cluster(name, running) for name in groups_of(NAME, running)]
 
 
-def start_group(homes: Sequence[int], nodes: int, shards: int | None, data: Path, settings: Settings) -> None:
+def start_group(placement: PlacementLike, nodes: int, shards: int | None, data: Path, settings: Settings) -> None:
     rayraft.start(
         VERSIONS[0],
         name=NAME,
         nodes=nodes,
         shards=shards,
         data_dir=data,
-        placement=[f"m{home}" for home in homes],
+        placement=placement,
         settings=settings,
         start_timeout_s=300,
     ).close()
@@ -50,24 +51,24 @@ def start_group(homes: Sequence[int], nodes: int, shards: int | None, data: Path
 # --- one group --------------------------------------------------------------------------------------------------------
 
 
-def replace_member(group: str, node: int, machine: int) -> int:
+def replace_member(group: str, node: int, machine: str) -> int:
     """Replace ``node`` by a new node on the same machine, and return the new id."""
-    return find_cluster(group).replace_node(node, machine=f"m{machine}", timeout_s=100)
+    return find_cluster(group).replace_node(node, machine=machine, timeout_s=100)
 
 
-def replaced_or_done(group: str, node: int, machine: int) -> None:
+def replaced_or_done(group: str, node: int, machine: str) -> None:
     """Replace ``node`` if it is still a member: the remedy after an operator died while replacing it."""
     if node in find_cluster(group).configuration().members():
         replace_member(group, node, machine)
 
 
-def rescale(group: str, nodes: Sequence[tuple[int, int]]) -> None:
+def rescale(group: str, nodes: Sequence[tuple[int, str]]) -> None:
     """Remove these nodes, each given with its machine, then add a new one on each of these machines."""
     cluster = find_cluster(group)
     for node, _ in nodes:
         cluster.remove_node(node)
     for _, machine in nodes:
-        cluster.add_node(machine=f"m{machine}")
+        cluster.add_node(machine=machine)
 
 
 def transfer_leadership(group: str, to: int) -> None:

@@ -33,7 +33,8 @@ def report(outcome: Outcome, console: Console) -> None:
     write_json(outcome, record)
     console.print(figures(outcome))
     console.print(gap_table(outcome))
-    for line in (*outcome.lost[:5], *outcome.repeated[:5], *outcome.wrong_work[:5], outcome.violation):
+    problems = outcome.lost, outcome.repeated, outcome.wrong_work, outcome.recovery_errors
+    for line in (*(line for lines in problems for line in lines[:5]), outcome.violation):
         if line:
             console.print(f"[red]{escape(line)}[/]", highlight=False)
     try:
@@ -66,6 +67,7 @@ def figures(outcome: Outcome) -> Table:
         "faults": f"{sum(outcome.by_kind.values())}",
         "faults that could not be injected": f"{sum(bool(each.failed) for each in outcome.injections)}",
         "not whole in time after a fault": _good(not outcome.not_whole, f"{outcome.not_whole}"),
+        "wrong recoveries": _good(not outcome.recovery_errors, f"{len(outcome.recovery_errors)}"),
     }
     if outcome.work:
         rows["work lost or done twice"] = _good(not outcome.wrong_work, f"{len(outcome.wrong_work)}")

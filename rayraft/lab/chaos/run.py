@@ -134,7 +134,11 @@ class Outcome:
     @property
     def good(self) -> bool:
         right = self.linearizable == "yes" and self.agree
-        return right and not self.lost and not self.repeated and not self.wrong_work
+        return right and not (self.lost or self.repeated or self.wrong_work or self.recovery_errors)
+
+    @property
+    def recovery_errors(self) -> list[str]:
+        return [f"{each.kind.value}: {each.recovery_error}" for each in self.injections if each.recovery_error]
 
     @property
     def agree(self) -> bool:
@@ -157,7 +161,7 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
         say(f"[yellow]{kind.value} is left out: {reason}[/]")
     with plan.make_machines() as machines:
         say(f"{plan.machines} machines are up, Ray's head is on m1")
-        group = Group(machines, sorted(machines.machines), plan.settings, plan.shards)
+        group = Group(machines, sorted(machines.machines), plan.settings, plan.shards, by_label=True)
         group.start()
         group.start_stations(plan.client_plan)
         if plan.works:

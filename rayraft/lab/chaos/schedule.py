@@ -47,6 +47,9 @@ class FaultKind(enum.Enum):
     ROLLING_RESTART = "rolling restart", 1, 2
     CLASS_UPGRADED = "class upgraded", 1, 2
     OPERATOR_KILLED = "operator killed", 0, 2
+    MACHINE_REPLACED = "machine replaced", 3, 10
+    ALL_MACHINES_REPLACED = "all machines replaced", 1, 2
+    MACHINE_WITHOUT_RAYRAFT = "machine without rayraft", 1, 3
     HOST_KILLED = "host killed", 1, 3
     KEYS_MOVED = "keys moved", 1, 6
     NODES_MOVED = "nodes moved", 1, 2
@@ -65,6 +68,8 @@ ALONE: Final = (
     FaultKind.ROLLING_RESTART,
     FaultKind.CLASS_UPGRADED,
     FaultKind.OPERATOR_KILLED,
+    FaultKind.ALL_MACHINES_REPLACED,
+    FaultKind.MACHINE_WITHOUT_RAYRAFT,
     FaultKind.NODES_MOVED,
 )
 # One of these always strikes while keys move.

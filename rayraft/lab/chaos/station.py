@@ -18,11 +18,11 @@ import ray
 
 import rayraft
 from rayraft.errors import CommandTimeout, NoSuchGroup, Overloaded, TooStale
+from rayraft.lab.chaos.machines import selector
 from rayraft.lab.chaos.records import Call, Journal, Seen
 from rayraft.lab.history import Kind, Operation
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.names import number_of, pauses
-from rayraft.ray.placement import MACHINE_LABEL
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.cluster import groups_of
 
@@ -53,9 +53,9 @@ def start_on_each(machines: Sequence[int], kind: type, *arguments: Any) -> None:
     actor = ray.remote(num_cpus=0, max_restarts=-1)(kind)
     options: dict[str, Any] = {"namespace": "rayraft-chaos", "lifetime": "detached"}
     started = [
-        actor.options(
-            name=f"{kind.__name__}-m{machine}", label_selector={MACHINE_LABEL: f"m{machine}"}, **options
-        ).remote(machine, *arguments)
+        actor.options(name=f"{kind.__name__}-m{machine}", label_selector=selector([machine]), **options).remote(
+            machine, *arguments
+        )
         for machine in machines
     ]
     ray.get([each.__ray_ready__.remote() for each in started], timeout=300)

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import rayraft
 from rayraft.errors import CommandTimeout, RayraftError
+from rayraft.lab.chaos.machines import selector
 from rayraft.lab.chaos.records import Journal, Worked
 from rayraft.lab.chaos.station import STOP, connect, in_thread, start_on_each
 
@@ -179,7 +180,7 @@ def start_workers(machines: Sequence[int], data: Path, directory: Path) -> None:
         name=GROUP,
         nodes=NODES,
         data_dir=data / GROUP,
-        placement=[f"m{machine}" for machine in machines],
+        placement=selector(machines),
         settings=rayraft.Settings(rebuild_after=2.0, snapshot_entries=1_000, snapshot_trailing=200),
         start_timeout_s=300,
     ).close()
