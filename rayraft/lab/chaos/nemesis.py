@@ -190,6 +190,7 @@ class Nemesis:
         self._machines.start_machine(machine)
 
     def _replace_machine(self) -> Effect:
+        self._preempt_balancer()
         machine = self._machine()
         with self._expect_same_nodes(machine):
             self._machines.kill_machine(machine)
@@ -198,12 +199,18 @@ class Nemesis:
 
     def _replace_all_machines(self) -> Effect:
         """Replace one machine after the other, the head included, as a Kubernetes node upgrade does."""
+        self._preempt_balancer()
         order = random.Random(self._pick).sample(self._machines.up, len(self._machines.up))
         yield _names(order)
         for machine in order:
             with self._expect_same_nodes(machine):
                 self._machines.stop_machine(machine)
                 self._machines.replace_machine(machine)
+
+    def _preempt_balancer(self) -> None:
+        """Spread the shards' nodes evenly. New machines make the balancer do that, which would look like a rebuild."""
+        if self._group.shards is not None:
+            self._group.order(orders.rebalance)
 
     @contextlib.contextmanager
     def _expect_same_nodes(self, machine: int) -> Iterator[None]:
