@@ -18,6 +18,7 @@ nav:
       - upgrades.md
       - members.md
       - deploy.md
+      - memory.md
       - shards.md
       - failures.md
       - monitoring.md
