@@ -6,7 +6,7 @@ From top to bottom:
 | --- | --- |
 | `starting`, `connecting`, `restore`, `cluster` | what users call |
 | `supervisor`, `inspection`, `supervision` | the actor that moves and replaces nodes, and how it decides |
-| `flows` | the actors that work on runs of functions |
+| `flows`, `workflows/` | workflow workers, their dispatcher and their runtime environments |
 | `spread/` | the same for an object in many groups |
 | `operate/` | to found, resume, change and repair a group |
 | `scheduling`, `autoscaler`, `draining`, `registry` | where auxiliary actors run, and what the head knows |

@@ -193,10 +193,10 @@ class Node(Lifecycle):
             return machine.pickled_state(), machine.version
 
         if stores:
-            self._check_upgrade_fits(0)
-        state, version = self._when_not_paused(between_turns)
+            _check_upgrade_fits(self, 0)
+        state, version = _when_not_paused(self, between_turns)
         if stores:
-            self._check_upgrade_fits(len(state))
+            _check_upgrade_fits(self, len(state))
             machine.rehearse(state, packed)
         store_founding(self._spec.directory, self._spec.machine)
         expect_upgrades(self._spec.directory)
@@ -215,45 +215,15 @@ class Node(Lifecycle):
             with loaded.installed():
                 return new_attributes(state, loaded, self._spec.machine)
 
-        return self._when_not_paused(between_turns)
+        return _when_not_paused(self, between_turns)
 
     def left_behind(self, packed: bytes) -> list[str]:
         """Return the classes of stored objects that the code of the class in ``packed`` does not have."""
         machine = self._machine
         if machine is None:
             return []
-        self._check_upgrade_fits(0)
-        return self._when_not_paused(lambda _: machine.left_behind(packed))
-
-    def _check_upgrade_fits(self, pickled: int) -> None:
-        """Raise UpgradeFailed unless there is headroom for an upgrade: in the log, it would get every node killed.
-
-        A migration holds the old object, the new one, and a pickle and a memo of each. Colocated nodes migrate at the
-        same time. ``pickled`` is the size of the pickle that this process holds already, or 0 before there is one.
-        """
-        size = state_bytes() - pickled
-        if size < SMALL_STATE:
-            return
-        witnesses = self._identity.witnesses if self._identity is not None else ()
-        here = sum(place == self._spec.home and node not in witnesses for node, place in self._places.items())
-        # Until the pickle exists, the object's size stands in for that of both pickles.
-        needed, free = max(1, here) * (size + (2 * pickled or size) + 2 * memo_bytes()), headroom() + pickled
-        if needed > free:
-            raise UpgradeFailed(
-                f"node {self._spec.node_id} has too little memory for an upgrade, which copies the object: its machine "
-                f"needs about {megabytes(needed)} free and has {megabytes(free)}. Nothing was changed. Give it more "
-                "memory, or make the object smaller first"
-            )
-
-    def _when_not_paused(self, function: Callable[[Replica], Result]) -> Result:
-        """Run ``function`` between two turns while no thread reads the state: loading a class would disturb that."""
-        while True:
-            done: list[Result] = self._running().run(
-                lambda replica: [] if replica.pause.readers else [function(replica)]
-            )
-            if done:
-                return done[0]
-            time.sleep(POLL_EVERY)
+        _check_upgrade_fits(self, 0)
+        return _when_not_paused(self, lambda _: machine.left_behind(packed))
 
     def code(self, modules: Collection[str]) -> Code:
         """Return the code of this node's class. ``modules`` are those that the caller's class uses."""
@@ -267,16 +237,12 @@ class Node(Lifecycle):
         """
         try:
             with contextlib.suppress(OutOfHeadroom):
-                return self._digest(may_fork=True)
-            return self._digest(may_fork=False)
+                return _digest(self, may_fork=True)
+            return _digest(self, may_fork=False)
         except CopyFailed as error:
             raise StorageError(
                 f"node {self._spec.node_id} could not compute the digest of its state: {error}"
             ) from None
-
-    def _digest(self, *, may_fork: bool) -> tuple[int, bytes]:
-        index, worker = self._running().run(lambda replica: _begin_digest(replica, may_fork=may_fork))
-        return index, b"" if worker is None else worker.wait(DIGEST_SECONDS)
 
     def spec(self) -> NodeSpec:
         """Return what this node was started with: the pattern for another node."""
@@ -333,6 +299,41 @@ class Node(Lifecycle):
         if self._backups is None:
             raise StorageError(f"node {self._spec.node_id} is not running, so it has no backup")
         return self._backups
+
+
+def _check_upgrade_fits(node: Node, pickled: int) -> None:
+    """Raise UpgradeFailed unless there is headroom for an upgrade: in the log, it would get every node killed.
+
+    A migration holds the old object, the new one, and a pickle and a memo of each. Colocated nodes migrate at the
+    same time. ``pickled`` is the size of the pickle that this process holds already, or 0 before there is one.
+    """
+    size = state_bytes() - pickled
+    if size < SMALL_STATE:
+        return
+    witnesses = node._identity.witnesses if node._identity is not None else ()
+    here = sum(place == node._spec.home and other not in witnesses for other, place in node._places.items())
+    # Until the pickle exists, the object's size stands in for that of both pickles.
+    needed, free = max(1, here) * (size + (2 * pickled or size) + 2 * memo_bytes()), headroom() + pickled
+    if needed > free:
+        raise UpgradeFailed(
+            f"node {node._spec.node_id} has too little memory for an upgrade, which copies the object: its machine "
+            f"needs about {megabytes(needed)} free and has {megabytes(free)}. Nothing was changed. Give it more "
+            "memory, or make the object smaller first"
+        )
+
+
+def _when_not_paused(node: Node, function: Callable[[Replica], Result]) -> Result:
+    """Run ``function`` between two turns while no thread reads the state: loading a class would disturb that."""
+    while True:
+        done: list[Result] = node._running().run(lambda replica: [] if replica.pause.readers else [function(replica)])
+        if done:
+            return done[0]
+        time.sleep(POLL_EVERY)
+
+
+def _digest(node: Node, *, may_fork: bool) -> tuple[int, bytes]:
+    index, worker = node._running().run(lambda replica: _begin_digest(replica, may_fork=may_fork))
+    return index, b"" if worker is None else worker.wait(DIGEST_SECONDS)
 
 
 def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, Copy | Reader | None]:

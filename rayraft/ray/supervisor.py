@@ -13,6 +13,7 @@ import random
 import threading
 import time
 from collections import deque
+from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
@@ -195,7 +196,7 @@ class Supervisor:
             if time.monotonic() >= rehome_at:
                 rehome_at = time.monotonic() + REHOME_SECONDS
                 with contextlib.suppress(Exception):  # tried again later
-                    self._rehome()
+                    _rehome(dict(self._supervised), self._rules)
             if self._name.endswith("#"):
                 with contextlib.suppress(Exception):  # Ray's head is away
                     found = [group for group in self._listing.groups(CALM_SECONDS / 2) if group.startswith(self._name)]
@@ -207,13 +208,6 @@ class Supervisor:
                 self._end()
             self._stopped.wait(POLL_SECONDS)
 
-    def _rehome(self) -> None:
-        """Have a node replace this actor if Ray has restarted it on a machine that the group does not use."""
-        supervised = dict(self._supervised)
-        if supervised and all(each.is_idle for each in supervised.values()) and is_misplaced(supervised.keys()):
-            group = min(supervised)
-            call_in_any(map(process_of, find_nodes(group).values()), replace_supervisor, group, self._rules)
-
     def _end(self) -> None:
         """End this actor, for there is nothing to supervise: a group that is started again gets a new supervisor."""
         with contextlib.suppress(Exception):  # tried again after the next look
@@ -222,6 +216,13 @@ class Supervisor:
 
 
 # --- its life ---------------------------------------------------------------------------------------------------------
+
+
+def _rehome(supervised: Mapping[str, GroupSupervisor], rules: Rules) -> None:
+    """Have a node replace this supervisor if Ray has restarted it on a machine that the group does not use."""
+    if supervised and all(each.is_idle for each in supervised.values()) and is_misplaced(supervised.keys()):
+        group = min(supervised)
+        call_in_any(map(process_of, find_nodes(group).values()), replace_supervisor, group, rules)
 
 
 def ensure_supervisor(cluster: GroupActors, rules: Rules, *, is_creator: bool) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import pickletools
 from collections.abc import Iterator
 from pathlib import Path
@@ -106,12 +107,14 @@ BETWEEN_VERSIONS = {
     "rayraft.ray.hosting.host": ["Host"],
     "rayraft.ray.node": ["Node"],
     "rayraft.ray.offers": ["Offer"],
+    "rayraft.ray.operate.actors": ["create_actor", "create_nodes", "replace_actor"],
     "rayraft.ray.placement": ["Place", "Placement"],
+    "rayraft.ray.registry": ["GroupRecord"],
     "rayraft.ray.sharding": ["ShardedCluster", "_connect_group"],
     "rayraft.ray.spec": ["NodeReport", "NodeSpec", "NodeState"],
     "rayraft.ray.supervision": ["Rules", "Supervision"],
-    "rayraft.ray.supervisor": ["Supervisor"],
-    "rayraft.ray.survey": ["Answer", "Found"],
+    "rayraft.ray.supervisor": ["Supervisor", "create_supervisor", "replace_supervisor"],
+    "rayraft.ray.survey": ["Answer", "Found", "_retire", "examine", "examine_machine"],
     "rayraft.replica.status": ["Counters", "ReplicaStatus", "Stuck"],
 }
 # The methods of actors that a released version has created. Ray starts such an actor again with the code that is
@@ -120,6 +123,7 @@ ACTORS = {
     "rayraft.ray.flows": ("FlowWorker", "__init__ _main _serve _work"),
     "rayraft.ray.node": (
         "Node",
+        "_fail_without_disk _state_machine left_behind which_ended "
         "__init__ _ask _backup _describe _fail _make_room _may_recover _methods _on_removed _open _open_again "
         "_open_log _room_to_wait _running _serve _use_founding_class _warning backup_begin backup_end "
         "backup_header backup_read campaign code deliver digest events format greet join new_attributes "
@@ -205,6 +209,8 @@ def test_the_machines_that_a_release_offered_for_tests_are_where_they_were(modul
 
 
 @pytest.mark.parametrize("module", ACTORS)
-def test_actors_of_released_versions_start_with_this_code(module: str) -> None:
+def test_actors_have_exactly_the_methods_of_the_last_release(module: str) -> None:
+    """Ray pickles an actor class with the names of its methods: this code loads old ones, and old programs new ones."""
     name, methods = ACTORS[module]
-    assert [each for each in methods.split() if not hasattr(getattr(importlib.import_module(module), name), each)] == []
+    found = inspect.getmembers(getattr(importlib.import_module(module), name), inspect.isfunction)
+    assert {each for each, _ in found} == {*methods.split()}

@@ -86,7 +86,8 @@ MAX_OPEN_DELAY = 60.0  # between two attempts to open a disk that failed; whethe
 class Lifecycle:
     """Moves a node through its states (`NodeState`). The actor, `rayraft.ray.node.Node`, has these methods, too.
 
-    What is wrong with a disk is never raised at Ray, which would end the actor: `report` has it.
+    What is wrong with a disk is never raised at Ray, which would end the actor: `report` has it. Ray pickles an
+    actor class with the names of all its methods, and other versions must be able to load it. So helpers are functions.
     """
 
     def __init__(self, spec: NodeSpec, runtime: Runtime) -> None:
@@ -141,30 +142,12 @@ class Lifecycle:
             self._state = NodeState.FORMATTED
             if identity.sealed:
                 self._make_room()
-                with self._leasing():
+                with _leasing(self):
                     self._use_founding_class(identity)
                     loop = self._open_log(identity, create=False)
                 self._serve(loop, identity)
         except Exception as error:
             self._fail(error)
-
-    @contextlib.contextmanager
-    def _leasing(self) -> Iterator[None]:
-        """Acquire the directory's lease, and keep it unless the block fails."""
-        lease = self._lease = acquire_lease(self._spec.directory)
-        lease.keep_alive(lambda error: self._loop.fail(error) if self._loop is not None else None)
-        try:
-            note_oom_kill(self._spec.directory)  # first: loading the state may be what exhausts the memory
-            yield
-            lease.renew()  # replaying a long log may have outlasted it
-        except BaseException:
-            lease.release()
-            raise
-
-    def _release_lease(self) -> None:
-        """Release the lease, unless the node's thread hangs and may still write."""
-        if self._lease is not None and (self._loop is None or self._loop.stopped.is_set()):
-            self._lease.release()
 
     def _use_founding_class(self, identity: Identity) -> None:
         """Run the class that the log began with, whichever one `start` was given."""
@@ -268,7 +251,7 @@ class Lifecycle:
     def _on_removed(self) -> None:
         """Mark the disk, so that this node never takes part again: the group goes on without it."""
         self._identity = retire(self._spec.directory)
-        self._release_lease()
+        _release_lease(self)
         self._state, self._loop = NodeState.REMOVED, None
         self._runtime.report_vitals(None)
         self._error = NodeRemoved(
@@ -312,7 +295,7 @@ class Lifecycle:
                     seal(self._spec.directory)  # raises an error that says why not
                 # Before sealing: a sealed disk without a log counts as lost, and one without its class may run another.
                 self._spec = replace(self._spec, machine=store_founding(self._spec.directory, self._spec.machine))
-                with self._leasing():
+                with _leasing(self):
                     loop = self._open_log(self._identity, create=True)
                     self._identity = seal(self._spec.directory, self._describe())
                 self._serve(loop, self._identity)
@@ -425,7 +408,7 @@ class Lifecycle:
             if self._loop is not None:
                 self._loop.stop()
                 note_clean_exit(self._spec.directory)
-            self._release_lease()
+            _release_lease(self)
             self._state = NodeState.STOPPED
 
     def _state_machine(self) -> NodeMachine:
@@ -437,6 +420,26 @@ class Lifecycle:
         if self._loop is None or self._state is not NodeState.RUNNING:
             raise self._error or StorageError(f"node {self._spec.node_id} is {self._state.value}, not running")
         return self._loop
+
+
+@contextlib.contextmanager
+def _leasing(node: Lifecycle) -> Iterator[None]:
+    """Acquire the directory's lease, and keep it unless the block fails."""
+    lease = node._lease = acquire_lease(node._spec.directory)
+    lease.keep_alive(lambda error: node._loop.fail(error) if node._loop is not None else None)
+    try:
+        note_oom_kill(node._spec.directory)  # first: loading the state may be what exhausts the memory
+        yield
+        lease.renew()  # replaying a long log may have outlasted it
+    except BaseException:
+        lease.release()
+        raise
+
+
+def _release_lease(node: Lifecycle) -> None:
+    """Release the lease, unless the node's thread hangs and may still write."""
+    if node._lease is not None and (node._loop is None or node._loop.stopped.is_set()):
+        node._lease.release()
 
 
 def _collect_seldom() -> None:
