@@ -102,7 +102,7 @@ class MachineRequest:
         self.count, self._resource = len(selectors), f"{_ONE_PER_NODE}rayraft_{secrets.token_hex(4)}"
         up = [node["NodeID"] for node in ray.nodes() if node["Alive"]]
         if self._version == 1:  # it takes each machine that is up to have room for one, so none must ever run
-            selectors = [{NODE_ID_LABEL: "none"}] * (len(up) + self.count)
+            selectors = [{"rayraft.io/nowhere": "true"}] * (len(up) + self.count)
         else:
             selectors = [{**selector, NODE_ID_LABEL: f"!in({','.join(up)})"} for selector in selectors]
         # Defined here, so that a machine needs no rayraft to run it.

@@ -24,7 +24,11 @@ def leaving() -> dict[str, float]:
             task = ray.remote(num_cpus=0, scheduling_strategy="DEFAULT")(leaving)
             found: dict[str, float] = ray.get(task.remote(), timeout=ANSWER_SECONDS)
             return found
-        drained = ray._private.worker.global_worker.gcs_client.get_draining_nodes(timeout=ANSWER_SECONDS)
+        head = ray._private.worker.global_worker.gcs_client
+        if hasattr(head, "get_draining_nodes"):
+            drained = head.get_draining_nodes(timeout=ANSWER_SECONDS)
+        else:  # before Ray 2.60, and without a timeout
+            drained = ray._private.state.state.get_draining_nodes()
         return {str(node): deadline / 1000 if deadline else math.inf for node, deadline in drained.items()}
     except Exception as error:
         log.debug("Ray does not say which machines are drained: %s", error)

@@ -38,6 +38,11 @@ class Ground(msgspec.Struct, frozen=True):
     writable: str = ""  # a directory to which others can write
     instance_disk: bool = False  # it is on a disk that belongs to this machine, not on a Kubernetes or network volume
 
+    @property
+    def is_volume(self) -> bool:
+        """Whether the data outlives this machine."""
+        return not (self.volatile or self.instance_disk)
+
 
 @pickled_as("rayraft.ray.ground", "Holder")
 class DirectoryUser(msgspec.Struct, frozen=True):

@@ -24,10 +24,9 @@ from rayraft.ray.registry import GroupRecord, make_record, save_record
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.supervision import Action, GroupView, Health, Member, Rules, Silence, Step, Stranger
 from rayraft.ray.survey import Disk, alive_machines
-from rayraft.ray.surveying import mark_removed, survey
+from rayraft.ray.surveying import BackgroundSurvey, mark_removed
 
 ANSWER_SECONDS = 5.0  # a node that takes longer to report counts as away
-SURVEY_SECONDS = 10.0  # a slower machine is asked again at the next inspection
 JOIN_SECONDS = 120.0
 HAND_OVER_SECONDS = 600.0  # a snapshot may have to be sent first
 HEAD_SECONDS = 60.0  # for a worker to come, before a node of a group that serves moves to the head
@@ -43,6 +42,8 @@ class Knowledge:
     configuration: Configuration | None = None
     examined: set[tuple[str, ...]] = field(default_factory=set)  # the Ray nodes of machines whose disks are known
     unusable: set[tuple[str, ...]] = field(default_factory=set)  # those of machines without rayraft
+    volumes: dict[Place, bool] = field(default_factory=dict)  # whether the data there outlives the machine
+    survey: BackgroundSurvey = field(default_factory=BackgroundSurvey)
     finder: DiskFinder = field(default_factory=DiskFinder)
     request: MachineRequest = field(default_factory=MachineRequest)
     unmarked: dict[NodeId, Disk] = field(default_factory=dict)  # of nodes that were removed
@@ -86,7 +87,7 @@ class Inspection:
         self._leader = leader.leader if leader is not None else NO_NODE
         self._record = self._make_record(stored)
         now = time.monotonic()
-        self._moves = self._find_moves(now)
+        self._moves = self._find_moves()
         if not self._moves:  # those are urgent
             self._examine_new_machines()
         self.view = self._view(now)
@@ -118,17 +119,20 @@ class Inspection:
         """Return whether all members answer. Otherwise another process may be moving one, and record that first."""
         return self._reports.keys() >= {*self.configuration.members()}
 
-    def _find_moves(self, now: float) -> dict[NodeId, NodeSpec]:
+    def _find_moves(self) -> dict[NodeId, NodeSpec]:
         """Return the new specs of the members whose disks other machines have."""
         if self._record is None:
             return {}
         record = replace(self._record, template=self._template)
         stranded = stranded_nodes(record.places, self._reports, self._cluster.nodes, self._machines)
-        waited = [now - self._knowledge.since.get(node, ("", now))[1] for node in stranded]
-        may_use_head = self._leader == NO_NODE or max(waited, default=0.0) >= HEAD_SECONDS
-        heads = [machine.place for machine in self._machines if machine.is_head and not may_use_head]
-        moves = self._knowledge.finder.moves(record, stranded, self._machines)
-        return {node: spec for node, spec in moves.items() if spec.home not in heads}
+        return self._knowledge.finder.moves(record, stranded, self._machines)
+
+    def _may_move(self, node: NodeId, waited: float) -> bool:
+        spec = self._moves.get(node)
+        if spec is None:
+            return False
+        to_head = any(machine.is_head and machine.is_at(spec.home) for machine in self._machines)
+        return not to_head or self._leader == NO_NODE or waited >= HEAD_SECONDS
 
     def _examine_new_machines(self) -> None:
         """Find the disks of removed nodes that are not marked as such, and the machines without rayraft."""
@@ -140,9 +144,10 @@ class Inspection:
             for machine in self._machines
             if machine.ray_nodes not in knowledge.examined and (machine in allowed or any(map(machine.is_at, homes)))
         ]
-        if not new or self._record is None or self._leader == NO_NODE:
+        if self._record is None or self._leader == NO_NODE:
             return
-        found = survey(self._template.data_dir, new, SURVEY_SECONDS, strict=False)
+        found = knowledge.survey.poll(self._template.data_dir, [machine for machine in new if machine.leaves is None])
+        knowledge.volumes |= {place: answer.ground.is_volume for place, answer in found.answers.items()}
         knowledge.examined |= {each.ray_nodes for each in new if each.place in (*found.answers, *found.unusable)}
         knowledge.unusable |= {machine.ray_nodes for machine in new if machine.place in found.unusable}
         knowledge.unmarked |= {
@@ -192,18 +197,20 @@ class Inspection:
         if health is Health.WELL and leaves:
             health = Health.LEAVING
         machine_up = machine is not None and not leaves  # nothing can be started there
+        since = self._knowledge.seen(node, health.value, now)
         return Member(
             node=node,
             votes=node in self.configuration.voters,
             health=health,
-            since=self._knowledge.seen(node, health.value, now),
+            since=since,
             machine_up=machine_up,
-            room=self._has_room(node),
+            room=node not in self._moves and self._has_room(node),
             replaces=spec.replaces if spec is not None else NO_NODE,
             ordered=spec is not None and spec.ordered,
             silence=self._knowledge.silence(node, self._is_silent(node), now),
             leads=node == self._leader,
-            can_move=node in self._moves,
+            can_move=self._may_move(node, now - since),
+            on_volume=home is not None and self._knowledge.volumes.get(home, False),
             may_lead=node not in self.configuration.witnesses,
             trouble="is on a machine that is taken away" if leaves else self._trouble(node, health, machine_up),
         )
@@ -253,6 +260,7 @@ class Inspection:
         others.pop(node, None)
         avoided = self._avoided(node)
         machines = [machine for machine in self._usable_machines() if avoided is None or not machine.is_at(avoided)]
+        machines = [machine for machine in machines if machine not in self._knowledge.finder.silent]
         return bool(free_machines(machines, self._template.placement, others.values()))
 
     # --- the steps ----------------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ another one ended. What must hold (`check` verifies it):
 3. A member is replaced only when it has been ill for as long as the rules say, and only where there is room.
 4. A replacement that was begun is finished or withdrawn before the next one begins.
 5. A healthy member is replaced only where an operator began that, and seems to have been interrupted, or where its
-   machine is about to be taken away.
+   machine is about to be taken away with its disk.
 6. A process is ended only if it has answered nobody for as long as the rules say, on a machine that is up.
 7. A member whose disk another machine has moves there and is not replaced. One that serves moves only while a majority
    of the voters is well without it.
@@ -80,6 +80,7 @@ class Member:
     leads: bool = False
     may_lead: bool = True  # False: a witness
     can_move: bool = False  # another machine has its disk
+    on_volume: bool = False  # its disk outlives its machine, so a drain is no reason to copy its data
     trouble: str = ""  # what is wrong, in the words of `rayraft status`; empty: ``health`` says it
 
     @property
@@ -230,7 +231,8 @@ def _begin(view: GroupView, rules: Rules, now: float) -> Decision:
     """Replace the member that has been ill for longest, if the rules and the others allow it."""
     notes, about = [], []
     for member in sorted(view.members, key=lambda member: (member.since, member.node)):
-        patience = rules.patience(member.health)
+        waits = member.health is Health.LEAVING and member.on_volume
+        patience = rules.patience(Health.AWAY if waits else member.health)
         if member.health is Health.WELL:
             continue
         about.append(member.node)
@@ -306,7 +308,8 @@ def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None
     if step.action is Action.BEGIN:
         patience = rules.rebuild_after if old.health is Health.DAMAGED else rules.replace_after
         assert patience is not None, "3: the rules allow it"
-        assert now - old.since >= patience or old.health is Health.LEAVING, "3: it was ill for long enough"
+        is_urgent = old.health is Health.LEAVING and not old.on_volume
+        assert now - old.since >= patience or is_urgent, "3: it was ill for long enough"
         assert old.room, "3: there is room"
         assert not old.can_move, "7: a move comes first"
         halfway = [m for m in view.members if m.replaces and (m.replaces in members or not m.votes)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import ray
@@ -18,6 +18,7 @@ from rayraft.ray.survey import Answer, Survey, _retire, examine_machine
 
 LIVENESS_SECONDS = 1.0  # between two checks which machines are up
 ASK_AGAIN_SECONDS = 10.0  # a worker that starts on a busy machine takes up to five
+POLL_SECONDS = 3.0  # for which a `BackgroundSurvey` waits at a time
 MAX_ASKED = 4  # workers of one machine at once
 
 
@@ -32,8 +33,7 @@ def survey(
     """
     begun = time.monotonic()
     here = None if is_ray_client() else ray.get_runtime_context().get_node_id()
-    answers: dict[Place, Answer] = {}
-    unusable: dict[Place, bool] = {}
+    answers: dict[Place, Answer | bool] = {}
     asked: list[tuple[Machine, Any]] = []
     for machine in machines:
         if here in machine.ray_nodes:
@@ -49,11 +49,51 @@ def survey(
             if strict:
                 raise
             continue
-        if isinstance(answer, bool):
-            unusable[machine.place] = answer
-        elif answer is not None:
+        if answer is not None:
             answers[machine.place] = answer
-    return Survey(answers, machines, unusable)
+    return _collect(answers, machines)
+
+
+class BackgroundSurvey:
+    """Asks machines without waiting long for them: a new one may take minutes to install the runtime environment."""
+
+    def __init__(self) -> None:
+        self._tasks: dict[tuple[str, ...], list[Any]] = {}  # by the Ray nodes of a machine
+        self._again: dict[tuple[str, ...], float] = {}
+
+    def poll(self, data_dir: str, machines: Sequence[Machine], group: str = "") -> Survey:
+        """Return the answers of ``machines`` that have arrived. Questions to any other machine are cancelled."""
+        for ray_nodes in self._tasks.keys() - {machine.ray_nodes for machine in machines}:
+            self._cancel(ray_nodes)
+        now = time.monotonic()
+        for machine in machines:
+            tasks = self._tasks.setdefault(machine.ray_nodes, [])
+            if now >= self._again.get(machine.ray_nodes, now) and len(tasks) < MAX_ASKED:
+                tasks.append(_ask(machine, data_dir, group))
+                self._again[machine.ray_nodes] = now + ASK_AGAIN_SECONDS
+        tasks = [task for tasks in self._tasks.values() for task in tasks]
+        done = ray.wait(tasks, num_returns=len(tasks), timeout=POLL_SECONDS)[0] if tasks else []
+        answers: dict[Place, Answer | bool] = {}
+        for machine in machines:
+            for task in [task for task in self._tasks[machine.ray_nodes] if task in done]:
+                self._tasks[machine.ray_nodes].remove(task)
+                with contextlib.suppress(RayError):
+                    answers[machine.place] = ray.get(task)
+            if machine.place in answers:
+                self._cancel(machine.ray_nodes)
+        return _collect(answers, machines)
+
+    def _cancel(self, ray_nodes: tuple[str, ...]) -> None:
+        self._again.pop(ray_nodes, None)
+        for task in self._tasks.pop(ray_nodes):
+            ray.cancel(task, force=True)
+
+
+def _collect(answers: Mapping[Place, Answer | bool], machines: Sequence[Machine]) -> Survey:
+    unusable = {place: answer for place, answer in answers.items() if isinstance(answer, bool)}
+    return Survey(
+        {place: answer for place, answer in answers.items() if not isinstance(answer, bool)}, machines, unusable
+    )
 
 
 def _answer_of(

@@ -205,6 +205,7 @@ def _autoscaling_config(node_types: Mapping[str, Mapping[str, Any]], address: st
             "type": "external",
             "module": "ray.autoscaler._private.fake_multi_node.node_provider.FakeMultiNodeProvider",
             "gcs_address": address,
+            "launch_multiple": True,
             "use_node_id_as_ip": True,
             "disable_node_updaters": True,
             "disable_launch_config_check": True,

@@ -80,6 +80,10 @@ class Account:
     def __init__(self, table):
         self.table, self.rates = table, rates.Rates()
 
+    @rayraft.command(key="who")
+    def open(self, who):
+        pass
+
     @rayraft.query(merge=max)
     def size(self):
         return len(self.table)

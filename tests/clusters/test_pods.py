@@ -12,7 +12,6 @@ import pytest
 
 import rayraft
 from rayraft.ray.cluster import Origin
-from rayraft.ray.draining import leaving
 from rayraft.ray.names import actor_names
 from rayraft.ray.operate import provisioning
 from tests.clusters.support import PATIENCE, WORKERS, homes, live_actors, pods, wait_for_homes
@@ -92,10 +91,9 @@ def copy_and_drain(path: Path) -> None:
 
         spare, drained = cluster.add(), homes(ledger.cluster)[ledger.cluster.leader()]
         cluster.drain(drained)
-        if leaving():  # this version of Ray reports it
-            wait_for_homes(ledger.cluster, {*cluster.nodes} - {drained})
-            assert spare in homes(ledger.cluster).values()
-            assert ledger.cluster.configuration().voters == (1, 2, 4)
+        wait_for_homes(ledger.cluster, {*cluster.nodes} - {drained})
+        assert spare in homes(ledger.cluster).values()
+        assert ledger.cluster.configuration().voters == (1, 2, 4)
         assert ledger.deposit("ann", 1) == 2
 
 

@@ -74,6 +74,11 @@ def test_a_node_that_serves_moves_only_while_a_majority_stays() -> None:
     assert step(GroupView((member(1), member(2, Health.AWAY), leaving))) is None
 
 
+def test_a_drained_node_on_a_volume_is_not_rebuilt_before_its_successor_can_mount_it() -> None:
+    assert step(view(member(3, Health.LEAVING))) == Step(Action.BEGIN, 3)
+    assert "replaced in 100 s" in notes(view(member(3, Health.LEAVING, on_volume=True)))
+
+
 def test_a_step_says_what_is_done() -> None:
     assert str(Step(Action.BEGIN, 3)) == "starting a new node to replace node 3"
     assert str(Step(Action.FINISH, 3, 4)) == "replacing node 3 with node 4"

@@ -22,17 +22,16 @@ from rayraft.errors import LostDisk, NotEnoughMachines
 from rayraft.raft.types import NodeId
 from rayraft.ray.names import Groups, find_nodes, list_groups, number_of
 from rayraft.ray.operate.actors import NameTaken, end_actor, process_of, replace_actor, result_of, spec_like
-from rayraft.ray.operate.deadlines import seconds_left
 from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.placement import Machine, Place, eligible, free_machines, plan
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.registry import GroupRecord, find_record, make_record, save_record
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.survey import Disk, DiskKind, Survey, alive_machines
-from rayraft.ray.surveying import survey
+from rayraft.ray.survey import Answer, Disk, DiskKind, Survey, alive_machines
+from rayraft.ray.surveying import BackgroundSurvey, survey
 
-SURVEY_SECONDS = 10.0  # a slower machine is asked again at the next attempt
+SURVEY_SECONDS = 30.0  # for a machine that has answered before
 FIRST_BACKOFF, LONGEST_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are asked again
 STOP_SECONDS = 10.0  # for a node on a draining machine to close its log
 _moving = threading.Lock()  # the shards of an object share their hosts
@@ -103,8 +102,9 @@ class DiskFinder:
     """Looks for the disks of one group's stranded nodes. It asks each new machine at once, and the others rarely."""
 
     def __init__(self) -> None:
-        self.found = Survey({})
-        self._asked: set[tuple[str, ...]] = set()  # the Ray nodes of the machines that have answered
+        self.silent: list[Machine] = []  # they may have a disk, and have not said so yet
+        self._survey = BackgroundSurvey()
+        self._answers: dict[tuple[str, ...], Answer | None] = {}  # by the Ray nodes of a machine; None: no rayraft
         self._stranded: Collection[NodeId] = ()
         self._backoff = self._again = 0.0
 
@@ -113,24 +113,19 @@ class DiskFinder:
         now, template = time.monotonic(), group.template
         if stranded != self._stranded or now >= self._again:
             self._backoff = FIRST_BACKOFF if stranded != self._stranded else min(2 * self._backoff, LONGEST_BACKOFF)
-            self.found, self._asked, self._stranded, self._again = Survey({}), set(), stranded, now + self._backoff
-        if not stranded:
-            return {}
+            self._answers, self._stranded, self._again = {}, stranded, now + self._backoff
         staying = [home for node, home in group.places.items() if node not in stranded]
         homes = [machine for machine in up if any(machine.is_at(group.places[node]) for node in stranded)]
-        candidates = {each.place: each for each in (*free_machines(up, template.placement, staying), *homes)}
-        usable = [machine for machine in candidates.values() if machine.leaves is None]
-        new = [machine for machine in usable if machine.ray_nodes not in self._asked]
-        answers = survey(template.data_dir, new, seconds_left(SURVEY_SECONDS), strict=False, group=template.group)
-        self._asked |= {each.ray_nodes for each in new if each.place in (*answers.answers, *answers.unusable)}
-        known = self.found | answers
-        current = [machine for machine in usable if machine.ray_nodes in self._asked]
-        places = {machine.place for machine in current} - answers.unusable.keys()
-        self.found = Survey({at: known.answers[at] for at in places & known.answers.keys()}, current, known.unusable)
-        # A silent machine may be down unnoticed, or only slow: its nodes wait until that is known.
-        silent = [machine for machine in usable if machine not in current]
-        sure = [node for node in stranded if not any(machine.is_at(group.places[node]) for machine in silent)]
-        return plan_moves(group, sure, self.found, up)
+        free = free_machines(up, template.placement, staying) if stranded else []
+        candidates = [machine for machine in up if machine.leaves is None and (machine in free or machine in homes)]
+        new = [machine for machine in candidates if machine.ray_nodes not in self._answers]
+        found = self._survey.poll(template.data_dir, new, template.group)
+        self.silent = [machine for machine in new if machine.place not in (*found.answers, *found.unusable)]
+        self._answers |= {each.ray_nodes: found.answers.get(each.place) for each in new if each not in self.silent}
+        answers = {each.place: answer for each in candidates if (answer := self._answers.get(each.ray_nodes))}
+        # A node whose own machine is silent waits: that machine may still have its disk.
+        sure = [node for node in stranded if not any(machine.is_at(group.places[node]) for machine in self.silent)]
+        return plan_moves(group, sure, Survey(answers, candidates), up)
 
 
 def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
