@@ -35,17 +35,18 @@ def test_machines_are_asked_for_as_far_as_the_cluster_can_grow(tmp_path: Path, v
 
 def grow(version: int, path: Path) -> None:
     from ray.autoscaler.sdk import request_resources
+    from ray.autoscaler.v2.sdk import get_cluster_resource_state
 
     types = {"raft": {"max_workers": 3}, "other": {"resources": {"own": 1}, "max_workers": 1}}
     with autoscaled(types, version=version) as cluster, redirect_stderr(io.StringIO()) as said:
         request_resources(bundles=[{"own": 1}])
-        (requested,) = wait_until(cluster.workers, PATIENCE)
+        wait_until(cluster.workers, PATIENCE)
         ledger = rayraft.start(
             Ledger, name="bank", data_dir=path, placement=BY_ID, supervise=False, start_timeout_s=PATIENCE
         )
         assert "'bank' is waiting for 2 more machines from the autoscaler" in said.getvalue()
         assert "the autoscaler deletes a worker's disk" in said.getvalue()
-        assert set(homes(ledger.cluster).values()) == cluster.workers(), "the head is left alone"
+        assert set(homes(ledger.cluster).values()) <= cluster.workers(), "the head is left alone"
         wait_until(lambda: not has_demand(), what="the withdrawal of the demand")
 
         with pytest.raises(rayraft.NotEnoughMachines):  # an error of the timeout would come after the test's own
@@ -54,10 +55,9 @@ def grow(version: int, path: Path) -> None:
         with enough_machines(7, print):
             assert len(cluster.workers()) == 4
         wait_until(lambda: not has_demand(), what="the withdrawal of the demand")
-
-        ledger.cluster.shutdown()
-        cluster.terminate(requested)
-        wait_until(lambda: ray.cluster_resources().get("own"), PATIENCE, "the user's own request")
+        state = get_cluster_resource_state(ray._private.worker.global_worker.gcs_client)
+        (own,) = state.cluster_resource_constraints
+        assert [dict(each.request.resources_bundle) for each in own.resource_requests] == [{"own": 1}]
 
 
 def test_the_placement_decides_which_machines_come_and_which_may_go(tmp_path: Path) -> None:

@@ -72,8 +72,9 @@ import os, sys
 import ray, rayraft
 
 address, data, shards = sys.argv[1:]
-ray.init(address, runtime_env={"working_dir": f"{data}/v1", "env_vars": {"STAGE": "first"}})
-sys.path.append(f"{data}/v1")
+packages = f"{data}/site-packages"
+ray.init(address, runtime_env={"working_dir": f"{data}/v1", "env_vars": {"STAGE": "first", "PYTHONPATH": packages}})
+sys.path.append(packages)
 import rates
 
 class Account:
@@ -114,9 +115,11 @@ def change_environment(sharded: bool, path: Path) -> None:
     for version in ("v1", "v2", "broken"):
         (path / version).mkdir()
         (path / version / "version").write_text(version)
-        (path / f"{version}.yaml").write_text(f"working_dir: {path / version}\nenv_vars: {{STAGE: {version}}}\n")
-        if version != "broken":  # larger than the modules that a group stores, like an installed package
-            (path / version / "rates.py").write_text("class Rates:\n    pass\n" + "# padding\n" * 200_000)
+        packages = path / ("nothing" if version == "broken" else "site-packages")
+        variables = f"{{STAGE: {version}, PYTHONPATH: {packages}}}"
+        (path / f"{version}.yaml").write_text(f"working_dir: {path / version}\nenv_vars: {variables}\n")
+    (path / "site-packages").mkdir()  # with more than a group stores of its modules, like an installed package
+    (path / "site-packages" / "rates.py").write_text("class Rates:\n    pass\n" + "# padding\n" * 200_000)
     (path / "job.py").write_text(JOB)
     with pods(0) as cluster:
         subprocess.run([sys.executable, path / "job.py", cluster.address, path, str(sharded)], check=True)
