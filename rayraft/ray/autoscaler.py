@@ -10,8 +10,9 @@ import contextlib
 import json
 import logging
 import secrets
+import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import ray
@@ -127,3 +128,24 @@ class MachineRequest:
             with contextlib.suppress(Exception):  # Ray's head is down; the actor ends with its last handle
                 ray.kill(self._placeholders.pop())
         self.count, self._refused = 0, (0, 0.0)
+
+
+class SharedRequest:
+    """One request for all shards of an object: a machine that serves one of them serves the others, too."""
+
+    def __init__(self) -> None:
+        self._request = MachineRequest()
+        self._lost: dict[str, Set[str]] = {}  # by group
+        self._covered: Set[str] = set()  # the lost machines that the request was made for
+        self._lock = threading.Lock()
+
+    def update(self, group: str, lost: Set[str] = frozenset(), selectors: Sequence[Mapping[str, str]] = ()) -> None:
+        """Ask for ``selectors`` in place of the machines that ``group`` has ``lost``. Hold those until none has any."""
+        with self._lock:
+            self._lost[group] = lost
+            if not any(self._lost.values()):
+                self._request.withdraw()
+                self._covered = set()
+            elif selectors and (not lost <= self._covered or len(selectors) > self._request.count > 0):
+                self._request.ask(selectors)
+                self._covered = {machine for machines in self._lost.values() for machine in machines}

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, NoQuorum
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
-from rayraft.ray.autoscaler import MachineRequest
+from rayraft.ray.autoscaler import SharedRequest
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import list_groups
 from rayraft.ray.operate import members
@@ -45,7 +45,6 @@ class Knowledge:
     volumes: dict[Place, bool] = field(default_factory=dict)  # whether the data there outlives the machine
     survey: BackgroundSurvey = field(default_factory=BackgroundSurvey)
     finder: DiskFinder = field(default_factory=DiskFinder)
-    request: MachineRequest = field(default_factory=MachineRequest)
     unmarked: dict[NodeId, Disk] = field(default_factory=dict)  # of nodes that were removed
     silent: dict[NodeId, Silence] = field(default_factory=dict)
 
@@ -160,17 +159,15 @@ class Inspection:
             and disk.node <= self.configuration.highest_id
         }
 
-    def request_machines(self, rules: Rules) -> None:
-        """Ask the autoscaler for a machine for each member that has lost its own. Withdraw that when none has."""
-        request, placement = self._knowledge.request, self._template.placement
+    def request_machines(self, request: SharedRequest, rules: Rules) -> None:
+        """Ask the autoscaler for a machine for each member that has lost its own."""
         homeless = [member.node for member in self.view.members if not member.machine_up and not member.can_move]
-        if not homeless or (self.view.led and rules.replace_after is None):  # the machine might never be used
-            request.withdraw()
-            return
+        if self.view.led and rules.replace_after is None:  # the machine might never be used
+            homeless = []
         homes = {node: home for node in self.configuration.members() if (home := self._home(node)) is not None}
+        placement, lost = self._template.placement, {str(homes.get(node)) for node in homeless}
         lack = Shortfall.of(len(homeless), self._usable_machines(), placement, homes.values())
-        if lack.wanted > request.count:
-            request.ask(lack.selectors(placement))
+        request.update(self._cluster.name, lost, lack.selectors(placement))
 
     def _usable_machines(self) -> list[Machine]:
         return [machine for machine in self._machines if machine.ray_nodes not in self._knowledge.unusable]

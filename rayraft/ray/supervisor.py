@@ -20,6 +20,7 @@ from typing import Any
 import ray
 
 from rayraft.errors import NoQuorum, NoSuchGroup
+from rayraft.ray.autoscaler import SharedRequest
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.draining import leaving
 from rayraft.ray.flows import WorkerKeeper
@@ -50,6 +51,7 @@ class Listing:
         self._asked = 0.0
         self.machines: frozenset[str] = frozenset()  # that are up, and stay
         self.supervised = 1
+        self.request = SharedRequest()
 
     @property
     def pause(self) -> float:
@@ -103,7 +105,7 @@ class GroupSupervisor:
                 if not self._stopped.is_set():
                     self._workers.reconcile(groups)
                 self._decision = decide(inspection.view, self._rules, time.monotonic())
-                inspection.request_machines(self._rules)
+                inspection.request_machines(self._listing.request, self._rules)
                 if (step := self._decision.step) is not None and not self._stopped.is_set():
                     self._steps.append(f"{time.strftime('%H:%M:%S')} {step}")
                     inspection.carry_out(step)
@@ -119,7 +121,7 @@ class GroupSupervisor:
                 self._error = f"{type(error).__name__}: {error}"
             self._looks += 1
             self._stopped.wait(self._listing.pause)
-        self._knowledge.request.withdraw()
+        self._listing.request.update(self._group)
 
     @property
     def is_idle(self) -> bool:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import threading
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 import ray
 from ray.exceptions import RayError
@@ -19,6 +21,7 @@ from rayraft.ray.survey import Answer, Survey, _retire, examine_machine
 LIVENESS_SECONDS = 1.0  # between two checks which machines are up
 ASK_AGAIN_SECONDS = 10.0  # a worker that starts on a busy machine takes up to five
 POLL_SECONDS = 3.0  # for which a `BackgroundSurvey` waits at a time
+TURN_SECONDS, HANG_SECONDS = 0.1, 60.0  # between its checks, and until it asks another worker
 MAX_ASKED = 4  # workers of one machine at once
 
 
@@ -55,38 +58,62 @@ def survey(
 
 
 class BackgroundSurvey:
-    """Asks machines without waiting long for them: a new one may take minutes to install the runtime environment."""
+    """Asks machines without waiting long for them: a new one may take minutes to install the runtime environment.
+
+    All surveys of a process take turns on a machine. Otherwise each shard would start a worker of its own there.
+    """
+
+    _turns: ClassVar[dict[tuple[str, ...], tuple[Any, float]]] = {}  # each machine's latest task, and when it began
+    _lock = threading.Lock()
 
     def __init__(self) -> None:
         self._tasks: dict[tuple[str, ...], list[Any]] = {}  # by the Ray nodes of a machine
-        self._again: dict[tuple[str, ...], float] = {}
+        self._failed: dict[tuple[str, ...], float] = {}
 
     def poll(self, data_dir: str, machines: Sequence[Machine], group: str = "") -> Survey:
         """Return the answers of ``machines`` that have arrived. Questions to any other machine are cancelled."""
         for ray_nodes in self._tasks.keys() - {machine.ray_nodes for machine in machines}:
             self._cancel(ray_nodes)
-        now = time.monotonic()
-        for machine in machines:
-            tasks = self._tasks.setdefault(machine.ray_nodes, [])
-            if now >= self._again.get(machine.ray_nodes, now) and len(tasks) < MAX_ASKED:
-                tasks.append(_ask(machine, data_dir, group))
-                self._again[machine.ray_nodes] = now + ASK_AGAIN_SECONDS
-        tasks = [task for tasks in self._tasks.values() for task in tasks]
-        done = ray.wait(tasks, num_returns=len(tasks), timeout=POLL_SECONDS)[0] if tasks else []
         answers: dict[Place, Answer | bool] = {}
-        for machine in machines:
-            for task in [task for task in self._tasks[machine.ray_nodes] if task in done]:
-                self._tasks[machine.ray_nodes].remove(task)
-                with contextlib.suppress(RayError):
-                    answers[machine.place] = ray.get(task)
-            if machine.place in answers:
-                self._cancel(machine.ray_nodes)
-        return _collect(answers, machines)
+        end = time.monotonic() + POLL_SECONDS
+        while True:
+            for machine in machines:
+                if machine.place not in answers and (answer := self._advance(machine, data_dir, group)) is not None:
+                    answers[machine.place] = answer
+            if len(answers) == len(machines) or time.monotonic() >= end:
+                return _collect(answers, machines)
+            time.sleep(TURN_SECONDS)
+
+    def _advance(self, machine: Machine, data_dir: str, group: str) -> Answer | bool | None:
+        """Return the machine's answer if it is there; otherwise ask it if that is due."""
+        key, now = machine.ray_nodes, time.monotonic()
+        tasks = self._tasks.setdefault(key, [])
+        for task in [task for task in tasks if _is_done(task)]:
+            tasks.remove(task)
+            try:
+                answer: Answer | bool = ray.get(task)
+            except RayError:
+                self._failed[key] = now
+            else:
+                self._cancel(key)
+                return answer
+        if len(tasks) < MAX_ASKED and now - self._failed.get(key, -math.inf) >= ASK_AGAIN_SECONDS:
+            with self._lock:
+                for other in [other for other, (_, since) in self._turns.items() if now - since >= HANG_SECONDS]:
+                    del self._turns[other]
+                if key not in self._turns or (not tasks and _is_done(self._turns[key][0])):
+                    tasks.append(_ask(machine, data_dir, group))
+                    self._turns[key] = tasks[-1], now
+        return None
 
     def _cancel(self, ray_nodes: tuple[str, ...]) -> None:
-        self._again.pop(ray_nodes, None)
+        self._failed.pop(ray_nodes, None)
         for task in self._tasks.pop(ray_nodes):
             ray.cancel(task, force=True)
+
+
+def _is_done(task: Any) -> bool:
+    return bool(ray.wait([task], timeout=0)[0])
 
 
 def _collect(answers: Mapping[Place, Answer | bool], machines: Sequence[Machine]) -> Survey:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import subprocess
 import sys
 from contextlib import redirect_stderr
@@ -35,7 +36,6 @@ def test_machines_are_asked_for_as_far_as_the_cluster_can_grow(tmp_path: Path, v
 
 def grow(version: int, path: Path) -> None:
     from ray.autoscaler.sdk import request_resources
-    from ray.autoscaler.v2.sdk import get_cluster_resource_state
 
     types = {"raft": {"max_workers": 3}, "other": {"resources": {"own": 1}, "max_workers": 1}}
     with autoscaled(types, version=version) as cluster, redirect_stderr(io.StringIO()) as said:
@@ -55,9 +55,18 @@ def grow(version: int, path: Path) -> None:
         with enough_machines(7, print):
             assert len(cluster.workers()) == 4
         wait_until(lambda: not has_demand(), what="the withdrawal of the demand")
-        state = get_cluster_resource_state(ray._private.worker.global_worker.gcs_client)
-        (own,) = state.cluster_resource_constraints
-        assert [dict(each.request.resources_bundle) for each in own.resource_requests] == [{"own": 1}]
+        assert requested_bundles(version) == [{"own": 1}]
+
+
+def requested_bundles(version: int) -> list[dict[str, float]]:
+    """Return what the autoscaler has from `request_resources`."""
+    from ray.autoscaler.v2.sdk import get_cluster_resource_state
+
+    head = ray._private.worker.global_worker.gcs_client
+    if version == 1:
+        return json.loads(head.internal_kv_get(b"autoscaler_resource_request", None))
+    (constraint,) = get_cluster_resource_state(head).cluster_resource_constraints
+    return [dict(each.request.resources_bundle) for each in constraint.resource_requests]
 
 
 def test_the_placement_decides_which_machines_come_and_which_may_go(tmp_path: Path) -> None:

@@ -137,7 +137,7 @@ def change_environment(sharded: bool, path: Path) -> None:
 
         restart = [BIN / "rayraft", "restart", "bank", "--address", cluster.address, "--runtime-env"]
         refused = subprocess.run([*restart, path / "broken.yaml"], capture_output=True, text=True)
-        assert (refused.returncode, "rates" in refused.stderr) == (1, True), refused.stderr
+        assert (refused.returncode, "rates" in refused.stderr) == (2, True), refused.stderr
         assert environments(bank) == {("first", None, "v1")}
         subprocess.run([*restart, path / "v2.yaml"], check=True)
         assert environments(bank) == {("v2", None, "v2")}

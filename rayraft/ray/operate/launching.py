@@ -64,7 +64,8 @@ def launch(
     ``disks`` is what the machines have stored of each group, if that is known already. Raises as `survey_disks` and
     `plan_start`.
     """
-    disks = disks or side_by_side(survey_when_ready, groups)
+    # The first shard waits alone: the machines that come for it serve the others, too.
+    disks = disks or [survey_when_ready(groups[0]), *side_by_side(survey_when_ready, groups[1:])]
     if (
         not list_groups().keys().isdisjoint(options.name for options in groups)
     ):  # started while this program waited for machines

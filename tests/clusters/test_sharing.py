@@ -1,0 +1,56 @@
+"""The shards of an object share their requests for machines, and take turns in surveying them. Without Ray."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+
+from rayraft.ray import surveying
+from rayraft.ray.autoscaler import MachineRequest, SharedRequest
+from rayraft.ray.surveying import BackgroundSurvey
+from tests.ray.test_survey import M1, NOTHING, Workers
+
+
+@pytest.fixture
+def workers(monkeypatch: pytest.MonkeyPatch) -> Workers:
+    monkeypatch.setattr(surveying, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr(BackgroundSurvey, "_turns", {})
+    found = Workers(monkeypatch)
+    monkeypatch.setattr(found, "wait", lambda tasks, timeout: Workers.wait(found, tasks, 1, timeout))
+    return found
+
+
+def test_a_slow_machine_starts_one_worker_for_all_shards_and_is_not_asked_anew(workers: Workers) -> None:
+    shards = [BackgroundSurvey() for _ in range(20)]
+    assert not any(shard.poll("/data", [M1]).answers for shard in shards * 3)
+    assert (len(workers.tasks), workers.cancelled) == (1, [])
+    workers.tasks[0], workers.answers = NOTHING, [NOTHING] * 19
+    assert sum(bool(shard.poll("/data", [M1]).answers) for shard in [*shards, *shards[1:]]) == 20
+
+
+def test_a_worker_that_hangs_does_not_keep_a_machine_s_turn(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(surveying, "HANG_SECONDS", 0.0)
+    workers.answers, survey = [None, NOTHING], BackgroundSurvey()
+    assert [bool(survey.poll("/data", [M1]).answers) for _ in range(3)] == [False, False, True]
+    assert workers.cancelled == [0]
+
+
+def test_machines_are_asked_for_once_for_each_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[int] = []
+
+    def ask(request: MachineRequest, selectors: Sequence[object]) -> None:
+        request.count = len(selectors)
+        calls.append(request.count)
+
+    monkeypatch.setattr(MachineRequest, "ask", ask)
+    monkeypatch.setattr(MachineRequest, "withdraw", lambda _: calls.append(0))
+    request = SharedRequest()
+    for shard in ("kv#0", "kv#1"):
+        request.update(shard, {"a"}, [{}])
+    request.update("kv#0")
+    assert calls == [1], "the other shard still needs it"
+    request.update("kv#1", {"b"}, [{}])
+    assert calls == [1, 1], "the next machine of a rolling replacement"
+    request.update("kv#1")
+    assert calls == [1, 1, 0]
