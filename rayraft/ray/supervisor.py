@@ -26,6 +26,7 @@ from rayraft.ray.draining import leaving
 from rayraft.ray.flows import WorkerKeeper
 from rayraft.ray.inspection import Inspection, Knowledge
 from rayraft.ray.names import Groups, find_nodes, find_supervisor, is_shard, list_groups, supervisor_name, whole_of
+from rayraft.ray.operate import rolling
 from rayraft.ray.operate.actors import DETACHED, creating, process_of
 from rayraft.ray.operate.deadlines import poll
 from rayraft.ray.operate.environments import call_in_any, in_group_environment
@@ -260,3 +261,6 @@ def replace_supervisor(group: str, rules: Rules) -> None:
 @cache
 def _actor_class() -> Any:
     return ray.remote(num_cpus=0)(Supervisor)
+
+
+rolling.replace_supervisor = replace_supervisor

@@ -6,7 +6,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from importlib import import_module
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
@@ -35,6 +34,7 @@ PATIENCE_SECONDS = 5.0
 RECOVERY_SECONDS = 20.0
 PREFER_SECONDS = 60.0  # to find the leader, and to have it prefer the same nodes as before
 Progress: TypeAlias = Callable[[str], None]
+replace_supervisor: Callable[[str, Rules], None]  # set by `rayraft.ray.supervisor`, which builds on this module
 
 
 def ignore(_: str) -> None:
@@ -200,8 +200,7 @@ def restart_supervisor(cluster: GroupActors, environment: NewEnvironment | None)
         status = result_of(supervisor.status.remote(*[cluster.name] * is_shard(cluster.name)), RECOVERY_SECONDS)
         rules = status.rules if isinstance(status, Supervision) else Rules()
         spec = members.spec_of(cluster, cluster.leader(seconds_left()))
-        # By name, because the supervisor's module imports this one.
-        environment.call(spec, lambda: import_module("rayraft.ray.supervisor").replace_supervisor(spec.group, rules))
+        environment.call(spec, replace_supervisor, spec.group, rules)
 
 
 def _next(todo: list[NodeId], leader: NodeId, reports: Reports) -> NodeId:
