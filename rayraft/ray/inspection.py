@@ -194,19 +194,20 @@ class Inspection:
         if health is Health.WELL and leaves:
             health = Health.LEAVING
         machine_up = machine is not None and not leaves  # nothing can be started there
-        since = self._knowledge.seen(node, health.value, now)
+        since = self._knowledge.seen(node, f"{health.value} on {home}", now)
         return Member(
             node=node,
             votes=node in self.configuration.voters,
             health=health,
             since=since,
             machine_up=machine_up,
-            room=node not in self._moves and self._has_room(node),
+            room=self._has_room(node),
             replaces=spec.replaces if spec is not None else NO_NODE,
             ordered=spec is not None and spec.ordered,
-            silence=self._knowledge.silence(node, self._is_silent(node), now),
+            silence=self._knowledge.silence(node, machine_up and self._is_silent(node), now),
             leads=node == self._leader,
             can_move=self._may_move(node, now - since),
+            may_move_soon=node in self._moves or self._knowledge.finder.is_searching(node),
             on_volume=home is not None and self._knowledge.volumes.get(home, False),
             may_lead=node not in self.configuration.witnesses,
             trouble="is on a machine that is taken away" if leaves else self._trouble(node, health, machine_up),
@@ -257,7 +258,6 @@ class Inspection:
         others.pop(node, None)
         avoided = self._avoided(node)
         machines = [machine for machine in self._usable_machines() if avoided is None or not machine.is_at(avoided)]
-        machines = [machine for machine in machines if machine not in self._knowledge.finder.silent]
         return bool(free_machines(machines, self._template.placement, others.values()))
 
     # --- the steps ----------------------------------------------------------------------------------------------------
@@ -298,6 +298,7 @@ class Inspection:
         spec, known = self._moves[node], self._knowledge.specs.get(node)
         if known is not None:  # it may be half way through a replacement
             spec = replace(spec, replaces=known.replaces, ordered=known.ordered)
+        self._knowledge.silent.pop(node, None)  # its new process gets the full time to start
         with deadline(JOIN_SECONDS):
             relocate(self._cluster, record, spec)
 

@@ -80,6 +80,7 @@ class Member:
     leads: bool = False
     may_lead: bool = True  # False: a witness
     can_move: bool = False  # another machine has its disk
+    may_move_soon: bool = False  # a machine has yet to report its disks, or the head has this one and is a last resort
     on_volume: bool = False  # its disk outlives its machine, so a drain is no reason to copy its data
     trouble: str = ""  # what is wrong, in the words of `rayraft status`; empty: ``health`` says it
 
@@ -243,6 +244,8 @@ def _begin(view: GroupView, rules: Rules, now: float) -> Decision:
             notes.append(f"{member}, and is replaced in {left:.0f} s")
         elif not _majority_is_well(view, member.node):
             notes.append(f"node {member.node} is not replaced: {_too_few(view)}")
+        elif member.may_move_soon:
+            notes.append(f"{member}, and is not replaced while it may still move to a machine that has its disk")
         elif not member.room:
             notes.append(
                 f"{member}, and no machine is free to replace it: add one, or allow nodes to share one "
@@ -312,6 +315,7 @@ def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None
         assert now - old.since >= patience or is_urgent, "3: it was ill for long enough"
         assert old.room, "3: there is room"
         assert not old.can_move, "7: a move comes first"
+        assert not old.may_move_soon, "7: so does the search for its disk"
         halfway = [m for m in view.members if m.replaces and (m.replaces in members or not m.votes)]
         assert not halfway, "4: what was begun is finished first"
     if step.action is Action.FINISH:

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import Phase, find, given, settings
 from hypothesis import strategies as st
 
-from rayraft.errors import LostDisk
+from rayraft.errors import LostDisk, WrongDirectory
 from rayraft.ray import ground
 from rayraft.ray.ground import Ground
 from rayraft.ray.leases import acquire_lease
@@ -193,6 +193,12 @@ def test_a_copy_under_another_name_is_neither_used_nor_ignored(monkeypatch: pyte
     shutil.copytree(tmp_path / "lost", tmp_path / "data" / "backup")
     with pytest.raises(LostDisk, match=r"data/backup/node-1, which was copied or renamed"):
         plan_on_new_machine(monkeypatch, f"{tmp_path}/data/{{machine}}")
+
+
+def test_a_volume_of_an_earlier_group_of_the_same_name_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = {at("a"): Answer([disk(2, "c", False)], Ground()), at("b"): Answer([disk(2, "d", False)], Ground())}
+    with pytest.raises(WrongDirectory, match="cluster c: /data/node-2 on a; cluster d: /data/node-2 on b"):
+        decided(monkeypatch, answers, [machine("a"), machine("b")], "/data", Placement())
 
 
 def test_the_first_shard_does_not_start_empty_beside_others(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

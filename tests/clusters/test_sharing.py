@@ -8,7 +8,10 @@ import pytest
 
 from rayraft.ray import surveying
 from rayraft.ray.autoscaler import MachineRequest, SharedRequest
+from rayraft.ray.operate import relocation
+from rayraft.ray.operate.relocation import DiskFinder
 from rayraft.ray.surveying import BackgroundSurvey
+from tests.clusters.test_decisions import record
 from tests.ray.test_survey import M1, NOTHING, Workers
 
 
@@ -34,6 +37,16 @@ def test_a_worker_that_hangs_does_not_keep_a_machine_s_turn(workers: Workers, mo
     workers.answers, survey = [None, NOTHING], BackgroundSurvey()
     assert [bool(survey.poll("/data", [M1]).answers) for _ in range(3)] == [False, False, True]
     assert workers.cancelled == [0]
+
+
+def test_a_disk_is_searched_for_until_a_silent_machine_is_given_up(
+    workers: Workers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finder = DiskFinder()
+    assert finder.moves(record({1: "gone"}), [1], [M1]) == {}
+    assert (finder.is_searching(1), finder.is_searching(2)) == (True, False)
+    monkeypatch.setattr(relocation, "SEARCH_SECONDS", 0.0)
+    assert not finder.is_searching(1)
 
 
 def test_machines_are_asked_for_once_for_each_loss(monkeypatch: pytest.MonkeyPatch) -> None:

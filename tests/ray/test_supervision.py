@@ -79,6 +79,10 @@ def test_a_drained_node_on_a_volume_is_not_rebuilt_before_its_successor_can_moun
     assert "replaced in 100 s" in notes(view(member(3, Health.LEAVING, on_volume=True)))
 
 
+def test_a_node_is_not_rebuilt_while_a_machine_may_yet_report_its_disk() -> None:
+    assert "may still move" in notes(view(member(3, Health.DAMAGED, 500, may_move_soon=True)))
+
+
 def test_a_step_says_what_is_done() -> None:
     assert str(Step(Action.BEGIN, 3)) == "starting a new node to replace node 3"
     assert str(Step(Action.FINISH, 3, 4)) == "replacing node 3 with node 4"

@@ -165,7 +165,7 @@ class GroupActors:
             same = f"nodes {differing} have applied the log up to entry {digests[differing[0]][0]} and have different"
             return StateDiverged(f"{self._name!r} is not equal on all nodes: {told or f'{same} states; {NOT_KNOWN}'}")
         lines = [
-            f"  node {node}: {f'has applied entry {digests[node][0]}' if node in digests else answer}"
+            f"  node {node}: {f'has applied entry {digests[node][0]}' if node in digests else cause_of(answer)}"
             for node, answer in sorted(answers.items())
         ]
         return CommandTimeout(

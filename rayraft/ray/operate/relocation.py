@@ -33,6 +33,7 @@ from rayraft.ray.surveying import BackgroundSurvey, survey
 
 SURVEY_SECONDS = 30.0  # for a machine that has answered before
 FIRST_BACKOFF, LONGEST_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are asked again
+SEARCH_SECONDS = 90.0  # for a silent machine, before a node is rebuilt without its answer
 STOP_SECONDS = 10.0  # for a node on a draining machine to close its log
 _moving = threading.Lock()  # the shards of an object share their hosts
 
@@ -102,11 +103,15 @@ class DiskFinder:
     """Looks for the disks of one group's stranded nodes. It asks each new machine at once, and the others rarely."""
 
     def __init__(self) -> None:
-        self.silent: list[Machine] = []  # they may have a disk, and have not said so yet
+        self._silent: dict[tuple[str, ...], float] = {}  # machines that have not answered yet, and since when
         self._survey = BackgroundSurvey()
         self._answers: dict[tuple[str, ...], Answer | None] = {}  # by the Ray nodes of a machine; None: no rayraft
         self._stranded: Collection[NodeId] = ()
         self._backoff = self._again = 0.0
+
+    def is_searching(self, node: NodeId) -> bool:
+        """Return whether a machine may yet report the disk of ``node``. One that stays silent is given up."""
+        return node in self._stranded and any(time.monotonic() - at < SEARCH_SECONDS for at in self._silent.values())
 
     def moves(self, group: GroupRecord, stranded: Collection[NodeId], up: Sequence[Machine]) -> dict[NodeId, NodeSpec]:
         """Return what `plan_moves` finds."""
@@ -120,11 +125,12 @@ class DiskFinder:
         candidates = [machine for machine in up if machine.leaves is None and (machine in free or machine in homes)]
         new = [machine for machine in candidates if machine.ray_nodes not in self._answers]
         found = self._survey.poll(template.data_dir, new, template.group)
-        self.silent = [machine for machine in new if machine.place not in (*found.answers, *found.unusable)]
-        self._answers |= {each.ray_nodes: found.answers.get(each.place) for each in new if each not in self.silent}
+        silent = [machine for machine in new if machine.place not in (*found.answers, *found.unusable)]
+        self._silent = {machine.ray_nodes: self._silent.get(machine.ray_nodes, now) for machine in silent}
+        self._answers |= {each.ray_nodes: found.answers.get(each.place) for each in new if each not in silent}
         answers = {each.place: answer for each in candidates if (answer := self._answers.get(each.ray_nodes))}
         # A node whose own machine is silent waits: that machine may still have its disk.
-        sure = [node for node in stranded if not any(machine.is_at(group.places[node]) for machine in self.silent)]
+        sure = [node for node in stranded if not any(machine.is_at(group.places[node]) for machine in silent)]
         return plan_moves(group, sure, Survey(answers, candidates), up)
 
 

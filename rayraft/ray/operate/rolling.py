@@ -34,7 +34,7 @@ PATIENCE_SECONDS = 5.0
 RECOVERY_SECONDS = 20.0
 PREFER_SECONDS = 60.0  # to find the leader, and to have it prefer the same nodes as before
 Progress: TypeAlias = Callable[[str], None]
-replace_supervisor: Callable[[str, Rules], None]  # set by `rayraft.ray.supervisor`, which builds on this module
+replace_supervisor: Any = None  # set by `rayraft.ray.supervisor`, which builds on this module
 
 
 def ignore(_: str) -> None:

@@ -5,6 +5,7 @@ This decides whether `start` founds the group or resumes it.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -37,7 +38,7 @@ from rayraft.ray.settings import bad_size
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import Disk, DiskKind, Survey, alive_machines
 from rayraft.ray.surveying import survey
-from rayraft.storage.identity import Identity
+from rayraft.storage.identity import Identity, founded_at
 
 RELEASE_SECONDS = 5.0  # for the processes of a Ray cluster that has just ended to release their disks
 OUTSIDE_SECONDS = 30.0  # for machines outside the placement to report their disks
@@ -309,14 +310,24 @@ def _identities(found: Survey) -> dict[NodeId, Identity]:
     """Return the identities of the nodes that may start. Raises WrongDirectory unless they are of one group."""
     disks = found.best_of(DiskKind.FOUNDING, DiskKind.MEMBER)
     identities = {disk.node: disk.identity for disk in disks if disk.identity is not None}
-    clusters = {identity.cluster_id for identity in identities.values()}
+    clusters = {disk.identity.cluster_id for disk in disks if disk.identity is not None}
     if len(clusters) > 1:
-        each = ", ".join(f"node {node}: cluster {identity.cluster_id}" for node, identity in identities.items())
         raise WrongDirectory(
-            f"the data directories belong to different groups of the same name ({each}): keep those of the group "
-            "that you want, whose logs were probably written last, and move the others out of the data_dir"
+            f"the data directories belong to different groups of the same name "
+            f"({'; '.join(_directories_of(cluster, disks) for cluster in sorted(clusters))}): keep those of the group "
+            "that you want, and move the others out of the data_dir"
         )
     return identities
+
+
+def _directories_of(cluster_id: str, disks: Iterable[Disk]) -> str:
+    own = {
+        (disk.directory, disk.file): disk for disk in disks if disk.identity and disk.identity.cluster_id == cluster_id
+    }
+    where = ", ".join(f"{disk.directory} on {disk.place}" for disk in own.values())
+    seconds = founded_at(cluster_id)
+    created = time.strftime(", created %Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds)) if seconds else ""
+    return f"cluster {cluster_id}{created}: {where}"
 
 
 def settle(
