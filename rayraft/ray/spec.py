@@ -44,7 +44,7 @@ def why_silent(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return f"{error}: check that its machine is up and can be reached"
     if isinstance(error, RayError):
-        return "its process has ended; Ray starts it again as soon as its machine is up"
+        return "its process has ended; Ray starts it again as soon as its machine is up, or it moves with its disk"
     return str(error)
 
 

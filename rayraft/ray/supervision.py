@@ -3,7 +3,8 @@
 From look to look it only remembers since when each node has been in its condition, so any supervisor can go on where
 another one ended. What must hold (`check` verifies it):
 
-1. At most one step at a time, and none that changes the members while another change is under way.
+1. At most one step at a time, except for moves of nodes that are down, and none that changes the members while
+   another change is under way.
 2. A member is replaced only while a majority of the voters is well, itself not counted.
 3. A member is replaced only when it has been ill for as long as the rules say, and only where there is room.
 4. A replacement that was begun is finished or withdrawn before the next one begins.
@@ -176,6 +177,12 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
         if member.can_move and _majority_is_well(view, member.node):
             return Decision(Step(Action.MOVE, member.node))
     return _continue_replacement(view, rules, now) or _begin(view, rules, now)
+
+
+def steps_of(view: GroupView, decision: Decision) -> list[Step]:
+    """Return the decided step. Nodes that are down all move together: a majority may need several of them."""
+    moves = [Step(Action.MOVE, member.node) for member in view.members if member.can_move and not member.serves]
+    return moves if decision.step in moves else [decision.step] if decision.step is not None else []
 
 
 def _transfer_lead(view: GroupView) -> Step | None:

@@ -33,7 +33,7 @@ from rayraft.ray.operate.environments import call_in_any, in_group_environment
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.scheduling import is_misplaced, supervisor_options
 from rayraft.ray.spread.balancer import Balancer
-from rayraft.ray.supervision import Decision, Rules, Supervision, decide
+from rayraft.ray.supervision import Decision, Rules, Supervision, decide, steps_of
 
 POLL_SECONDS = 2.0  # between two looks
 CALM_SECONDS, LONGEST_CALM = 10.0, 900.0  # between two looks while the hosts say that all is well, and in all
@@ -107,7 +107,7 @@ class GroupSupervisor:
                     self._workers.reconcile(groups)
                 self._decision = decide(inspection.view, self._rules, time.monotonic())
                 inspection.request_machines(self._listing.request, self._rules)
-                if (step := self._decision.step) is not None and not self._stopped.is_set():
+                for step in () if self._stopped.is_set() else steps_of(inspection.view, self._decision):
                     self._steps.append(f"{time.strftime('%H:%M:%S')} {step}")
                     inspection.carry_out(step)
                 self._error = None

@@ -101,7 +101,7 @@ def test_the_autoscaler_is_asked_for_workers_though_the_head_would_do() -> None:
     assert Shortfall.of(3, up, Placement()) == Shortfall(needed=1, wanted=2)
     assert Shortfall.of(2, up, Placement(), [at("a")]) == Shortfall(needed=1, wanted=2)
     assert Shortfall.of(3, up, Placement(allow_colocated=True)) == Shortfall()
-    lack = Shortfall(2, 2, True, [at("z")])
+    lack = Shortfall(2, 2, "/data", [at("z")])
     assert lack.selectors(Placement(where={"pool": "raft"})) == [{MACHINE_LABEL: "z"}, {"pool": "in(raft)"}]
 
 

@@ -116,7 +116,7 @@ def resume_late(path: Path) -> None:
         wait_until(lambda: waits or starting.done())
         workers = {cluster.add() for _ in range(3)}
         ledger = starting.result()
-        assert waits[0] == "'bank' is waiting for 3 more machines to join the Ray cluster"
+        assert waits[0] == f"'bank' is waiting for 3 more machines to join the Ray cluster, with its data in {data}"
         assert (ledger.cluster.found.origin, ledger.balance_of("ann")) == (Origin.RESUMED, 1)
         assert set(homes(ledger.cluster).values()) == workers
         assert start(data).cluster.found.origin is Origin.RUNNING

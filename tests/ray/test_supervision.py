@@ -83,6 +83,11 @@ def test_a_node_is_not_rebuilt_while_a_machine_may_yet_report_its_disk() -> None
     assert "may still move" in notes(view(member(3, Health.DAMAGED, 500, may_move_soon=True)))
 
 
+def test_nodes_that_are_down_move_together() -> None:
+    seen = GroupView((member(1), *(member(node, Health.AWAY, can_move=True) for node in (2, 3))), led=False)
+    assert supervision.steps_of(seen, decide(seen, RULES, NOW)) == [Step(Action.MOVE, 2), Step(Action.MOVE, 3)]
+
+
 def test_a_step_says_what_is_done() -> None:
     assert str(Step(Action.BEGIN, 3)) == "starting a new node to replace node 3"
     assert str(Step(Action.FINISH, 3, 4)) == "replacing node 3 with node 4"

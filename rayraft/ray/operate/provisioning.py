@@ -29,7 +29,7 @@ class Shortfall(NamedTuple):
 
     needed: int = 0  # it cannot go on without so many more
     wanted: int = 0  # it would use so many
-    expected: bool = False  # they may come without an autoscaler: they have the group's disks
+    expected: str = ""  # where they have the group's data; such machines may come without an autoscaler
     homes: Collection[Place] = ()  # machines that are down, where nodes lived
 
     @classmethod
@@ -104,7 +104,12 @@ def _ray_nodes() -> set[str]:
 
 def _waiting(name: str, lack: Shortfall, *, asked: bool) -> str:
     machines = f"{lack.wanted} more machine{'s' * (lack.wanted > 1)}"
-    return f"{name!r} is waiting for {machines}" + (" from the autoscaler" if asked else " to join the Ray cluster")
+    volume = f", with its data in {lack.expected}" if lack.expected else ""
+    return (
+        f"{name!r} is waiting for {machines}"
+        + (" from the autoscaler" if asked else " to join the Ray cluster")
+        + volume
+    )
 
 
 def _tell(text: str) -> None:

@@ -117,7 +117,9 @@ def _shortfall(options: StartOptions, found: Survey) -> Shortfall:
     if not found.best_of(DiskKind.MEMBER):
         lack = Shortfall.of(options.nodes, found.machines, rules)
         if _earlier_data(options, found) or not options.create:
-            return lack._replace(expected=True, homes=_down(record.places.values() if record else (), found))
+            return lack._replace(
+                expected=options.data_dir, homes=_down(record.places.values() if record else (), found)
+            )
         return lack
     nodes = _nodes_to_resume(found)
     places = settle(options.template, nodes, found, found.recorded())
@@ -125,7 +127,7 @@ def _shortfall(options: StartOptions, found: Survey) -> Shortfall:
     present = len(places) - len(down)
     size = len(record.places) if record is not None else options.nodes
     wanted = min(len(nodes) - present, max(0, size - present))
-    return Shortfall(min(wanted, max(0, majority(size) - present)), wanted, True, down[::-1])
+    return Shortfall(min(wanted, max(0, majority(size) - present)), wanted, options.data_dir, down[::-1])
 
 
 def _down(places: Iterable[Place], found: Survey) -> list[Place]:
