@@ -70,7 +70,7 @@ def test_a_process_that_was_killed(shown: Callable[..., list[str]]) -> None:
     output, *lines = shown({**healthy(), 2: killed}, note, about=(2,))
     assert "no answer" in output
     assert lines == [
-        "node 2: its process has ended; Ray starts it again as soon as its machine is up",
+        "node 2: its process has ended; Ray starts it again as soon as its machine is up, or it moves with its disk",
         f"supervisor: {note}",
     ]
 
