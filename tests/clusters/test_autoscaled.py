@@ -16,7 +16,7 @@ import ray
 import rayraft
 from rayraft.lab.bench.session import enough_machines
 from rayraft.ray.placement import MACHINE_LABEL, NODE_ID_LABEL
-from tests.clusters.support import BIN, PATIENCE, WORKERS, autoscaled, homes, live_actors, wait_for_homes
+from tests.clusters.support import BIN, PATIENCE, WORKERS, autoscaled, homes, live_actors
 from tests.ray.machines import alone
 from tests.ray.support import Ledger, Marker, wait_until
 
@@ -107,6 +107,7 @@ rayraft.start(Ledger, name="bank", data_dir={data!r}, placement=placement, start
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_job_starts_a_group_that_is_scaled_and_loses_every_machine(tmp_path: Path) -> None:
     alone(whole_story, tmp_path, 850.0)
@@ -128,12 +129,15 @@ def whole_story(path: Path) -> None:
         ledger = rayraft.connect("bank", timeout_s=PATIENCE)
         old = cluster.workers()
         assert set(homes(ledger.cluster).values()) == old
+
+        def is_whole() -> bool:
+            return len(set(homes(ledger.cluster).values()) & cluster.workers()) == 5
+
         with Marker(ledger, "load") as load:
             for worker in sorted(old):
                 load.wait_for_more(20)
                 cluster.terminate(worker)
-                wait_until(lambda: len(cluster.workers()) == 5, PATIENCE, "a machine in its place")
-                wait_for_homes(ledger.cluster, cluster.workers())
+                wait_until(is_whole, PATIENCE, "a machine in its place")
             load.wait_for_more(20)
         load.assert_exactly_once()
         assert ledger.balance_of("ann") == 5

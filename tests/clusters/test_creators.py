@@ -106,7 +106,7 @@ def environments(bank: Any) -> set[tuple[Any, ...]]:
     return set(ray.get(calls, timeout=PATIENCE))
 
 
-@pytest.mark.parametrize("sharded", [False, True])
+@pytest.mark.parametrize("sharded", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_new_nodes_get_the_environment_of_the_group_until_a_restart_changes_it(tmp_path: Path, sharded: bool) -> None:
     alone(partial(change_environment, sharded), tmp_path)
 

@@ -26,7 +26,7 @@ def start(data_dir: Path, cls: type = Ledger, **options: Any) -> Any:
     return rayraft.start(cls, data_dir=data_dir, **defaults | options)
 
 
-@pytest.mark.parametrize("links", [True, False])
+@pytest.mark.parametrize("links", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_rolling_replacement_fails_no_call_and_rebuilds_no_node(tmp_path: Path, links: bool) -> None:
     alone(partial(replace_in_turn, links), tmp_path)
 
@@ -49,6 +49,7 @@ def replace_in_turn(links: bool, path: Path) -> None:
         assert live_actors()["bank:supervisor"] in {node.node_id for node in cluster.nodes.values()}
 
 
+@pytest.mark.slow
 def test_all_pods_at_once_with_and_without_a_supervisor(tmp_path: Path) -> None:
     alone(recreate, tmp_path)
 
@@ -73,6 +74,7 @@ def recreate(path: Path) -> None:
         assert alone_.deposit("ann", 1) == 2, "an old handle follows, too"
 
 
+@pytest.mark.slow
 def test_a_copy_is_not_adopted_and_a_drained_node_moves(tmp_path: Path) -> None:
     alone(copy_and_drain, tmp_path)
 

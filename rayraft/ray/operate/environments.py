@@ -6,7 +6,6 @@ parts. So a group's new actors are created by one of its existing actors.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
@@ -98,9 +97,9 @@ class NewEnvironment:
                 "ray.init(runtime_env=...), and runtime_env={} here"
             ) from error
         result = result_of(reference)
+        if type(result) is TimeoutError:  # cancelling a task that is just completing can crash Ray's core
+            ray.cancel(reference, force=True)
         if isinstance(result, Exception):
-            with contextlib.suppress(Exception):
-                ray.cancel(reference, force=True)
             raise BadConfiguration(
                 f"node {spec.node_id} of {spec.group!r} cannot run in the new runtime_env on machine {spec.home}, so "
                 f"no further node is restarted: {cause_of(result)}"
