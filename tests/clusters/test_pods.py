@@ -91,11 +91,15 @@ def copy_and_drain(path: Path) -> None:
         (path / "copy").rename(volumes / cluster.add())
         wait_until(lambda: ledger.cluster.configuration().voters == (1, 2, 4), PATIENCE, "a rebuild")
 
+        ledger.cluster.shutdown()
+
+        ledger = start(path / "shared", name="shared")
+        ledger.deposit("ann", 1)
         spare, drained = cluster.add(), homes(ledger.cluster)[ledger.cluster.leader()]
         cluster.drain(drained)
         wait_for_homes(ledger.cluster, {*cluster.nodes} - {drained})
         assert spare in homes(ledger.cluster).values()
-        assert ledger.cluster.configuration().voters == (1, 2, 4)
+        assert ledger.cluster.configuration().voters == (1, 2, 3)
         assert ledger.deposit("ann", 1) == 2
 
 

@@ -132,7 +132,8 @@ def test_nodes_and_leaders_move_to_new_machines(tmp_path: Path) -> None:
 
 def grow(path: Path) -> None:
     with machines(2) as cluster:
-        kv = rayraft.start(KeyValue, name="grows", shards=4, nodes=1, data_dir=path / "{machine}", timeout_s=60)
+        where = {"data_dir": path / "{machine}", "placement": ["m0", "m1", "m2", "m3"]}
+        kv = rayraft.start(KeyValue, name="grows", shards=4, nodes=1, timeout_s=60, **where)
         kv.options(in_parts=True).put_many({f"key-{number}": number for number in range(100)})
         cluster.add("m2")
         cluster.add("m3")

@@ -55,6 +55,7 @@ def lose_a_machine(path: Path) -> None:
         )
         ledger.deposit("ann", 7)
         cluster.lose("m3")
+        (path / "m3").rename(path.with_name(f"{path.name}-m3"))  # its disk goes with it
         wait_for_voters(ledger, 1, 2, 4)
         wait_until(lambda: running_nodes(ledger) == [1, 2, 4], timeout_s=120.0, what="the new node")
         assert (path / "m0" / "node-4" / "identity").exists()
@@ -65,6 +66,8 @@ def lose_a_machine(path: Path) -> None:
         wait_until(lambda: refused in str(ledger.cluster.supervision()), 120.0, f"the words: {refused}")
         assert ledger.deposit("ann", 1) == 9
 
+        (path / "m2").rename(path.with_name(f"{path.name}-m2"))
+        path.with_name(f"{path.name}-m3").rename(path / "m3")
         cluster.add("m3")  # replaces m2; its own old node learns that it was removed
         wait_for_voters(ledger, 1, 4, 5)
 

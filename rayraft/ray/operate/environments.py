@@ -46,7 +46,7 @@ def call_in_any(actors: Iterable[Any], function: Callable[..., T], *arguments: A
         ready, waiting = ray.wait(waiting, timeout=seconds_left(READY_SECONDS))
         if not ready:
             break
-        if isinstance(result_of(ready[0]), Exception):
+        if isinstance(result_of(ready[0], READY_SECONDS), Exception):
             continue
         # The lambda is pickled by value, so an actor of an older version can run it.
         result = result_of(probes[ready[0]].__ray_call__.remote(lambda _: function(*arguments)), CREATE_SECONDS)

@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from rayraft.errors import LostDisk, NotEnoughMachines
@@ -28,7 +29,7 @@ from rayraft.ray.placement import Machine, Place, eligible, free_machines, plan
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.registry import GroupRecord, find_record, make_record, save_record
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.survey import Answer, Disk, DiskKind, Survey, alive_machines
+from rayraft.ray.survey import Answer, Disk, DiskKind, Survey, alive_machines, machine_in
 from rayraft.ray.surveying import BackgroundSurvey, survey
 
 SURVEY_SECONDS = 30.0  # for a machine that has answered before
@@ -61,6 +62,9 @@ def plan_moves(
     """Return the new spec of each stranded node whose disk another machine has. ``up`` are all machines."""
     template, homes, moves = group.template, dict(group.places), {}
     disks = {node: _disks_of(group, node, found) for node in stranded}
+    for node in stranded:
+        if any(machine.is_at(homes[node]) for machine in up):  # then a directory under its name belongs to it alone
+            disks[node] = {at: disk for at, disk in disks[node].items() if not _is_under(template, homes[node], disk)}
     seen_by = {node: [machine for machine in found.machines if machine.place in disks[node]] for node in stranded}
     moving = [node for node in stranded if not any(machine.is_at(homes[node]) for machine in seen_by[node])]
     for node in moving:
@@ -71,6 +75,11 @@ def plan_moves(
                 place = homes[node] = plan(template.group, [node], seen_by[node], template.placement, homes, up)[node]
                 moves[node] = replace(spec_like(template, node, place), directory=disks[node][place].directory)
     return moves
+
+
+def _is_under(template: NodeSpec, home: Place, disk: Disk) -> bool:
+    """Return whether another machine has found ``disk`` under the name of ``home``, in a ``{machine}`` path."""
+    return disk.place != home and machine_in(template.data_dir, Path(disk.directory).parent) == home.value
 
 
 def _disks_of(group: GroupRecord, node: NodeId, found: Survey) -> dict[Place, Disk]:

@@ -103,10 +103,9 @@ def _is_complete(options: StartOptions, found: Survey) -> bool:
     """Return whether every node that the disks name has been found, and has a machine."""
     if not found.best_of(DiskKind.MEMBER):
         return False
-    nodes, recorded = _nodes_to_resume(found), found.recorded()
-    return {*nodes} <= {disk.node for disk in found.best} and {*nodes} <= settle(
-        options.template, nodes, found, recorded
-    ).keys()
+    nodes = _nodes_to_resume(found)
+    places = settle(options.template, nodes, found, found.recorded())
+    return {*nodes} <= {disk.node for disk in found.best} & places.keys() and not _down(places.values(), found)
 
 
 def _shortfall(options: StartOptions, found: Survey) -> Shortfall:
@@ -251,8 +250,9 @@ def _plan_resuming(options: StartOptions, found: Survey) -> StartPlan:
     template = replace(options.template, machine=_founding_class(options, found))
     nodes = _nodes_to_resume(found)
     places = settle(template, nodes, found, found.recorded())
-    homeless = [node for node in nodes if node not in places and any(disk.node == node for disk in found.best)]
-    if homeless and len(places) - len(_down(places.values(), found)) < majority(min(options.nodes, len(nodes))):
+    present = [node for node, place in places.items() if not _down([place], found)]
+    homeless = [node for node in nodes if node not in present and any(disk.node == node for disk in found.best)]
+    if homeless and len(present) < majority(min(options.nodes, len(nodes))):
         raise _no_machine_for(options, homeless, found)
     absent = {node: "no disk of it was found, and no machine is free" for node in nodes if node not in places}
     absent |= dict.fromkeys(homeless, "no free machine that placement allows has its disk")
@@ -339,8 +339,9 @@ def settle(
 
     A directory that several machines see is on a file system that they share. A node stays where it was ``recorded``,
     unless the placement excludes that machine and another one can take it. A node whose disk has moved gets a machine
-    only as the placement allows. A node without a disk stays where it was recorded, whether that machine is up or away.
-    If it was never recorded it gets a free machine, if there is one, where it will report that its disk is lost.
+    only as the placement allows, or else waits for its old one. A node without a disk stays where it was recorded,
+    whether that machine is up or away. If it was never recorded it gets a free machine, if there is one, where it will
+    report that its disk is lost.
 
     Raises WrongDirectory if a node has two disks, or copies of one disk, unless it is recorded on which machine the
     node lives: an old copy lacks what its node has promised since.
@@ -365,7 +366,7 @@ def settle(
             homes[node] = home
             continue
         choices[node] = [machine for machine in seen_by if machine.place in same_file] if seen_by else found.machines
-        if home is not None and at_home:
+        if home is not None and (at_home or _down([home], found)):
             fallbacks[node] = home
     for node in sorted(choices, key=lambda node: (len(choices[node]), node)):
         try:
