@@ -78,7 +78,8 @@ def in_container(story: str) -> Any:
     with tempfile.TemporaryDirectory(prefix="rr") as directory:
         done = subprocess.run(
             [*private, sys.executable, "-m", "tests.ray.cramped", story, directory],
-            env={**os.environ, "RAY_TMPDIR": directory},
+            # The Ray of other tests runs without a memory monitor, and leaves that setting in the environment.
+            env={**os.environ, "RAY_TMPDIR": directory, "RAY_memory_monitor_refresh_ms": "250"},
             cwd=Path(__file__).parents[2],
             capture_output=True,
             text=True,
