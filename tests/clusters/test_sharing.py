@@ -49,6 +49,16 @@ def test_a_disk_is_searched_for_until_a_silent_machine_is_given_up(
     assert not finder.is_searching(1)
 
 
+def test_asking_a_slow_machine_again_does_not_delay_a_rebuild(
+    workers: Workers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relocation, "FIRST_BACKOFF", 0.0)
+    workers.answers, finder = [NOTHING], DiskFinder()
+    for _ in range(3):
+        finder.moves(record({1: "gone"}), [1], [M1])
+    assert (len(workers.tasks), finder.is_searching(1)) == (2, False)
+
+
 def test_machines_are_asked_for_once_for_each_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
 

@@ -113,6 +113,7 @@ class DiskFinder:
 
     def __init__(self) -> None:
         self._silent: dict[tuple[str, ...], float] = {}  # machines that have not answered yet, and since when
+        self._heard: set[tuple[str, ...]] = set()  # those that have: asking them again does not delay a rebuild
         self._survey = BackgroundSurvey()
         self._answers: dict[tuple[str, ...], Answer | None] = {}  # by the Ray nodes of a machine; None: no rayraft
         self._stranded: Collection[NodeId] = ()
@@ -125,6 +126,8 @@ class DiskFinder:
     def moves(self, group: GroupRecord, stranded: Collection[NodeId], up: Sequence[Machine]) -> dict[NodeId, NodeSpec]:
         """Return what `plan_moves` finds."""
         now, template = time.monotonic(), group.template
+        if stranded != self._stranded:
+            self._heard = set()
         if stranded != self._stranded or now >= self._again:
             self._backoff = FIRST_BACKOFF if stranded != self._stranded else min(2 * self._backoff, LONGEST_BACKOFF)
             self._answers, self._stranded, self._again = {}, stranded, now + self._backoff
@@ -135,7 +138,8 @@ class DiskFinder:
         new = [machine for machine in candidates if machine.ray_nodes not in self._answers]
         found = self._survey.poll(template.data_dir, new, template.group)
         silent = [machine for machine in new if machine.place not in (*found.answers, *found.unusable)]
-        self._silent = {machine.ray_nodes: self._silent.get(machine.ray_nodes, now) for machine in silent}
+        self._heard |= {machine.ray_nodes for machine in new if machine not in silent}
+        self._silent = {key: self._silent.get(key, now) for key in {each.ray_nodes for each in silent} - self._heard}
         self._answers |= {each.ray_nodes: found.answers.get(each.place) for each in new if each not in silent}
         answers = {each.place: answer for each in candidates if (answer := self._answers.get(each.ray_nodes))}
         # A node whose own machine is silent waits: that machine may still have its disk.
