@@ -24,7 +24,10 @@ INTERFACE = {
         *("Coordinator", "Lock", "Semaphore", "Election", "Queue", "Progress", "Barrier", "Latch"),
         *("watch", "transaction", "this_process"),
     ],
-    "Functions that survive": ["Flow", "step", "wait", "this_step", "sleep", "receive"],
+    "Durable workflows": [
+        *("Flow", "step", "wait", "as_completed", "wait_first", "this_step", "sleep", "receive"),
+        *("continue_as_new", "Flows", "Schedule"),
+    ],
     "Measuring": ["benchmark"],
     "What functions return": ["BackupHeader", "Held", "Leader", "Job", "Part", "Failure", "Watch", "Change", "Trace"],
 }

@@ -7,13 +7,15 @@ from rayraft.client.results import Result
 from rayraft.client.trace import Trace
 from rayraft.client.transactions import transaction
 from rayraft.client.watch import Change, Watch, watch
-from rayraft.coordination.flow import Flow
+from rayraft.coordination.flow import Flow, continue_as_new
+from rayraft.coordination.flows import Flows
 from rayraft.coordination.ledger import Part, Progress
 from rayraft.coordination.locks import Election, Held, Leader, Lock, Semaphore
 from rayraft.coordination.meetings import Barrier, Latch
 from rayraft.coordination.pauses import receive, sleep
 from rayraft.coordination.queues import Job, Queue
-from rayraft.coordination.steps import step, this_step, wait
+from rayraft.coordination.schedules import Schedule
+from rayraft.coordination.steps import as_completed, step, this_step, wait, wait_first
 from rayraft.coordination.tasks import Failure
 from rayraft.errors import (
     BadCall,
@@ -30,11 +32,13 @@ from rayraft.errors import (
     DiskFailed,
     DiskFull,
     FlowStopped,
+    FlowTimeout,
     GroupExists,
     LockLost,
     LostDisk,
     MembershipRefused,
     NodeRemoved,
+    NonRetryableError,
     NoQuorum,
     NoSuchGroup,
     NotEnoughMachines,
@@ -43,6 +47,7 @@ from rayraft.errors import (
     SessionExpired,
     StaleFence,
     StateDiverged,
+    StepTimeout,
     StorageError,
     TooStale,
     Unreadable,
@@ -92,6 +97,8 @@ __all__ = [
     "Failure",
     "Flow",
     "FlowStopped",
+    "FlowTimeout",
+    "Flows",
     "GroupExists",
     "Handle",
     "Held",
@@ -106,6 +113,7 @@ __all__ = [
     "NoQuorum",
     "NoSuchGroup",
     "NodeRemoved",
+    "NonRetryableError",
     "NotEnoughMachines",
     "Overloaded",
     "Part",
@@ -114,11 +122,13 @@ __all__ = [
     "Queue",
     "RayraftError",
     "Result",
+    "Schedule",
     "Semaphore",
     "SessionExpired",
     "Settings",
     "StaleFence",
     "StateDiverged",
+    "StepTimeout",
     "StorageError",
     "TooStale",
     "Trace",
@@ -129,12 +139,14 @@ __all__ = [
     "WrongVersion",
     "after",
     "after_end",
+    "as_completed",
     "benchmark",
     "by_key",
     "cancel",
     "check_determinism",
     "command",
     "connect",
+    "continue_as_new",
     "emit",
     "forget",
     "formerly",
@@ -150,5 +162,6 @@ __all__ = [
     "this_step",
     "transaction",
     "wait",
+    "wait_first",
     "watch",
 ]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import CancelledError
+
 
 class RayraftError(Exception):
     """The base of all errors of this package."""
@@ -63,7 +65,22 @@ class LockLost(RayraftError):
 
 
 class FlowStopped(RayraftError):
-    """A run cannot go on by itself: its function does not fit what was done, or its workers have died too often."""
+    """A workflow run cannot continue: its code does not match its history, or its workers keep crashing."""
+
+
+class FlowTimeout(RayraftError, CancelledError):
+    """A workflow run was cancelled because it exceeded its timeout.
+
+    It is no TimeoutError, which `Flow.result` raises while the run is still in progress.
+    """
+
+
+class StepTimeout(RayraftError, TimeoutError):
+    """An attempt of a step exceeded the step's timeout."""
+
+
+class NonRetryableError(RayraftError):
+    """Raise this, or a subclass, in a step to fail it without further retries."""
 
 
 class BadCall(RayraftError, TypeError):

@@ -1,8 +1,10 @@
-"""Commands for runs of functions: `flows list`, `flows steps`, `flows retry`, `flows cancel` and `flows send`."""
+"""`rayraft flows`: inspect and control workflow runs."""
 
 from __future__ import annotations
 
+import shlex
 import time
+from collections import Counter
 from typing import Annotated, Any, NamedTuple
 
 import typer
@@ -21,7 +23,9 @@ from rayraft.cli.common import (
 from rayraft.client.handle import Handle
 from rayraft.console import format_duration
 from rayraft.coordination.flow import Flow
+from rayraft.coordination.flows import FINISHED, STATES, Flows
 from rayraft.errors import BadConfiguration, RayraftError
+from rayraft.machine.coordination.runs import DONE, FAILED, INTERNAL, TIMED_OUT
 from rayraft.ray.connecting import connect
 from rayraft.ray.operate.events import Happened
 from rayraft.ray.session import ray_session
@@ -29,9 +33,11 @@ from rayraft.ray.session import ray_session
 flows = subcommands(
     "flows",
     COORDINATE,
-    "Look at functions that survive (rayraft.Flow), go on with those that have failed, or cancel them.",
+    "List, retry, cancel and delete workflow runs (rayraft.Flow).",
 )
 COLUMNS = ("run", "state", "for", "steps done", "now at", "worker or error")
+LIMIT = 1000  # runs that `flows list` shows by default
+Prefix = Annotated[str, typer.Argument(metavar="PREFIX", help="Only runs whose names start with this.")]
 CONNECT_SECONDS = 5.0  # for the events of a group that may not serve
 Run = Annotated[str, typer.Argument(metavar="RUN", help="Name of the run, as `rayraft flows list` shows it.")]
 
@@ -52,6 +58,10 @@ class RunRow(NamedTuple):
         state = facts["state"]
         if state == "resting" and facts["until"] is None and not facts["error"]:
             state = "waits for a message"
+        if state == "cancelled" and facts.get("cleaning_up"):
+            state = "cancelling"
+        elif state == "cancelled" and facts.get("cancelled_by") == TIMED_OUT:
+            state = "timed out"
         if facts["doing"]:
             at = ", ".join(facts["doing"])
         elif facts.get("failed_at"):
@@ -73,10 +83,10 @@ def events_of_runs(name: str) -> list[Happened]:
     """Return which runs of a group have failed, and why; none if it has no runs or does not serve."""
     try:
         with connect(name, timeout_s=CONNECT_SECONDS) as handle:
-            found = handle.runs() if "runs" in handle._group.queries else {}
+            found = dict(Flows(handle).list(state=FAILED)) if "runs" in handle._group.queries else {}
     except RayraftError:
         return []
-    failed = [RunRow.of(run, facts) for run, facts in found.items() if facts["state"] == "failed"]
+    failed = [RunRow.of(run, facts) for run, facts in found.items()]
     return [
         Happened(row.since, [], f"the run {row.run} has failed {row.at}".strip() + f": {row.who}", True)
         for row in failed
@@ -94,30 +104,65 @@ def _connect(name: str) -> Handle:
 
 
 def _known(handle: Handle, run: str) -> Flow:
-    if handle.run(run) is None:
+    if not handle.runs(run, exact=True):
         raise BadConfiguration(f"there is no run {run!r}: `rayraft flows list {handle.name}` shows all")
     return Flow(handle, run)
+
+
+def overview(handle: Handle, prefix: str, limit: int) -> dict[str, dict[str, Any]]:
+    """Return the newest runs. If there are more than ``limit``, failed ones take the place of older ones."""
+    newest: dict[str, dict[str, Any]] = handle.runs(prefix, limit)
+    if len(newest) < limit:
+        return newest
+    failed = dict(Flows(handle).list(prefix, state=FAILED, limit=limit // 2))
+    others = [run for run in newest.items() if run[0] not in failed]
+    return failed | dict(others[max(0, len(others) + len(failed) - limit) :])
+
+
+def omitted(counts: dict[str, int], shown: dict[str, dict[str, Any]]) -> str:
+    """Say how many runs in which states a list leaves out; empty if it is complete."""
+    rest = Counter(counts) - Counter(facts["state"] for facts in shown.values())
+    parts = ", ".join(f"{count:,} {state}" for state, count in rest.items())
+    return f"{rest.total():,} more runs are not shown ({parts})" if rest else ""
 
 
 @command(None, group=flows, name="list")
 def list_runs(
     name: Group,
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only runs whose names begin with this.")] = "",
+    prefix: Prefix = "",
+    state: Annotated[
+        list[str] | None,
+        typer.Option(metavar="STATE", help=f"Only runs in this state: {', '.join(STATES)}. Repeatable."),
+    ] = None,
+    after: Annotated[str | None, typer.Option(metavar="RUN", help="The next page: names that sort after this.")] = None,
+    limit: Annotated[int, typer.Option(metavar="N", min=0, help="At most so many runs; 0 shows all.")] = LIMIT,
     address: Address = None,
     as_json: AsJson = False,
 ) -> None:
-    """List the newest runs: how each is, since when, at which step, and where somebody works on it.
+    """List runs with their state, their current step, and their worker or error.
 
-    A run that is left goes on when a program asks for its result.
+    By default these are the newest runs, and failed ones. With --state or --after they are sorted by name, for paging.
+    A note on standard error says what a list leaves out. A run that is left resumes when a program asks for its result.
     """
     with ray_session(address, local=False):
-        found: dict[str, dict[str, Any]] = _connect(name).runs(prefix)
+        runs = Flows(handle := _connect(name))
+        if state or after is not None or not limit:
+            found = dict(runs.list(prefix, state=state, after=after or "", limit=limit + 1 if limit else None))
+            has_more = bool(limit) and len(found) > limit and found.popitem()
+            note = f"there are more runs: add --after {shlex.quote([*found][-1])}" if has_more else ""
+        else:
+            found = overview(handle, prefix, limit)
+            note = omitted(runs.counts(prefix), found) if len(found) == limit else ""
+            note = note and f"{note}: use --limit 0, --state or a prefix"
     if as_json:
         print_json(found)
     elif not found:
-        typer.echo(f"{name} has no runs" + (f" that begin with {prefix}" if prefix else ""))
+        filters = (f" that begin with {prefix}" if prefix else "") + (" that match" if state or after else "")
+        typer.echo(f"{name} has no runs{filters.replace(' that match', ' and match') if prefix else filters}")
     else:
         print_table(COLUMNS, [RunRow.of(run, facts).cells() for run, facts in found.items()])
+    if note:
+        typer.echo(note, err=True)
 
 
 @command(None, group=flows)
@@ -133,6 +178,7 @@ def steps(name: Group, run: Run, address: Address = None, as_json: AsJson = Fals
         found: list[Any] = []
         while more := handle.run(run, len(found))[-1]:
             found += more
+    found = [entry for entry in found if not entry[0].startswith(INTERNAL)]
     rows = [
         {"number": number, "step": call, "well": well, "at": at + ahead}
         for number, (_, (call, _, well, _, at)) in enumerate(found, 1)
@@ -157,14 +203,14 @@ def retry(
     ] = None,
     address: Address = None,
 ) -> None:
-    """Let a run go on that has failed or was cancelled.
+    """Resume a run that has failed or was cancelled.
 
-    What was done stays done, but for the step that has failed.
+    The failed steps are repeated, and no completed one.
     """
     with ray_session(address, local=False):
         handle = _connect(name)
         if not _known(handle, run).retry(step):
-            raise BadConfiguration(f"{run} has not failed and was not cancelled")
+            raise BadConfiguration(f"{run} has not failed and was not cancelled: nothing was changed")
         goes_by_itself = handle.runs(run, exact=True)[run]["kept"]
     typer.echo(f"{run} goes on" if goes_by_itself else f"{run} goes on when a program asks for its result")
 
@@ -173,12 +219,14 @@ def retry(
 def cancel(
     name: Group,
     runs: Annotated[list[str], typer.Argument(metavar="RUN", help="Which ones.")],
+    terminate: Annotated[bool, typer.Option("--terminate", help="Skip their cleanup, or end it.")] = False,
     address: Address = None,
 ) -> None:
-    """Have nobody go on with runs. Who works on one stops at its next step."""
+    """Cancel runs and their children. Each gets CancelledError at its next step or wait, and may clean up."""
     with ray_session(address, local=False):
         handle = _connect(name)
-        over = [run for run in runs if not _known(handle, run).cancel()]
+        known = [_known(handle, run) for run in runs]
+        over = [run.name for run in known if not (run.terminate() if terminate else run.cancel())]
     typer.echo(f"{len(runs) - len(over)} cancelled")
     if over:
         raise BadConfiguration(f"{', '.join(over)}: over already")
@@ -194,3 +242,21 @@ def send(
     """Send a run a message, which its function gets from `rayraft.receive`."""
     with ray_session(address, local=False):
         _known(_connect(name), run).send(message)
+
+
+@command(None, group=flows)
+def forget(
+    name: Group,
+    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help='Runs whose names start with this; "" for all.')],
+    state: Annotated[
+        list[str] | None, typer.Option(metavar="STATE", help=f"{', '.join(FINISHED)}. Repeatable. Default: done.")
+    ] = None,
+    older_than: Annotated[
+        float, typer.Option(metavar="DAYS", min=0, help="Only runs that finished at least so many days ago.")
+    ] = 0.0,
+    address: Address = None,
+) -> None:
+    """Delete finished runs with their results. Starting one of their names again executes it again."""
+    with ray_session(address, local=False):
+        count = Flows(_connect(name)).forget(prefix, state=state or DONE, older_than=older_than * 86400)
+    typer.echo(f"{count:,} deleted")

@@ -16,6 +16,7 @@ from rayraft.ray.connecting import connect
 from rayraft.ray.session import ray_session
 
 KINDS = ("queue", "progress", "flow")
+ALL = 1 << 60  # as a limit: a list must not leave a failure out
 COLUMNS = ("place", "id", "failures", "again", "last error", "worker")
 jobs = subcommands(
     "jobs", COORDINATE, "Look at jobs and parts of batch jobs that have failed, try them again or drop them."
@@ -59,7 +60,7 @@ def failed(
     now, `rayraft jobs cancel` drops them. With --json the errors are whole.
     """
     with ray_session(address, local=False):
-        found: dict[str, list[list[Any]]] = _connect(name).failed(_check(place) if place else "")
+        found: dict[str, list[list[Any]]] = _connect(name).failed(_check(place) if place else "", ALL)
     failures = {path: [Failure(*each) for each in all_of] for path, all_of in found.items() if place in ("", path)}
     if as_json:
         print_json({path: [each._asdict() for each in all_of] for path, all_of in failures.items()})
@@ -113,7 +114,7 @@ def settle(handle: Handle, place: str, order: Literal["retry", "drop"], id: str 
     """Do what a button says, and return in words what was done. ``id`` is shown by `repr`; None: retry all."""
     if id is None and order == "retry":
         return f"{handle.retry(_check(place))} of {place} begin again"
-    known = {repr(each[0]): each[0] for each in handle.failed(_check(place)).get(place, ())}
+    known = {repr(each[0]): each[0] for each in handle.failed(_check(place), ALL).get(place, ())}
     if id not in known or not getattr(handle, order)(place, [known[id]]):
         raise BadConfiguration(f"{place} has nothing called {id} any more that has failed")
     return f"{place} {format_id(known[id])} {'begins again' if order == 'retry' else 'is dropped'}"
@@ -121,7 +122,7 @@ def settle(handle: Handle, place: str, order: Literal["retry", "drop"], id: str 
 
 def _each(handle: Handle, place: str, ids: list[str], method: str) -> None:
     """Call a command for each id. It may be a text, a number, or whatever else `failed` shows. Say which ones fail."""
-    known = {format_id(each[0]): each[0] for each in handle.failed(place).get(place, ())}
+    known = {format_id(each[0]): each[0] for each in handle.failed(place, ALL).get(place, ())}
     unknown = []
     for typed in ids:
         meant = [known[typed]] if typed in known else [typed, *([int(typed)] if typed.isdecimal() else [])]

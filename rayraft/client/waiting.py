@@ -114,11 +114,11 @@ class Limits:
     def __init__(self, timeout_s: float | None, call_s: float) -> None:
         self.answer_s = call_s if timeout_s is None else min(call_s, max(timeout_s, ANSWER_SECONDS))
         self._began = time.monotonic()
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s
 
     @property
     def seconds_left(self) -> float | None:
-        return None if self._timeout_s is None else max(0.0, self._began + self._timeout_s - time.monotonic())
+        return None if self.timeout_s is None else max(0.0, self._began + self.timeout_s - time.monotonic())
 
     @property
     def seconds_to_answer(self) -> float:

@@ -87,6 +87,9 @@ class Holding:
         """Nothing needs this any more, but a release has shown it."""
         return False
 
+    def update(self, answer: Any) -> None:
+        """Take what the group says about it after it was granted."""
+
     def lose(self) -> None:
         self.ended = self.was_lost = True
         if self._lost is not None:

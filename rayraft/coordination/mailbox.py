@@ -9,6 +9,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import cache, partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
@@ -33,6 +34,8 @@ _making = threading.Lock()
 _mailboxes: weakref.WeakSet[Mailbox] = weakref.WeakSet()
 _deferred: SimpleQueue[tuple[float, Callable[[], None]]] = SimpleQueue()  # when, and what
 _NOTHING: Final = object()
+# Called before a workflow waits for others. Its worker then takes another run, which may be one of those.
+FREE_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_slot", default=lambda: None)
 GOODBYE_SECONDS = 0.5  # for one whose time is over to hear that the line was left; if the group is silent, later
 AGAIN_SECONDS = 1.0  # between two attempts to reach a group that is away
 
@@ -43,12 +46,15 @@ class Contender:
     1. Whoever neither has it nor knows that there is nothing leaves the line, however the waiting ends.
     """
 
-    __slots__ = ("__weakref__", "_mailbox", "answer", "arrival", "is_settled", "is_withdrawn", "place", "ticket")
+    __slots__ = (
+        *("__weakref__", "_mailbox", "answer", "arrival", "is_settled", "is_withdrawn", "latest", "place", "ticket"),
+    )
 
     def __init__(self, mailbox: Mailbox, ticket: str, place: str) -> None:
         self._mailbox = mailbox
         self.ticket, self.place = ticket, place
         self.answer: Any = _NOTHING  # one that came before anybody waited for it
+        self.latest: Any = _NOTHING  # the last news for the ticket, which may overtake the answer; None: it is lost
         self.arrival: Arrival | None = None
         self.is_settled = self.is_withdrawn = False
 
@@ -151,11 +157,11 @@ class Mailbox:
 
     # --- tickets ------------------------------------------------------------------------------------------------------
 
-    def enter(self, place: str) -> Contender:
+    def enter(self, place: str, suffix: str = "") -> Contender:
         """Return a contender with a new ticket. Its answer is kept until it waits in line."""
         if self.error is not None:
             raise own(self.error)
-        contender = Contender(self, f"{self._topic[1:]}#{next(_numbers)}", place)
+        contender = Contender(self, f"{self._topic[1:]}#{next(_numbers)}{suffix}", place)
         self.contenders[contender.ticket] = weakref.ref(contender)
         return contender
 
@@ -230,12 +236,19 @@ class Mailbox:
                 continue
 
     def _deliver(self, ticket: str, answer: Any) -> None:
-        if answer is None:
-            self._lose(ticket)
-            return
         found = self.contenders.get(ticket)
         if found is not None and (contender := found()) is not None:
-            contender.deliver(answer)
+            contender.latest = answer
+            if answer is not None:
+                contender.deliver(answer)
+        self._update(ticket, answer)
+
+    def _update(self, ticket: str, answer: Any) -> None:
+        """Pass news to what this process holds under a ticket."""
+        if answer is None:
+            self._lose(ticket)
+        elif (held := self._held.get(ticket)) is not None and (holding := held()) is not None:
+            holding.update(answer)
 
     def _lose(self, ticket: str) -> None:
         holding = self._held.pop(ticket, None)
@@ -370,14 +383,15 @@ def request(
     *args: Any,
     make: Callable[[str, Any], Any] = lambda ticket, answer: answer,
     is_final: bool = False,
+    suffix: str = "",
     **kwargs: Any,
 ) -> Steps[Any]:
     """Send a command that may have to wait in line. Return the answer, or what ``make`` makes of ticket and answer.
 
-    ``command`` gets ``name``, a new ticket, ``args`` and ``kwargs``, and returns None if the ticket waits. Who gives up
-    in any way leaves the line, and gives back what came too late. After ``timeout_s`` the result is None, or the error
-    is CommandTimeout if the group has not even answered. ``is_final`` says that an answer cannot be given back, so that
-    it counts even if it has come late. Raise what the command raises.
+    ``command`` gets ``name``, a new ticket that ends in ``suffix``, ``args`` and ``kwargs``, and returns None if the
+    ticket waits. Who gives up in any way leaves the line, and gives back what came too late. After ``timeout_s`` the
+    result is None, or the error is CommandTimeout if the group has not even answered. ``is_final`` says that an answer
+    cannot be given back, so that it counts even if it has come late. Raise what the command raises.
     """
     limits = Limits(timeout_s, check_handle(coordinator)._timeout_s)
     mailbox = Mailbox.of(coordinator, limits.seconds_to_answer)
@@ -387,11 +401,12 @@ def request(
         except TimeoutError:
             raise mailbox.silence(limits.answer_s) from None
     group = coordinator if timeout_s is None else coordinator.options(timeout_s=limits.seconds_to_answer)
-    contender = mailbox.enter(name)
+    contender = mailbox.enter(name, suffix)
     try:
         answer = yield Calling(getattr(group, command), name, contender.ticket, *args, **kwargs)
         if answer is None:
             arrival = contender.wait_in_line()
+            FREE_SLOT.get()()
             try:
                 answer = yield arrival.within(limits.seconds_left)
             except TimeoutError:
@@ -404,6 +419,8 @@ def request(
         if mailbox.error is not None and not is_final:
             raise own(mailbox.error)
         made = make(contender.ticket, answer)
+        if contender.latest is not _NOTHING:
+            mailbox._update(contender.ticket, contender.latest)
         if contender.is_withdrawn:
             return None
         contender.is_settled = True

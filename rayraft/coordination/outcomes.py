@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import builtins
 import concurrent
 import contextlib
 import hashlib
 import os
 import secrets
 import traceback
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final
+from types import MemberDescriptorType
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from rayraft.client.handle import Handle
 from rayraft.errors import BadCall, CommandFailed, Unreadable
@@ -20,9 +23,12 @@ from rayraft.machine.code.border import loads_result
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.storage.files import make_directory, write_file
 
+Dumps: TypeAlias = Callable[[Any], bytes]
 OVERHEAD: Final = 4096  # bytes of a command beside what a step has returned
 SPILL_BYTES: Final = 100 << 10  # from which a result goes to a file, where its step has a directory
 MAX_ERROR_BYTES: Final = 1 << 20
+SMALL_ERROR_BYTES: Final = 16 << 10  # for each further error of a chain or group that has exceeded that
+_GROUPS: Final[tuple[Any, ...]] = tuple(filter(None, [getattr(builtins, "BaseExceptionGroup", None)]))  # from 3.11 on
 _FILE: Final = b"F"  # no pickle begins so; the SHA-256 of the file and its path follow
 _PATH: Final = len(_FILE) + hashlib.sha256().digest_size
 _FOLDERS: Final = Path(__file__).parents[1], *asyncio.__path__, *concurrent.__path__
@@ -32,14 +38,36 @@ _PLUMBING: Final = tuple(f'  File "{folder}/' for folder in _FOLDERS)
 # --- results ----------------------------------------------------------------------------------------------------------
 
 
-def pack(call: str, value: Any, spill_dir: str | None = None) -> bytes:
+class Outcome(NamedTuple):
+    """What an attempt has returned or raised. Errors pass as values, because generators cannot raise StopIteration."""
+
+    value: Any = None
+    error: BaseException | None = None
+    data: bytes | None = None  # the same as it is stored, if it comes from another process
+
+    def get(self) -> Any:
+        if self.error is None:
+            return self.value
+        context = self.error.__context__
+        try:
+            raise self.error
+        finally:
+            self.error.__context__ = context or self.error.__context__
+
+
+def pack(call: str, value: Any, spill_dir: str | None = None, dumps: Dumps = pickled) -> bytes:
     """Return what a call has returned as bytes, or where these are. Raise BadCall, or OSError."""
     try:
-        data = pickled(value)
+        data = dumps(value)
     except Exception as error:
         raise BadCall(
             f"{call} has returned a {type(value).__name__}, which cannot be kept ({error}): return plain data"
         ) from error
+    return spill(data, spill_dir)
+
+
+def spill(data: bytes, spill_dir: str | None) -> bytes:
+    """Return the data, or the path and hash of a new file that has it."""
     if spill_dir is None or len(data) < SPILL_BYTES:
         return data
     path = Path(spill_dir, f"{secrets.token_hex(16)}.result")  # a worker that was taken for dead writes another one
@@ -48,10 +76,10 @@ def pack(call: str, value: Any, spill_dir: str | None = None) -> bytes:
     return _FILE + hashlib.sha256(data).digest() + os.fsencode(path)
 
 
-def unpack(data: bytes) -> Any:
-    """Return what `pack` or `pack_error` was given. Raise Unreadable."""
+def unspill(data: bytes) -> bytes:
+    """Return what `spill` was given. Raise Unreadable."""
     if not data.startswith(_FILE):
-        return loads_result(data)
+        return data
     path = Path(os.fsdecode(data[_PATH:]))
     try:
         content = path.read_bytes()
@@ -59,7 +87,12 @@ def unpack(data: bytes) -> Any:
         raise Unreadable(f"{error}. Every machine that works on the run needs the same spill_dir") from error
     if hashlib.sha256(content).digest() != data[len(_FILE) : _PATH]:
         raise Unreadable(f"{path} is damaged")
-    return loads_result(content)
+    return content
+
+
+def unpack(data: bytes) -> Any:
+    """Return what `pack` or `pack_error` was given. Raise Unreadable."""
+    return loads_result(unspill(data))
 
 
 def files_of(results: Iterable[bytes]) -> list[bytes]:
@@ -88,54 +121,130 @@ def fitting(coordinator: Handle, what: str, data: bytes) -> bytes:
 
 
 class RemoteTraceback(Exception):
-    """The cause of an error of another process: where it was raised there."""
+    """Where an error was raised in another process."""
 
 
-def pack_error(error: BaseException) -> bytes:
-    """Return an error as bytes, so that the same ``except`` catches it when the function runs again.
+def with_remote_traceback(error: BaseException, trace: str, *, as_cause: bool = False) -> BaseException:
+    """Return the error with its traceback at the end of its chain. Its own cause stays as it is."""
+    last, seen = error, {id(error)}
+    while (earlier := last.__cause__ or last.__context__) is not None and id(earlier) not in seen:
+        last = earlier
+        seen.add(id(last))
+    if trace and as_cause and error.__cause__ is None:
+        error.__cause__ = RemoteTraceback(f"\n{trace}")
+    elif trace and earlier is None:
+        last.__context__, last.__suppress_context__ = RemoteTraceback(f"\n{trace}"), False
+    return error
 
-    Many classes of errors cannot be made from their ``args``, as pickle tries, or hold a connection or a whole
-    document. Those are kept without what does not fit.
+
+def pack_error(error: BaseException, dumps: Dumps = pickled, outer: BaseException | None = None) -> bytes:
+    """Return an error as bytes, with its cause, its context and the members of a group.
+
+    ``outer`` is the error that the caller was handling already: the chain ends before it.
+    """
+    errors, index = [error], {id(error): 0}
+
+    def link(other: BaseException | None) -> int | None:
+        if other is None or other is outer or type(other) is RemoteTraceback:
+            return None
+        if index.setdefault(id(other), len(errors)) == len(errors):
+            errors.append(other)
+        return index[id(other)]
+
+    nodes, size = [], 0
+    for each in errors:  # grows meanwhile
+        members = [link(member) for member in each.exceptions] if isinstance(each, _GROUPS) else None
+        data = _pack_one(each, dumps, MAX_ERROR_BYTES if size < MAX_ERROR_BYTES else SMALL_ERROR_BYTES)
+        size += len(data)
+        nodes.append((data, members, link(each.__cause__), link(each.__context__), each.__suppress_context__))
+    if nodes[0][1:4] == (None, None, None):
+        return nodes[0][0]
+    return pickled(_Reduced(rebuild_chain, nodes))
+
+
+def _pack_one(error: BaseException, dumps: Dumps, limit: int) -> bytes:
+    """Return one error as bytes, so that the same ``except`` catches it on replay.
+
+    Many error classes cannot be recreated from their ``args``, as pickle tries, or hold a connection or a whole
+    document. Those are stored without what does not fit.
     """
     with contextlib.suppress(Exception):
-        data = pickled(error)
-        if len(data) <= MAX_ERROR_BYTES and type(copy := unpack(data)) is type(error) and str(copy) == str(error):
+        data = b"" if isinstance(error, _GROUPS) else dumps(error)
+        if 0 < len(data) <= limit and _looks_like(unpack(data), error):
             return data
     with contextlib.suppress(Exception):
-        data = pickled(_ErrorParts(error))
+        small = partial(_small, dumps, limit // 16)
+        attributes = {name: small(value) for name, value in vars(error).items()}
+        if isinstance(error, _GROUPS):
+            return dumps((type(error), error.message, attributes))
+        members = [each for base in type(error).__mro__ for each in vars(base).values()]
+        names = [each.__name__ for each in members if type(each) is MemberDescriptorType]
+        slots = {name: small(value) for name in names if (value := getattr(error, name, None)) is not None}
+        data = dumps(_Reduced(rebuild_error, type(error), tuple(map(small, error.args)), attributes, slots))
         if len(data) <= MAX_ERROR_BYTES and isinstance(unpack(data), BaseException):
             return data
     return pickled(CommandFailed(traceback_of(error)))
 
 
-class _ErrorParts:
-    """Pickles as an error of the same class, with those arguments and attributes that can be kept."""
+def _looks_like(copy: Any, error: BaseException) -> bool:
+    same_shape = (
+        type(copy) is type(error) and len(copy.args) == len(error.args) and vars(copy).keys() == vars(error).keys()
+    )
+    return same_shape and not hasattr(error, "__slots__") and str(copy) == str(error)
 
-    def __init__(self, error: BaseException) -> None:
-        self._error = error
+
+class _Reduced:
+    """Pickles as a call."""
+
+    def __init__(self, function: Callable[..., Any], *args: Any) -> None:
+        self._call = function, args
 
     def __reduce__(self) -> Any:
-        attributes = {name: _small(value) for name, value in vars(self._error).items()}
-        return rebuild_error, (type(self._error), tuple(map(_small, self._error.args)), attributes)
+        return self._call
 
 
-def _small(value: Any) -> Any:
-    """Return a part of an error if it can be kept, the beginning of a long text, or None."""
-    most = MAX_ERROR_BYTES // 16
+def _small(dumps: Dumps, limit: int, value: Any) -> Any:
+    """Return a part of an error if it can be stored, the beginning of a long text, or None."""
     if isinstance(value, (str, bytes)):
-        return value[:most]
+        return value[:limit]
     with contextlib.suppress(Exception):
-        if len(data := pickled(value)) <= most:
+        if len(data := dumps(value)) <= limit:
             return unpack(data)
     return None
 
 
-def rebuild_error(cls: type[BaseException], args: tuple[Any, ...], attributes: dict[str, Any]) -> BaseException:
-    """Make an error without its ``__init__``. Stored pickles name this function."""
+def rebuild_error(
+    cls: type[BaseException], args: tuple[Any, ...], attributes: dict[str, Any], slots: dict[str, Any] | None = None
+) -> BaseException:
+    """Create an error without its ``__init__``. Stored pickles name this function."""
     error = cls.__new__(cls, *args)
     error.args = args
     vars(error).update(attributes)
+    for name, value in (slots or {}).items():
+        with contextlib.suppress(AttributeError, TypeError):
+            setattr(error, name, value)
     return error
+
+
+def rebuild_chain(nodes: list[tuple[bytes, list[int] | None, int | None, int | None, bool]]) -> BaseException:
+    """Create an error with those that it links to. Stored pickles name this function."""
+
+    @cache
+    def build(number: int) -> Any:
+        data, members, *_ = nodes[number]
+        found = unpack(data)
+        if members is None or isinstance(found, BaseException):
+            return found
+        cls, message, attributes = found
+        group = _GROUPS[0].__new__(cls, message, [build(member) for member in members if member is not None])
+        vars(group).update(attributes)
+        return group
+
+    for number, (_, _, cause, context, suppresses) in enumerate(nodes):
+        error = build(number)
+        error.__cause__, error.__context__ = (None if each is None else build(each) for each in (cause, context))
+        error.__suppress_context__ = suppresses
+    return build(0)  # type: ignore[no-any-return]
 
 
 def traceback_of(error: BaseException) -> str:

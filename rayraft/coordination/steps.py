@@ -1,298 +1,138 @@
-"""`rayraft.step`: functions whose results are kept, so that a run does not call them again after a crash."""
+"""`rayraft.step`: functions whose outcomes are recorded, so that a workflow never repeats a completed one."""
 
 from __future__ import annotations
 
-import asyncio
+import copy
 import functools
 import inspect
 import os
-import threading
-from asyncio import _get_running_loop as running_loop
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
-from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from datetime import timedelta
+from difflib import get_close_matches
+from types import FrameType, MethodType
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
-from rayraft.client.handle import Handle
-from rayraft.client.uptime import uptime
-from rayraft.client.waiting import Arrival, Either, Steps, in_thread, task_or_thread, wait_async
-from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.journal import SCOPE, Branch, Claim, TakenRun, ThisStep
-from rayraft.coordination.outcomes import fitting, pack, pack_error, unpack
-from rayraft.errors import BadCall, FlowStopped
-from rayraft.machine.coordination.retries import backoff
+from rayraft.coordination.journal import SCOPE, Branch, ThisStep
+from rayraft.coordination.replay.calls import InPlace, call_remotely, call_unrecorded
+from rayraft.coordination.replay.execution import Claim
+from rayraft.coordination.replay.remote import call_here
+from rayraft.coordination.replay.results import StepResult, completion_order
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.structure import seconds
+from rayraft.errors import BadCall
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
+Awaitable = TypeVar("Awaitable")
 Directory = str | os.PathLike[str] | None
-DEATHS: Final = 3  # of the process of a step, after which that counts as its error
-LONG_SECONDS, MAX_REPORTED = 1.0, 10  # of a step that others are told of, and of how many
-NOT_OURS: Final = {"max_retries", "retry_exceptions", "num_returns"}
-
-
-# --- to call a function -----------------------------------------------------------------------------------------------
-
-
-def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branch | ThisStep) -> Any:
-    """Call a function in this thread, also a coroutine function, as a run or as a step. Return its result."""
-    before = SCOPE.set(scope)
-    try:
-        found = function(*args, **kwargs)
-        if not inspect.isawaitable(found):
-            return found
-        if running_loop() is None:
-            return asyncio.run(_goes_on(found))
-        return in_thread(lambda: asyncio.run(_goes_on(found))).within(None).result()  # as in a cell of a notebook
-    finally:
-        SCOPE.reset(before)
-
-
-async def _goes_on(found: Awaitable[Any]) -> Any:
-    """Await what a function has returned, on behalf of the thread that has called it."""
-    if isinstance(scope := SCOPE.get(), Branch):
-        scope.owner = task_or_thread()
-    return await found
-
-
-async def _call_later(function: Callable[..., Any], args: Any, kwargs: Any, scope: ThisStep) -> Any:
-    """Await a coroutine function in this task."""
-    before = SCOPE.set(scope)
-    try:
-        return await function(*args, **kwargs)
-    finally:
-        SCOPE.reset(before)
-
-
-async def launch_here(step: StepFunction[Any, Any], args: Any, kwargs: Any, this: ThisStep) -> bytes:
-    return await asyncio.to_thread(step.call_and_pack, args, kwargs, this)
-
-
-def _no_workers(coordinator: Handle) -> str:
-    raise BadCall("only Ray can keep workers for a run: call result() instead")
-
-
-class Workshop:
-    """The runs whose functions run in this process, and a thread for the steps that run beside them.
-
-    `rayraft.ray` replaces what is different in a Ray cluster.
-    """
-
-    def __init__(self) -> None:
-        self.runs: set[TakenRun] = set()
-        # Runs a step elsewhere. Raises what that raises, or FlowStopped if its process has died.
-        self.launch: Callable[[StepFunction[Any, Any], Any, Any, ThisStep], Awaitable[bytes]] = launch_here
-        self.references: tuple[type, ...] = ()  # stand for a value that is elsewhere, and are others in each process
-        # Creates the worker pool for this process's runtime environment unless it exists, and returns its key.
-        self.ensure_workers: Callable[[Handle], str] = _no_workers
-        self.restore_workers: Callable[[Handle], None] = lambda coordinator: None  # for runs that were started before
-        self._lock = threading.Lock()
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._process = 0
-        self._reports = False
-
-    @contextmanager
-    def running(self, run: TakenRun) -> Generator[None]:
-        """Note that the function of a run runs here while the context is open."""
-        with self._lock:
-            self.runs.add(run)
-            begins, self._reports = not self._reports, True
-        if begins:
-            self.begin(self._report_long_steps())
-        try:
-            yield
-        finally:
-            self.runs.discard(run)
-
-    async def _report_long_steps(self) -> None:
-        """Tell groups which steps take long, for people who want to know where a run is."""
-        while True:
-            await asyncio.sleep(LONG_SECONDS)
-            with self._lock:
-                self._reports = bool(self.runs)
-                runs = [*self.runs]
-            if not runs:
-                return
-            for run in runs:
-                long = [key for key, (_, since) in [*run.doing.items()] if uptime() - since >= LONG_SECONDS]
-                del long[MAX_REPORTED:]
-                if long != run.reported:
-                    run.reported = long
-                    with suppress(Exception):  # the group is away
-                        await run.coordinator.note_steps.remote(run.ticket, [run.doing[key][0] for key in long])
-
-    def begin(self, work: Coroutine[Any, Any, Any]) -> Future[Any]:
-        with self._lock:
-            if self._loop is None or self._process != os.getpid():
-                self._loop, self._process = asyncio.new_event_loop(), os.getpid()
-                threading.Thread(target=self._loop.run_forever, name="rayraft-steps", daemon=True).start()
-        return asyncio.run_coroutine_threadsafe(work, self._loop)
-
-
-workshop = Workshop()
-
-
-# --- steps ------------------------------------------------------------------------------------------------------------
-
-
-class StepResult:
-    """A step that runs beside the function: ``result()`` waits for it in a thread, ``await`` in a coroutine."""
-
-    def __init__(self, claim: Claim | ThisStep) -> None:
-        self.claim = claim
-        self.arrival = Arrival()
-
-    def result(self, timeout: float | None = None) -> Any:
-        """Return what the step has returned, or raise what it has raised. Raise TimeoutError after ``timeout`` s."""
-        with self._noting():
-            return self.arrival.within(timeout).result()
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        with self._noting():
-            return (yield from self.arrival.__await__())
-
-    def done(self) -> bool:
-        return self.arrival.done()
-
-    def _asked(self) -> None:
-        """Note that the function cares for the outcome. An error that nobody asks for ends the run."""
-        if isinstance(self.claim, Claim):
-            self.claim.branch.run.unasked.pop(self, None)
-
-    def _noting(self) -> AbstractContextManager[None]:
-        self._asked()
-        return self.claim.branch.run.noting(self.claim) if isinstance(self.claim, Claim) else nullcontext()
-
-    def __reduce__(self) -> Any:
-        raise BadCall(f"{self!r} works only in this process: pass it to a step as an argument, not inside one")
-
-    def __repr__(self) -> str:
-        return f"<rayraft step {self.claim.call}, {'done' if self.done() else 'under way'}>"
+Errors = type[BaseException] | Iterable[type[BaseException]]
+OPTIONS: Final = "retries", "max_attempts", "interval_seconds", "backoff_rate", "non_retryable", "timeout", "spill_dir"
+TASK_OPTIONS: Final = (  # of ``ray.remote``, without those for retries and results
+    *("num_cpus", "num_gpus", "memory", "resources", "accelerator_type", "label_selector", "fallback_strategy"),
+    *("runtime_env", "scheduling_strategy", "max_calls", "name", "enable_task_events", "object_store_memory"),
+    *("placement_group", "placement_group_bundle_index", "placement_group_capture_child_tasks", "_labels", "_metadata"),
+)
 
 
 class StepFunction(Generic[Arguments, Value]):
-    """A function that `step` has marked. In a run it is done once. Elsewhere it is an ordinary function."""
+    """A function marked with `step`. In a run it is executed once. Elsewhere it is an ordinary function."""
 
+    # Stored code has instances without these attributes.
+    retries: int = 0
+    interval_seconds: float | None = None
+    backoff_rate: float = 2.0
+    non_retryable: tuple[type[BaseException], ...] = ()
+    timeout: float | None = None
     spill_dir: str | None = None
+    is_local: bool = False  # a workflow has defined it as it ran, so its closure is part of the run's state
+    task: None = None  # workers of earlier versions read it
 
-    def __init__(
-        self, function: Callable[Arguments, Value], retries: int, spill_dir: Directory, resources: dict[str, Any]
-    ) -> None:
+    def __init__(self, function: Callable[Arguments, Value], options: dict[str, Any]) -> None:
         functools.update_wrapper(self, function)
-        self.function, self.retries, self.resources = function, retries, resources
-        if spill_dir is not None:  # workers have other working directories
-            self.spill_dir = os.path.abspath(os.path.expanduser(spill_dir))
-        self.task: Any = None  # what `Workshop.launch` has made of it
+        self.function = function
+        self.resources: dict[str, Any] = {}
         self.name = function.__qualname__.rpartition("<locals>.")[2]
+        self.is_local = isinstance(SCOPE.get(), Branch)
+        self._set(options)
+
+    def _set(self, options: dict[str, Any]) -> None:
+        vars(self).update({name: value for name, value in options.items() if name in OPTIONS})
+        self.resources = self.resources | {name: value for name, value in options.items() if name not in OPTIONS}
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "task": None}
+        return {**vars(self), "retries": self.retries, "task": None}
 
     def __get__(self, owner: Any, kind: type | None = None) -> Any:
         """Return the step as a method of ``owner``."""
         if owner is None:
             return self
-        return StepFunction(self.function.__get__(owner), self.retries, self.spill_dir, self.resources)
+        bound = copy.copy(self)
+        bound.function = vars(bound)["__wrapped__"] = self.function.__get__(owner)
+        return bound
 
-    def options(
-        self, *, retries: int | None = None, spill_dir: Directory = None, **resources: Any
-    ) -> StepFunction[Arguments, Value]:
+    @property
+    def owner(self) -> Any:
+        """The ``self`` of a method."""
+        return self.function.__self__ if type(self.function) is MethodType else None
+
+    def options(self, *, retries: int | None = None, spill_dir: Directory = None, **options: Any) -> Any:
         """Return the same step with other options: see `step`."""
-        retries = self.retries if retries is None else retries
-        _check_options(retries, spill_dir, resources)
-        return StepFunction(self.function, retries, spill_dir or self.spill_dir, {**self.resources, **resources})
-
-    def call_and_pack(self, args: Any, kwargs: Any, this: ThisStep) -> bytes:
-        """Do the step for another thread or process."""
-        return pack(this.call, call_here(self.function, args, kwargs, this), self.spill_dir)
+        given = {name: value for name, value in (("retries", retries), ("spill_dir", spill_dir)) if value is not None}
+        other = copy.copy(self)
+        other._set(_checked(given | options))
+        return other
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
-        """Do the step here, in this thread, or return its result if it was done."""
-
-        def begin(*about: Any) -> Either:
-            return Either(lambda: call_here(self.function, *about), lambda: _call_later(self.function, *about))
-
-        steps = self._steps(self._claim(args, kwargs), args, kwargs, begin)
-        found: Any = wait_async(steps) if inspect.iscoroutinefunction(self.function) else take_steps(steps)
+        """Execute the step in this thread, or return its recorded result."""
+        claim = self._claim(args, kwargs, sys._getframe(1))
+        is_async = inspect.iscoroutinefunction(self.function)
+        found: Any
+        if isinstance(claim, Claim):
+            call = InPlace(self, claim, args, kwargs)
+            found = call.call_later() if is_async else call.call()
+        elif is_async:
+            found = self._call_later(args, kwargs, claim)
+        else:
+            values = [each.result() if isinstance(each, StepResult) else each for each in (*args, *kwargs.values())]
+            found = call_here(
+                self.function, values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True)), claim
+            )
         return found  # type: ignore[no-any-return]
 
+    async def _call_later(self, args: Any, kwargs: Any, this: ThisStep) -> Any:
+        values = [await each if isinstance(each, StepResult) else each for each in (*args, *kwargs.values())]
+        function: Any = self.function
+        before = SCOPE.set(this)
+        try:
+            return await function(*values[: len(args)], **dict(zip(kwargs, values[len(args) :], strict=True)))
+        finally:
+            SCOPE.reset(before)
+
     def remote(self, *args: Any, **kwargs: Any) -> StepResult:
-        """Begin the step as a Ray task, and return at once. Several such steps run side by side.
+        """Start the step as a Ray task, with its arguments as they are now, and return at once.
 
-        An argument may be what another `remote` has returned: the step begins when that is there.
+        The results of other `remote` calls may be anywhere in the arguments: the step starts when they are ready.
         """
-        claim = self._claim(args, kwargs)
-        found = StepResult(claim)
+        claim = self._claim(args, kwargs, sys._getframe(1))
         if isinstance(claim, Claim):
-            claim.branch.run.unasked[found] = None
-            if claim.done is not None:
-                found.arrival.compute(claim.outcome)
-                return found
-        run = claim.branch.run if isinstance(claim, Claim) else None
-        step = self
-        if run is None and self.spill_dir is not None:  # the result is not kept, so nobody would remove its file
-            step = StepFunction(self.function, self.retries, None, self.resources)
+            return call_remotely(self, claim, args, kwargs)
+        step = copy.copy(self)
+        step.spill_dir = step.timeout = None  # the result is not kept, so nobody would remove its file
+        return call_unrecorded(step, claim, args, kwargs)
 
-        async def work() -> tuple[Any, BaseException | None]:
-            SCOPE.set(None)
-            steps = step._steps(claim, args, kwargs, lambda *about: workshop.launch(step, *about), packed=True)
-            try:
-                return await wait_async(steps), None
-            except BaseException as error:  # SystemExit and the like would end the event loop
-                return None, error
-
-        def end(task: Future[Any]) -> None:
-            if run is not None:
-                del run.open[found.arrival]
-            value, error = (None, run.stopped()) if run is not None and task.cancelled() else task.result()
-            found.arrival.set_result(value) if error is None else found.arrival.set_exception(error)
-
-        task = workshop.begin(work())
-        if run is not None:
-            run.open[found.arrival] = task.cancel
-            if run.is_lost:  # just now, when there was nothing to cancel yet
-                task.cancel()
-        task.add_done_callback(end)
-        return found
-
-    def _claim(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Claim | ThisStep:
+    def _claim(self, args: tuple[Any, ...], kwargs: dict[str, Any], caller: FrameType) -> Claim | ThisStep:
         scope = scope_of(self.name)
         if isinstance(scope, ThisStep):
             return scope
-        named = {name: _shown(each) for name, each in kwargs.items()}
-        return scope.run.claim(self.name, tuple([_shown(each) for each in args]), named)
-
-    def _steps(
-        self, claim: Claim | ThisStep, args: Any, kwargs: Any, begin: Callable[..., Any], packed: bool = False
-    ) -> Steps[Any]:
-        """Do the step, as often as that is allowed, and keep what it comes to: ``packed`` if ``begin`` gives bytes."""
-        if isinstance(claim, ThisStep):
-            found = yield begin(*(yield from _arguments(args, kwargs)), claim)
-            return unpack(found) if packed else found
-        run, failures, deaths = claim.branch.run, 0, 0
-        with run.noting(claim):
-            if claim.done is not None:
-                return claim.outcome()
-            args, kwargs = yield from _arguments(args, kwargs)
-            while True:
-                run.check()
-                this = ThisStep(run.name, claim.call, claim.begun + failures + deaths, run.fence)
-                try:
-                    with run.under_way(claim):
-                        found = yield begin(args, kwargs, this)
-                    data = found if packed else pack(claim.call, found, self.spill_dir)
-                    fitting(run.coordinator, f"what {claim.call} has returned", data)
-                    break
-                except Exception as error:
-                    deaths += isinstance(error, FlowStopped)
-                    failures += not isinstance(error, FlowStopped)
-                    if failures > self.retries or deaths > max(DEATHS, self.retries) or isinstance(error, BadCall):
-                        run.raised(error, claim)
-                        yield from run.store(claim, False, pack_error(error))
-                        raise
-                if rest := backoff(failures + deaths):
-                    yield run.rest(rest)
-            yield from run.store(claim, True, data)
-            return claim.unpack(data) if packed else found
+        run, owner = scope.run, self.owner
+        if self.is_local:
+            run.classes.learn(self.function)
+        if owner is not None:
+            run.classes.learn(owner)
+        return run.claim(
+            scope, self.name, args, kwargs, receiver="" if owner is None else run.inputs.receiver(owner, caller)
+        )
 
 
 def scope_of(name: str) -> Branch | ThisStep:
@@ -307,104 +147,150 @@ def scope_of(name: str) -> Branch | ThisStep:
     return scope or ThisStep("", name, 1, "flow:0")
 
 
-def _shown(argument: Any) -> Any:
-    """Return what stands for an argument where calls are compared."""
-    if type(argument) is StepResult:
-        argument._asked()
-        return _Earlier(argument.claim)
-    if type(argument) in (list, tuple) and argument and isinstance(argument[0], workshop.references):
-        return [_shown(each) for each in argument]
-    return type(argument).__name__ if isinstance(argument, workshop.references) else argument
-
-
-class _Earlier:
-    """An argument that is the result of another step. It counts by that step's key: words may hold addresses."""
-
-    def __init__(self, claim: Claim | ThisStep) -> None:
-        self._call, self._key = claim.call, claim.key if isinstance(claim, Claim) else ""
-
-    def __reduce__(self) -> str:
-        return self._key
-
-    def __repr__(self) -> str:
-        return self._call
-
-
-def _arguments(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[tuple[tuple[Any, ...], dict[str, Any]]]:
-    """Wait for those that are other steps."""
-    found = []
-    for each in (*args, *kwargs.values()):
-        found.append((yield each.arrival) if type(each) is StepResult else each)
-    return tuple(found[: len(args)]), dict(zip(kwargs, found[len(args) :], strict=True))
-
-
-# --- what users call --------------------------------------------------------------------------------------------------
-
-
 @overload
-def step(function: Callable[Arguments, Value]) -> StepFunction[Arguments, Value]: ...
+def step(function: Callable[Arguments, Value], **options: Any) -> StepFunction[Arguments, Value]: ...
 @overload
 def step(
-    *, retries: int = 0, spill_dir: Directory = None, **resources: Any
+    *,
+    retries: int = 0,
+    spill_dir: Directory = None,
+    timeout: float | timedelta | None = None,
+    non_retryable: Errors = (),
+    max_attempts: int | None = None,
+    interval_seconds: float | None = None,
+    backoff_rate: float | None = None,
+    **resources: Any,
 ) -> Callable[[Callable[Arguments, Value]], StepFunction[Arguments, Value]]: ...
 def step(
-    function: Callable[..., Any] | None = None, *, retries: int = 0, spill_dir: Directory = None, **resources: Any
+    function: Callable[..., Any] | None = None,
+    *,
+    retries: int = 0,
+    spill_dir: Directory = None,
+    timeout: float | timedelta | None = None,
+    non_retryable: Errors = (),
+    max_attempts: int | None = None,
+    interval_seconds: float | None = None,
+    backoff_rate: float | None = None,
+    **resources: Any,
 ) -> Any:
-    """Mark a function as a step of runs (`Flow`): there it is done once, and its result is kept.
+    """Mark a function as a workflow step (see `Flow`): a run executes it once, and records its outcome.
 
-    Called as usual it runs in place. ``fetch.remote(url)`` begins it as a Ray task and returns at once; ``result()``
-    of that waits, so do ``await`` and `rayraft.wait`. Outside of a run it is an ordinary function.
+    A plain call runs it in place. ``fetch.remote(url)`` starts it as a Ray task and returns a future: wait for it
+    with ``result()``, ``await`` or `rayraft.wait`. Outside of a run it is an ordinary function.
 
-    A step that raises has ended with that error, which is kept as a result is. A step whose process has died is done
-    again: `this_step` says so.
+    An error is recorded as a result is. A step whose process dies is executed again, which `this_step` shows.
 
     Args:
-        function: The function, where ``@rayraft.step`` stands without brackets.
-        retries: How often it is tried again after an exception, after longer and longer rests.
-        spill_dir: A directory that all machines share. Results from 100 KiB on are kept in files there, not by the
-            group, and may have any size. The files are removed when the run has ended well, or is forgotten.
-        resources: What its Ray task needs, as for ``ray.remote``: ``num_cpus=4``, ``num_gpus=1``, ``resources={...}``.
+        function: The function, if ``@rayraft.step`` is used without parentheses.
+        retries: How often to retry after an exception.
+        spill_dir: A directory that all machines share. Results of 100 KiB or more are stored in files there, and may
+            have any size. The files are removed when the run succeeds or is forgotten.
+        timeout: Seconds that each attempt may run. Then it fails with `StepTimeout`, which is retried as any error is.
+        non_retryable: Exception classes that fail the step at once, as `NonRetryableError` does.
+        max_attempts: Instead of ``retries``: the number of attempts, the first one included.
+        interval_seconds: The delay before the first retry. Default: none for two retries, then 0.25 s.
+        backoff_rate: The factor by which ``interval_seconds`` grows with each retry, up to ten minutes. Default: 2.
+        resources: Options of its Ray task, as for ``ray.remote``: ``num_cpus=4``, ``num_gpus=1``, ``resources={...}``.
     """
-    _check_options(retries, spill_dir, resources)
+    given = {"spill_dir": spill_dir, "timeout": timeout, "non_retryable": non_retryable, "max_attempts": max_attempts}
+    given |= {"interval_seconds": interval_seconds, "backoff_rate": backoff_rate}
+    given = {name: value for name, value in given.items() if value is not None}
+    options = _checked(given | ({} if type(retries) is int and not retries else {"retries": retries}) | resources)
 
     def mark(function: Callable[..., Any]) -> StepFunction[Any, Any]:
         if isinstance(function, StepFunction) or not hasattr(function, "__qualname__"):
             raise BadCall(f"@rayraft.step marks a function, not {function!r}")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise BadCall(f"{function.__qualname__} yields its results, and a step is kept as a whole: return a list")
-        return StepFunction(function, retries, spill_dir, resources)
+        return StepFunction(function, options)
 
     return mark if function is None else mark(function)
 
 
-def _check_options(retries: int, spill_dir: Directory, resources: dict[str, Any]) -> None:
-    if spill_dir is not None and (not isinstance(spill_dir, (str, os.PathLike)) or "://" in str(spill_dir)):
+def _checked(given: dict[str, Any]) -> dict[str, Any]:
+    """Return the options as a step stores them. Raise BadCall."""
+    options = {**given}
+    for name in options.keys() - {*OPTIONS, *TASK_OPTIONS}:
+        similar = get_close_matches(name, [*OPTIONS, *TASK_OPTIONS], 1, 0.5)
         raise BadCall(
-            f"spill_dir is the path of a directory, not {spill_dir!r}: mount a bucket, or write there yourself"
+            f"a step has no option {name}={options[name]!r}{f' (did you mean {similar[0]}=?)' if similar else ''}. It "
+            f"takes {'=, '.join(OPTIONS)}=, and the options of its Ray task, such as num_cpus="
         )
-    if not isinstance(retries, int) or retries < 0 or not NOT_OURS.isdisjoint(resources):
-        raise BadCall(
-            f"a step takes retries=, a number from 0 on, and what its task needs, not {retries!r}, {resources}"
-        )
-
-
-def wait(steps: Iterable[StepResult]) -> list[Any]:
-    """Return the results of steps that run side by side, in the order of ``steps``, or raise the first error."""
-    steps = [*steps]
-    for each in steps:
-        if not isinstance(each, StepResult):
-            raise BadCall(f"rayraft.wait takes what step.remote(...) returns, not {each!r:.100}")
-        each._asked()
-    return [each.result() for each in steps]
+    for name, least in (("retries", 0), ("max_attempts", 1)):
+        if name in options and (not isinstance(options[name], int) or options[name] < least):
+            raise BadCall(f"{name}= is an integer from {least} on, not {options[name]!r}")
+    if "max_attempts" in options:
+        if "retries" in options:
+            raise BadCall("a step takes retries= or max_attempts=, not both: max_attempts is retries + 1")
+        options["retries"] = options.pop("max_attempts") - 1
+    if isinstance(options.get("timeout"), timedelta):
+        options["timeout"] = options["timeout"].total_seconds()
+    for name, lowest, highest in (("timeout", 0.001, 1e9), ("interval_seconds", 0, 1e9), ("backoff_rate", 1, 1000)):
+        value = options.get(name)
+        if value is not None and (type(value) not in (int, float) or not lowest <= value <= highest):
+            raise BadCall(f"{name}= is a number from {lowest} to {highest:g}, not {value!r}")
+    if "backoff_rate" in options:
+        options.setdefault("interval_seconds", 1.0)
+    if "non_retryable" in options:
+        errors = options["non_retryable"]
+        options["non_retryable"] = errors = tuple(errors) if isinstance(errors, Iterable) else (errors,)
+        if not all(isinstance(each, type) and issubclass(each, BaseException) for each in errors):
+            raise BadCall(f"non_retryable= takes exception classes, as `except` does, not {given['non_retryable']!r}")
+    if (directory := options.get("spill_dir")) is not None:
+        if not isinstance(directory, (str, os.PathLike)) or "://" in str(directory):
+            raise BadCall(
+                f"spill_dir is the path of a directory, not {directory!r}: mount a bucket, or write there yourself"
+            )
+        options["spill_dir"] = os.path.abspath(os.path.expanduser(directory))  # workers have other working directories
+    return options
 
 
 def this_step() -> ThisStep:
-    """Return what the step that runs here can know of itself: its ``run``, its ``attempt`` and a ``fence``.
+    """Return what the running step knows about itself: its ``run``, its ``attempt`` and a ``fence``.
 
-    The ``attempt`` is above 1 if the step may have been begun before: it has failed, or its process has died. With
-    ``ledger.options(fence=rayraft.this_step())`` other objects refuse a worker that was taken for dead.
+    The ``attempt`` is above 1 if the step may have started before: it failed, or its process died. With
+    ``ledger.options(fence=rayraft.this_step())`` other objects refuse a worker that was presumed dead.
     """
     scope = SCOPE.get()
     if not isinstance(scope, ThisStep):
         raise BadCall("rayraft.this_step() is for functions marked with @rayraft.step, while they run")
     return scope
+
+
+# --- waiting for several ----------------------------------------------------------------------------------------------
+
+
+def _futures(function: str, given: list[Any]) -> list[StepResult]:
+    for each in given:
+        if not isinstance(each, StepResult) and not hasattr(each, "_future"):
+            raise BadCall(f"rayraft.{function} takes what step.remote(...) returns, or runs, not {each!r:.100}")
+    futures = [each if isinstance(each, StepResult) else each._future() for each in given]
+    for each in futures:
+        each.note_asked()
+    return futures
+
+
+def wait(steps: Iterable[Any]) -> list[Any]:
+    """Return the results of remote steps or runs, in the order of ``steps``, or raise the first error in that order."""
+    return [each.result() for each in _futures("wait", [*steps])]
+
+
+def as_completed(steps: Iterable[Awaitable], timeout: float | None = None) -> Iterator[Awaitable]:
+    """Yield remote steps or runs as they finish. A replay yields them in the same order.
+
+    Raise TimeoutError if some are unfinished ``timeout`` seconds after this call. In a coroutine use
+    `asyncio.as_completed`, which replays as well.
+    """
+    given = [*steps]
+    order = completion_order(_futures("as_completed", given), seconds(timeout))
+    return (given[at] for at in order)
+
+
+def wait_first(steps: Iterable[Awaitable], timeout: float | None = None) -> Awaitable:
+    """Return the remote step or run that finishes first, with a result or an error. The others go on.
+
+    A replay returns the same one. Raise TimeoutError after ``timeout`` seconds.
+    """
+    if not (given := [*steps]):
+        raise BadCall("rayraft.wait_first takes at least one remote step or run, and got none")
+    return given[next(completion_order(_futures("wait_first", given), seconds(timeout)))]

@@ -43,7 +43,7 @@ def seal(method: str, name: int | str, argument: Any, sealed: Mapping[int | str,
         raise cannot_travel(method, [(name + 1 if isinstance(name, int) else name, argument)], error) from error
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Pickles what a caller sends: classes of its ``__main__`` by value, because their name means nothing elsewhere."""
 
     dispatch_table: ClassVar = ChainMap[type, Any]({}, *cloudpickle.Pickler.dispatch_table.maps)
@@ -55,17 +55,17 @@ def refuse_argument(kind: type, why: str) -> None:
     def refuse(_: Any) -> Any:
         raise BadCall(why)
 
-    _Pickler.dispatch_table[kind] = refuse
+    ValuePickler.dispatch_table[kind] = refuse
 
 
 def close_argument(cls: type, kind: ForeignClass) -> None:
     """Let nodes keep objects of this class closed, also deep inside an argument (`rayraft.machine.foreign`)."""
-    _Pickler.dispatch_table[cls] = keep_closed(cls, kind)
+    ValuePickler.dispatch_table[cls] = keep_closed(cls, kind)
 
 
 def pickled(value: Any) -> bytes:
     stream = io.BytesIO()
-    _Pickler(stream, PROTOCOL).dump(value)
+    ValuePickler(stream, PROTOCOL).dump(value)
     return stream.getvalue()
 
 

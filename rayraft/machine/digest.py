@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, NamedTuple
 
@@ -32,9 +32,19 @@ class _Raw(NamedTuple):
     view: memoryview
 
 
-def digest_of(value: Any) -> bytes:
-    """Return 16 bytes that are equal for equal states. Dicts count in order: all replicas insert in the same order."""
-    return with_room(lambda: _digest(value, {}))
+class _Substituting(dict[int, int]):
+    """The ``above`` of `_feed`, with the function that says what to hash in place of an object."""
+
+    def __init__(self, stand_in: Callable[[Any], Any]) -> None:
+        self.stand_in = stand_in
+
+
+def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None) -> bytes:
+    """Return 16 bytes that are equal for equal states. Dicts count in order: all replicas insert in the same order.
+
+    ``stand_in`` gets each object but plain values, containers, classes and functions, and returns what to hash for it.
+    """
+    return with_room(lambda: _digest(value, {} if stand_in is None else _Substituting(stand_in)))
 
 
 def _digest(value: Any, above: dict[int, int]) -> bytes:
@@ -90,6 +100,8 @@ def _feed_compound(hasher: Any, value: Any, above: dict[int, int]) -> None:
             _feed(hasher, getattr(value, "__dict__", None), above)
     elif isinstance(value, _BY_NAME):
         hasher.update(f"f{value.__module__}.{value.__qualname__};".encode())
+    elif type(above) is _Substituting and (other := above.stand_in(value)) is not value:
+        _feed(hasher, other, above)
     else:
         _feed_object(hasher, value, above)
 

@@ -20,21 +20,23 @@ import ray
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import ANSWER_SECONDS, wait
-from rayraft.coordination.flow import serve, serve_pool, work
-from rayraft.coordination.journal import FREE_SLOT, TakenRun
-from rayraft.coordination.steps import workshop
+from rayraft.coordination.mailbox import FREE_SLOT
+from rayraft.coordination.replay import code
+from rayraft.coordination.replay.execution import TakenRun
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.worker import has_lifecycle, serve, serve_pool, work
 from rayraft.errors import BadConfiguration, CommandTimeout, LockLost, Overloaded, RayraftError, SessionExpired
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.ray.cluster import connect
-from rayraft.ray.context import require_ray
+from rayraft.ray.context import ray_is_up, require_ray
 from rayraft.ray.names import Groups, actor_names, is_worker_of, worker_names
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.scheduling import beside_nodes, is_misplaced
 from rayraft.ray.workflows.actors import create_actors, has_pools, pool_actors, serve_group
 from rayraft.ray.workflows.dispatching import Dispatching
 from rayraft.ray.workflows.environment import Environment, find_environment, preserve
-from rayraft.ray.workflows.tasks import launch
+from rayraft.ray.workflows.tasks import block, externalize, launch
 
 log = logging.getLogger("rayraft")
 
@@ -44,6 +46,8 @@ APART, ONE_MORE_SECONDS = 4, 10.0  # such processes of a worker, and until one m
 ASK_SECONDS = 600.0  # after which a worker of the shared pool asks anew, and tells the group the time of day
 IDLE_VARIABLE, IDLE_SECONDS = "RAYRAFT_WORKER_IDLE_S", 15.0  # the idle timeout of a pool
 POLL_SECONDS, MAINTENANCE_SECONDS = 0.5, 60.0  # of the dispatcher
+MODULES = "+"  # in the key of a pool, between the hash of its environment and that of its modules
+_hosting = threading.Lock()
 GROUP_AWAY = (CommandTimeout, LockLost, Overloaded, SessionExpired)
 
 
@@ -52,7 +56,10 @@ class FlowWorker:
 
     1. It lives as long as the group has actors, however long that does not serve.
     2. A run that may have killed its workers gets a process of its own, so that others do not fail with it.
+    3. So does a run that needs another version of the user's modules than the worker's pool has.
     """
+
+    _pool = SHARED_POOL
 
     def __init__(self, group: str) -> None:
         self._group = group
@@ -68,13 +75,19 @@ class FlowWorker:
             _start_next_run(self, partial(serve, coordinator, ASK_SECONDS))
 
     def _work(self, run: TakenRun) -> None:
+        is_freed = threading.Lock()
+
+        def free_slot() -> None:  # in any thread, any number of times
+            if is_freed.acquire(blocking=False):
+                self._slots.release()
+
         with contextlib.suppress(Exception), contextlib.ExitStack() as slot:  # the group has the run's error
-            slot.callback(self._slots.release)
-            FREE_SLOT.set(slot.close)
-            if run.begun < SUSPECT:
-                wait(work(run))
+            slot.callback(free_slot)
+            FREE_SLOT.set(free_slot)
+            if run.begun < SUSPECT and _host_modules(run, self._pool.partition(MODULES)[2]):
+                work(run)
                 return
-            slot.close()
+            free_slot()
             with self._next_apart:
                 if self._processes.acquire(timeout=ONE_MORE_SECONDS):
                     slot.callback(self._processes.release)
@@ -82,6 +95,21 @@ class FlowWorker:
                 ray.get(_apart.options(**beside_nodes(self._group, run.begun)).remote(self._group, run.ticket))
             finally:
                 run._end("fail", "Ray has started no process for it")  # which does nothing if that has taken it over
+
+
+def _host_modules(run: TakenRun, allowed: str | None = None) -> bool:
+    """Make imports find the run's version of the user's modules. Return False if that is not the ``allowed`` one."""
+    digest = code.modules_digest(run.load())
+    if not digest or not has_lifecycle(run.coordinator):
+        return True
+    if allowed not in (None, digest):
+        return False
+    with _hosting:
+        if code.hosted.digest != digest:
+            modules = code.Modules(digest, wait(run.call(run.coordinator.run_modules, digest)) or b"")
+            modules.overlay().install()
+            code.hosted = modules
+    return True
 
 
 def _start_next_run(worker: FlowWorker, take: Callable[[], TakenRun | None]) -> threading.Thread | None:
@@ -147,7 +175,8 @@ class PoolWorker(FlowWorker):
 def work_apart(group: str, ticket: str) -> None:
     """Take over a worker's run."""
     if (run := serve(connect(group), None, ticket)) is not None:
-        wait(work(run))
+        _host_modules(run)
+        work(run)
 
 
 _apart = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(work_apart)
@@ -209,9 +238,10 @@ def ensure_dispatcher(coordinator: Handle) -> None:
         create_actors(FlowDispatcher, coordinator.name, names, (generation,))
 
 
-def ensure_workers(coordinator: Handle, replaces: Sequence[str] = ()) -> str:
+def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[str] = ()) -> str:
     """Open the pool of this process's runtime environment, create its missing workers, and return its key.
 
+    A process can import only one version of a module, so each hash of ``modules`` has a pool of its own.
     It takes over the runs of the pools in ``replaces``.
     """
     require_ray()
@@ -227,7 +257,7 @@ def ensure_workers(coordinator: Handle, replaces: Sequence[str] = ()) -> str:
         return SHARED_POOL
     environment = Environment.current()
     idle_timeout(environment.runtime_env.get("env_vars", {}).get(IDLE_VARIABLE))
-    pool = environment.key(group)
+    pool = environment.key(group) + (MODULES + modules if modules else "")
     generation = coordinator.open_pool(pool, time.time(), [*replaces])
     if not {*pool_actors(group, pool, generation)} <= {*actor_names()}:
         preserve(group, pool, environment)
@@ -263,11 +293,12 @@ def resume_workers(coordinator: Handle) -> None:
         and actors.isdisjoint(pool_actors(group, key, pool["generation"]))
         and find_environment(group, key) is None
     }
-    if lost or coordinator.displaced_runs(own):
-        ensure_workers(coordinator, [*lost])
-    else:
-        restore_workers(coordinator)
-    if count := sum(runs for key, runs in lost.items() if key != own):
+    for modules in {key.partition(MODULES)[2] for key in pools.keys() - {DISPATCHER}}:
+        replaced = [key for key in lost if key.partition(MODULES)[2] == modules]
+        if replaced or coordinator.displaced_runs(own + (MODULES + modules if modules else "")):
+            ensure_workers(coordinator, modules, replaced)
+    restore_workers(coordinator)
+    if count := sum(runs for key, runs in lost.items() if key.partition(MODULES)[0] != own):
         log.warning(
             f"{count} unfinished workflow run(s) of {group!r} continue in the runtime environment of this program: "
             f"this Ray cluster does not have the one they were started in. `rayraft flows list {group}` marks them. "
@@ -296,5 +327,6 @@ class WorkerKeeper:
                 self._seen -= gone
 
 
-workshop.launch, workshop.ensure_workers, workshop.restore_workers = launch, ensure_workers, restore_workers
+workshop.has_cluster, workshop.launch, workshop.externalize, workshop.block = ray_is_up, launch, externalize, block
+workshop.ensure_workers, workshop.restore_workers = ensure_workers, restore_workers
 workshop.references = ray.ObjectRef, ray.actor.ActorHandle

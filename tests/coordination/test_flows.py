@@ -17,12 +17,12 @@ from typing import Any
 import pytest
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination import flow, pauses, steps
 from rayraft.coordination.flow import Flow
-from rayraft.coordination.journal import FREE_SLOT, SCOPE, Branch
+from rayraft.coordination.mailbox import FREE_SLOT
 from rayraft.coordination.pauses import receive, sleep
-from rayraft.coordination.steps import launch_here, step, this_step, wait, workshop
+from rayraft.coordination.replay import execution, runtime, worker
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.steps import step, this_step, wait
 from rayraft.errors import BadCall, BadConfiguration, FlowStopped
 from tests.coordination.support import Processes, Solo, Thread, until
 
@@ -70,7 +70,7 @@ async def do_async(what: Any) -> Any:
 def anew(monkeypatch: pytest.MonkeyPatch) -> None:
     log.clear()
     log.crash = None
-    monkeypatch.setattr(workshop, "launch", launch_here)  # also if other tests have started Ray
+    monkeypatch.setattr(workshop, "has_cluster", lambda: False)  # also if other tests have started Ray
 
 
 @pytest.fixture
@@ -81,9 +81,9 @@ def kept(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def serve(coord: Handle) -> None:
     """Do the next run that waits, until it ends or is put down."""
-    run = flow.serve(coord, 30)
+    run = worker.serve(coord, 30)
     assert run is not None
-    take_steps(flow.work(run))
+    worker.work(run)
 
 
 def count(to: int) -> int:
@@ -188,23 +188,6 @@ def test_what_was_done_while_the_group_was_away_is_kept(processes: Processes, mo
     assert log == ["", "work", "!"], "it did not begin again"
 
 
-def test_a_rest_costs_nothing_while_the_group_is_away(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    looks: list[float] = []
-    monkeypatch.setattr("rayraft.coordination.held.wait_for", lambda wait, left: looks.append(left) or wait(left))
-    _, coord = processes.new()
-
-    def main() -> None:
-        lease, scope = coord._access.mailbox.lease, SCOPE.get()
-        assert isinstance(scope, Branch)
-        lease.until = 0.0
-        scope.run.rest(0.05).result()
-        lease.renew(None)
-        lease.resume()
-
-    Flow(coord, "main", main).result()
-    assert len(looks) == 1
-
-
 def test_a_step_can_be_a_method(processes: Processes) -> None:
     class Shop:
         def __init__(self, name: str) -> None:
@@ -272,7 +255,7 @@ def test_steps_beside_a_cancelled_run_are_cancelled(processes: Processes, monkey
         finally:
             log.do("cancelled")
 
-    monkeypatch.setattr(workshop, "launch", launch)
+    monkeypatch.setattr("rayraft.coordination.replay.calls.launch", launch)
     _, coord = processes.new()
     works = Thread(Flow(coord, "main", lambda: wait([do.remote(1), do.remote(2)])).result)
     until(lambda: len(log) == 2)
@@ -282,28 +265,25 @@ def test_steps_beside_a_cancelled_run_are_cancelled(processes: Processes, monkey
     until(lambda: log.count("cancelled") == 2)
 
 
-def test_a_step_that_begins_while_its_run_is_cancelled_is_cancelled(
+def test_a_step_that_begins_while_its_run_is_lost_is_not_launched(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, coord = processes.new()
-    begin = workshop.begin
+    call_soon = workshop.call_soon
 
-    def begin_and_cancel(work: Any) -> Any:
+    def terminate_and_begin(begin: Any) -> None:
         (run,) = workshop.runs
-        task = begin(work)
-        until(lambda: log == ["begun"])
-        Flow(coord, "main").cancel()
+        Thread(Flow(coord, "main").terminate).result()
         until(lambda: run.is_lost)
-        return task
+        call_soon(begin)
+        until(lambda: not run.open)
 
-    async def launch(*_: Any) -> None:
-        log.do("begun")
-        await asyncio.Event().wait()
-
-    monkeypatch.setattr(workshop, "launch", launch)
-    monkeypatch.setattr(workshop, "begin", begin_and_cancel)
+    monkeypatch.setattr(
+        workshop, "call_soon", lambda f: (terminate_and_begin if f.__name__ == "begin" else call_soon)(f)
+    )
     with pytest.raises(CancelledError):
         Thread(Flow(coord, "main", lambda: do.remote(1).result()).result).result()
+    assert not log
 
 
 async def branch(name: str, pause: float) -> str:
@@ -427,7 +407,7 @@ def test_a_run_that_failed_goes_on_at_the_step_that_failed(processes: Processes)
         assert failure[0] == "publish"
         assert f"ConnectionError: {reason}" in failure[3]
     assert Flow(coord, "publish", main).result() == "published"
-    assert log == ["before", "clean up", "clean up", "after", "clean up"]
+    assert log == ["before", "clean up", "after"]
 
 
 def test_an_error_spares_what_was_done_beside_it(processes: Processes) -> None:
@@ -501,8 +481,7 @@ def test_an_error_that_nobody_asks_for_ends_the_run(processes: Processes) -> Non
 def test_to_ask_for_an_error_does_not_repeat_its_step(processes: Processes, kept: None) -> None:
     _, coord = processes.new()
     run = Flow(coord, "main", lambda: refuse()).start()
-    with pytest.raises(Refused):
-        serve(coord)
+    serve(coord)
     for asks in (run, run, Flow(coord, "main")):
         with pytest.raises(Refused) as raised:
             asks.result()
@@ -520,8 +499,9 @@ def test_no_exception_sends_a_run_from_worker_to_worker(processes: Processes, ke
 
     _, coord = processes.new()
     run = Flow(coord, "main", main).start()
+    serve(coord)
     with pytest.raises(FlowStopped, match=kind.__name__):
-        serve(coord)
+        run.result()
     assert run.status()["state"] == "failed"
 
 
@@ -629,8 +609,13 @@ def test_a_run_goes_back_to_a_step_or_begins_anew(processes: Processes) -> None:
     _, coord = processes.new()
     run = Flow(coord, "run", old)
     crash(run, before="d")
-    assert not run.retry(step=2)  # it had not failed
+    assert not run.retry(step=2), "it has not failed"
+    assert run.status()["steps"] == 3, "a refusal changes nothing"
     log.clear()
+    assert run.terminate()
+    with pytest.raises(BadCall, match="has no step 9"):
+        run.retry(step=9)
+    assert run.retry(step=2)
     crash(run, before="d")
     assert log.take() == ["b", "c"]
     assert run.forget()
@@ -682,7 +667,7 @@ def test_a_sleep_ends_in_time_although_the_group_was_down(processes: Processes, 
 def test_a_run_waits_for_a_message(
     processes: Processes, kept: None, patience: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pauses, "PATIENCE", patience)
+    monkeypatch.setattr(execution, "PATIENCE", patience)
     _, coord = processes.new()
 
     def main() -> str:
@@ -692,15 +677,15 @@ def test_a_run_waits_for_a_message(
     with pytest.raises(BadCall, match="nobody will read"):
         run.send("too early")
     run.start()
-    worker = Thread(lambda: serve(coord))
+    serving = Thread(lambda: serve(coord))
     until(lambda: run.status()["steps"] == 1)
     if not patience:
-        worker.result()
+        serving.result()
         assert run.status()["state"] == "resting"
-        worker = Thread(lambda: serve(coord))
+        serving = Thread(lambda: serve(coord))
     run.send("yes")
     run.send({"by": "ann"})
-    worker.result()
+    serving.result()
     assert run.result() == "ask: yes {'by': 'ann'}"
     assert log == ["ask"]
 
@@ -708,7 +693,7 @@ def test_a_run_waits_for_a_message(
 def test_a_run_is_put_down_when_nothing_else_goes_on_in_it(
     processes: Processes, kept: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pauses, "PATIENCE", 0.001)
+    monkeypatch.setattr(execution, "PATIENCE", 0.001)
     _, coord = processes.new()
 
     @step
@@ -788,7 +773,7 @@ def test_workers_go_on_with_the_function_that_was_kept(processes: Processes, kep
     _, other = processes.new()
     serve(other)
     assert run.result() == 6
-    assert flow.serve(other, 0.0) is None
+    assert worker.serve(other, 0.0) is None
 
 
 def test_modules_beside_the_program_travel_with_it(processes: Processes, kept: None, tmp_path: Path) -> None:
@@ -804,7 +789,7 @@ def test_modules_beside_the_program_travel_with_it(processes: Processes, kept: N
 
 
 def test_one_sees_which_step_takes_long(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steps, "LONG_SECONDS", 0.01)
+    monkeypatch.setattr(runtime, "LONG_SECONDS", 0.01)
     _, coord = processes.new()
     goes_on = threading.Event()
 
@@ -831,7 +816,7 @@ def test_a_run_can_be_cancelled(processes: Processes) -> None:
     works = Thread(Flow(coord, "main", main).result)
     assert begun.wait(30)
     assert Flow(coord, "main").cancel()
-    until(lambda: not coord._access.mailbox._held)
+    until(lambda: all(run.cancel_reason for run in workshop.runs))
     goes_on.set()
     with pytest.raises(CancelledError):
         works.result()

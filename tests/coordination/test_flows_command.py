@@ -11,8 +11,7 @@ from typer.testing import CliRunner, Result
 
 import rayraft
 from rayraft.cli import app
-from rayraft.client.waiting import wait
-from rayraft.coordination import flow
+from rayraft.coordination.replay import worker
 from tests.coordination.support import Processes
 
 failing = [True]
@@ -78,12 +77,12 @@ def test_a_run_goes_back_to_a_step(coord: rayraft.Handle) -> None:
 
 
 def test_a_run_gets_a_message_or_is_cancelled(coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.coordination.steps.workshop.ensure_workers", lambda _: "")
+    monkeypatch.setattr("rayraft.coordination.replay.runtime.workshop.ensure_workers", lambda _: "")
     runs = [rayraft.Flow(coord, name, approved).start() for name in ("a", "b")]
     assert flows("send", "coord", "a", "yes").exit_code == 0
-    taken = flow.serve(coord, 30)
+    taken = worker.serve(coord, 30)
     assert taken is not None
-    wait(flow.work(taken))
+    worker.work(taken)
     assert runs[0].result() == "yes"
     assert flows("cancel", "coord", "b").output == "1 cancelled\n"
     assert runs[1].status()["state"] == "cancelled"

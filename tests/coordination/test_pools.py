@@ -9,10 +9,9 @@ import pytest
 
 import rayraft
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import wait
-from rayraft.coordination import flow
 from rayraft.coordination.outcomes import pack_error
-from rayraft.coordination.steps import workshop
+from rayraft.coordination.replay import worker
+from rayraft.coordination.replay.runtime import workshop
 from rayraft.machine.coordination.pools import CLOSED, DISPATCHER, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
 from tests.coordination.support import PATIENCE, Processes, Solo
@@ -127,7 +126,7 @@ def test_start_reopens_a_pool_that_has_closed(coord: Handle, monkeypatch: pytest
 
     monkeypatch.setattr(workshop, "ensure_workers", ensure_workers)
     run = rayraft.Flow(coord, "run", len, "four").start()
-    taken = flow.serve_pool(coord, PATIENCE, "a", generations[-1])
+    taken = worker.serve_pool(coord, PATIENCE, "a", generations[-1])
     assert taken is not None
-    wait(flow.work(taken))
+    worker.work(taken)
     assert run.result() == 4

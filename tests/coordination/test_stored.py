@@ -64,11 +64,13 @@ RETRYING = "aside deadlines failures limits resting rests"
 STORED_ORDER = {
     KINDS["queue"]: f"jobs last maxsize order putters taken takers ids names past past_before wanted {RETRYING}",
     KINDS["progress"]: f"doing done todo workers away replaced sizes {RETRYING}",
-    KINDS["flow"]: f"ahead asking line listeners runs taken workers {RETRYING} assigned displaced pools",
+    KINDS["flow"]: f"ahead asking line listeners runs taken workers {RETRYING} assigned displaced pools "
+    "modules retention finished retention_timer",
     KINDS["barrier"]: "parties waiting",
     KINDS["latch"]: "left waiting",
     Pool: "generation last_active line size",
-    Run: "again begun code doing former kept listens mail outcome since steps ticket token until",
+    Run: "again begun code doing former kept listens mail outcome since steps ticket token until "
+    "signature modules internal parent children again_children cancel resumes timeout timer",
 }
 
 

@@ -54,8 +54,8 @@ class Reference:
 @pytest.fixture(autouse=True)
 def kinds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(System, "lives", True)
-    table = arguments._Pickler.dispatch_table
-    monkeypatch.setattr(arguments._Pickler, "dispatch_table", table.new_child({}))
+    table = arguments.ValuePickler.dispatch_table
+    monkeypatch.setattr(arguments.ValuePickler, "dispatch_table", table.new_child({}))
     arguments.close_argument(
         Remote, ForeignClass("the handle of a remote", "its name", lambda found: bytes([found.key]))
     )

@@ -11,13 +11,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from rayraft.cli.flows import RunRow
+from rayraft.cli.flows import RunRow, omitted, overview
 from rayraft.cli.groups import GroupStatus, Traffic
 from rayraft.cli.jobs import format_id, settle
 from rayraft.cli.ui.server import PageOrder
 from rayraft.cli.ui.whole import MOST, with_wholes
 from rayraft.client.handle import Handle
 from rayraft.client.reads import FOR_SCREEN
+from rayraft.coordination.flows import Flows
 from rayraft.errors import NoSuchGroup
 from rayraft.machine.steps import OF_FOLLOWER, OF_LEADER, LeaderSteps
 from rayraft.ray.cluster import Cluster
@@ -184,11 +185,12 @@ class PolledGroup:
 def _structures(handle: Handle) -> dict[str, Any]:
     """Return the locks, queues and the like of a coordinator, with the time; its runs, and the jobs that failed."""
     failed = handle.failed("", MOST_FAILED) if "failed" in handle._group.queries else {}
-    runs = handle.runs("", MOST) if "runs" in handle._group.queries else {}
+    runs = overview(handle, "", MOST) if "runs" in handle._group.queries else {}
     return {
         "places": dict(list(handle.overview().items())[:MOST]),
         "places_at": time.time(),
         "runs": [RunRow.of(run, facts)._asdict() for run, facts in reversed(runs.items())],
+        "runs_omitted": omitted(Flows(handle).counts(), runs) if len(runs) == MOST else "",
         "failed": [
             {
                 "place": path,

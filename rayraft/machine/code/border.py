@@ -12,6 +12,7 @@ import io
 import pickle
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
 from typing import Any, BinaryIO
 from weakref import WeakSet, WeakValueDictionary
 
@@ -28,6 +29,8 @@ _CLOSED = ("rayraft.machine.foreign", "Foreign")
 _FOREIGN = _CLOSED[0].encode()
 _PICKLER = "cloudpickle.cloudpickle"
 _MAX_KNOWN = 1000
+# Replaces `loads_result` in code that came by value with its own copies of the user's classes: workflows and steps.
+OWN_LOADS: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
 _defined: WeakValueDictionary[str, type] = WeakValueDictionary()  # by its definition, the class that stands for all
 _noted: WeakSet[type] = WeakSet()  # the classes that were ever in there
 
@@ -90,15 +93,21 @@ def loads_result(data: bytes) -> Any:
 
     Raise Unreadable if something is missing here.
     """
-    if _MADE not in data and _FOREIGN not in data:
+    own = OWN_LOADS.get()
+    return loads_with(data, ResultUnpickler) if own is None else own(data)
+
+
+def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plain: bool = True) -> Any:
+    """As `loads_result`. Unless the data ``is_plain``, it always takes the unpickler that ``make`` returns."""
+    if is_plain and _MADE not in data and _FOREIGN not in data:
         try:
             return pickle.loads(data)
         except Exception:  # the slower way tells what is missing, and knows former names
             pass
-    unpickler = ResultUnpickler(data)
+    unpickler = make(data)
     try:
         result = unpickler.load()
-        return ResultUnpickler(data).load() if unpickler.found_own() else result
+        return make(data).load() if unpickler.found_own() else result
     except RayraftError:
         raise
     except Exception as error:

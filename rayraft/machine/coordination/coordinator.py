@@ -6,7 +6,6 @@ from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
-from rayraft.machine.coordination.flows import Flows
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
 from rayraft.machine.coordination.locks import Line, Wish
 from rayraft.machine.coordination.places import NamedPlace, process_of
@@ -14,7 +13,8 @@ from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.registry import KINDS, Places
 from rayraft.machine.coordination.retries import Retrying
-from rayraft.machine.coordination.runs import RUNS
+from rayraft.machine.coordination.runs import RUNS, TIMED_OUT
+from rayraft.machine.coordination.workflows import Submission, Workflows
 from rayraft.machine.marks import command, query
 from rayraft.machine.moment import after, after_end, cancel, emit, now
 
@@ -425,8 +425,8 @@ class Coordinator:
 
     # --- runs; ``clock`` is the time of day of who calls --------------------------------------------------------------
 
-    def _flows(self, clock: float | None = None) -> Flows:
-        flows = self._place(RUNS, Flows)
+    def _flows(self, clock: float | None = None) -> Workflows:
+        flows = self._place(RUNS, Workflows)
         if clock is not None:
             flows.set_clock(clock)
         return flows
@@ -437,17 +437,26 @@ class Coordinator:
 
     @command
     def begin_run(
-        self, run: str, code: bytes, clock: float, delay: float = 0.0, pool: str = SHARED_POOL
+        self,
+        run: str,
+        code: bytes,
+        clock: float,
+        delay: float = 0.0,
+        pool: str = SHARED_POOL,
+        submission: Sequence[Any] = (),
     ) -> bool | str | None:
         """Submit a run to a worker pool. Return whether that has workers; None if it is not known what to do.
 
         A closed pool refuses it with `CLOSED`: a caller that dies before it creates workers must leave no run behind.
+        ``submission`` has the fields of a `Submission`; `Workflows.refusal` lists the other refusals.
         """
         flows = self._flows(clock)
         if pool != SHARED_POOL and not flows.generation_of(pool):
             return self._settled(CLOSED)
-        known = flows.plan(run, code, True, delay, self, pool)
-        return self._settled(flows.has_workers(pool) if known else None)
+        if refusal := flows.refusal(run, code, details := Submission(*submission), keep=True):
+            return self._settled(refusal)
+        flows.submit(run, code, True, delay, pool, details, self)
+        return self._settled(flows.has_workers(pool) if run in flows.runs else None)
 
     @command
     def open_pool(self, pool: str, clock: float, replaces: Sequence[str] = ()) -> int:
@@ -479,29 +488,39 @@ class Coordinator:
     def worker_pools(self) -> dict[str, dict[str, int]]:
         """Return a summary of each worker pool but the shared one."""
         flows = self._places.get(RUNS)
-        return flows.pool_summaries() if isinstance(flows, Flows) else {}
+        return flows.pool_summaries() if isinstance(flows, Workflows) else {}
 
     @query
     def displaced_runs(self, pool: str) -> int:
         """Return how many runs that were started in this pool are assigned to another one."""
         flows = self._places.get(RUNS)
-        return [*flows.displaced.values()].count(pool) if isinstance(flows, Flows) else 0
+        return [*flows.displaced.values()].count(pool) if isinstance(flows, Workflows) else 0
 
     @query
     def lacks_workers(self, run: str) -> bool:
         """Return whether a run waits in a pool that has no workers."""
         flows = self._places.get(RUNS)
-        return isinstance(flows, Flows) and run in flows.line and not flows.has_workers(flows.pool_of(run))
+        return isinstance(flows, Workflows) and run in flows.line and not flows.has_workers(flows.pool_of(run))
 
     @command
     def join_run(
-        self, name: str, ticket: str, run: str, clock: float, code: bytes = b"", works: bool = True, again: bool = False
-    ) -> list[Any] | bool | None:
-        """Work on a run, or wait for its end. See `Flows.ask`."""
+        self,
+        name: str,
+        ticket: str,
+        run: str,
+        clock: float,
+        code: bytes = b"",
+        works: bool = True,
+        again: bool = False,
+        submission: Sequence[Any] = (),
+    ) -> list[Any] | bool | str | None:
+        """Work on a run, or wait for its end. See `Flows.ask`, and `begin_run` for ``submission``."""
         flows = self._flows(clock)
+        if refusal := flows.refusal(run, code, details := Submission(*submission), keep=False):
+            return self._settled(refusal)
         self._register(ticket, name)
         if run:
-            flows.plan(run, code, False, 0.0, self)
+            again &= flows.submit(run, code, False, 0.0, SHARED_POOL, details, self)
         answer = flows.ask(ticket, run, works, again, self)
         if answer is False:
             self.end(ticket)
@@ -517,9 +536,10 @@ class Coordinator:
         return self._settled(answer)
 
     @command
-    def record_step(self, ticket: str, key: str, call: str, mark: bytes, well: bool, data: bytes) -> bool:
-        """Note what a step has come to. Return False if the ticket has its run no longer, as below."""
-        return self._settled(self._flows().record(ticket, key, call, mark, well, data))
+    def record_step(self, ticket: str, key: str, call: str, mark: bytes, well: bool, data: bytes) -> bool | str:
+        """Record an entry. Return False if the ticket has lost its run, as below, or why the run was cancelled."""
+        flows = self._flows()
+        return self._settled(flows.record(ticket, key, call, mark, well, data) and flows.acknowledgement(ticket, self))
 
     @command
     def read_in_run(self, name: str, ticket: str, own: str, key: str, call: str, mark: bytes) -> Any:
@@ -539,16 +559,105 @@ class Coordinator:
         self._settle(RUNS)
 
     @command
-    def pause_run(self, ticket: str, until: float | None, listens: bool, clock: float) -> bool:
-        """Put a run down until a time of day, or until a message comes."""
-        return self._settled(self._flows(clock).pause(ticket, until, listens, self))
+    def pause_run(
+        self, ticket: str, until: float | None, listens: bool, clock: float, knows_cancel: bool = False
+    ) -> bool:
+        """Suspend a run until a time of day, or until a message comes."""
+        return self._settled(self._flows(clock).suspend(ticket, until, listens, knows_cancel, self))
 
     @command
     def end_run(
-        self, ticket: str, well: bool, data: bytes, error: str = "", again: Sequence[str] = (), always: bool = True
-    ) -> bool:
-        """Note what a run has come to, and which steps to do again if it is tried again."""
-        return self._settled(self._flows().end(ticket, well, data, error, (again, always), self))
+        self,
+        ticket: str,
+        well: bool,
+        data: bytes,
+        error: str = "",
+        again: Sequence[str] = (),
+        always: bool = True,
+        children: Sequence[str] | None = None,
+    ) -> bool | str:
+        """Record a run's outcome, and the steps and ``children`` to repeat on a retry. See `Workflows.finish`."""
+        return self._settled(self._flows().finish(ticket, well, data, error, (again, always), children, self))
+
+    @command
+    def continue_run(self, ticket: str, arguments: bytes, read: Sequence[str]) -> bool:
+        """Restart a run with other arguments and an empty history. See `Workflows.continue_as_new`."""
+        return self._settled(self._flows().continue_as_new(ticket, arguments, read, self))
+
+    @command
+    def send_from_run(
+        self, ticket: str, run: str, message: bytes, key: str, call: str, mark: bytes, data: bytes
+    ) -> Any:
+        """Send a message and record that in the sender's history, atomically. Return None if nobody will read it."""
+        flows = self._flows()
+        if ticket in flows.taken and key not in flows.runs[flows.taken[ticket]].steps:
+            if not flows.send(run, message, self):
+                return self._settled(None)
+            flows.record(ticket, key, call, mark, True, data)
+        return self._settled(ticket in flows.taken)
+
+    @command
+    def cancel_run(self, run: str, cleanup: bool) -> bool:
+        """Cancel a run and its descendants. Return False if it was done or cancelled."""
+        return self._settled(self._flows().cancel(run, cleanup, self))
+
+    def run_timed_out(self, run: str) -> None:
+        """Called by a run's timer. Stored timers name this method."""
+        self._settled(self._flows().cancel(run, True, self, TIMED_OUT))
+
+    @command
+    def rewind_run(self, run: str, entries: int) -> bool:
+        """Retry a failed or cancelled run with only its first history entries. Otherwise change nothing."""
+        return self._settled(self._flows().rewind(run, entries, self))
+
+    @command
+    def forget_runs(self, runs: Sequence[str], state: str) -> int:
+        """Forget those of these runs that are in this state. Return how many there were."""
+        flows = self._flows()
+        return self._settled(sum(flows.forget(run, None, self) for run in runs if flows.is_in(run, [state])))
+
+    @command
+    def retain_runs(self, seconds: float | None) -> None:
+        """Set how long finished runs are kept. None: until they are forgotten."""
+        self._flows().retain(seconds, self)
+        self._settle(RUNS)
+
+    def runs_expired(self) -> None:
+        """Called by the retention timer. Stored timers name this method."""
+        self._flows().expire(self)
+        self._settle(RUNS)
+
+    @query
+    def list_runs(self, prefix: str, states: Sequence[str], after: str, limit: int) -> dict[str, dict[str, Any]]:
+        """Return the status of the first ``limit`` matching runs whose names sort after ``after``."""
+        flows = self._places.get(RUNS)
+        return flows.page(prefix, states, after, limit) if isinstance(flows, Workflows) else {}
+
+    @query
+    def count_runs(self, prefix: str) -> dict[str, int]:
+        """Return how many runs are in each state."""
+        flows = self._places.get(RUNS)
+        return flows.counts(prefix) if isinstance(flows, Workflows) else {}
+
+    @query
+    def run_outcome(self, run: str) -> list[Any] | None:
+        """Return a run's outcome if it has one, its last traceback, and why it was cancelled."""
+        flows = self._places.get(RUNS)
+        if not isinstance(flows, Workflows) or run not in flows.runs:
+            return None
+        return [flows.runs[run].outcome, flows.failures.get(run, (0, ""))[1], flows.runs[run].cancel]
+
+    @query
+    def cancelled_children(self, run: str) -> list[str]:
+        """Return the children of a run whose cleanup is pending."""
+        flows = self._places.get(RUNS)
+        return flows.cancelled_children(run) if isinstance(flows, Workflows) else []
+
+    @query
+    def run_modules(self, digest: str) -> bytes | None:
+        """Return the module sources with this hash."""
+        flows = self._places.get(RUNS)
+        return flows.modules.get(digest) if isinstance(flows, Workflows) else None
 
     @command
     def send_to_run(self, run: str, message: bytes) -> bool:
@@ -564,7 +673,7 @@ class Coordinator:
     def runs(self, prefix: str = "", limit: int = 1000, exact: bool = False) -> dict[str, dict[str, Any]]:
         """Return what there is to know of the newest runs whose names begin so, or of the one with this name."""
         flows = self._places.get(RUNS)
-        if not isinstance(flows, Flows):
+        if not isinstance(flows, Workflows):
             return {}
         if exact:
             return {prefix: flows.status(prefix)} if prefix in flows.runs else {}
@@ -577,7 +686,7 @@ class Coordinator:
         The last item has these steps from ``start`` on, but not too many at once.
         """
         flows = self._places.get(RUNS)
-        if not isinstance(flows, Flows) or name not in flows.runs:
+        if not isinstance(flows, Workflows) or name not in flows.runs:
             return None
         run = flows.runs[name]
         return [run.code, run.outcome, flows.status(name)["error"], len(run.steps), run.page(start)]

@@ -11,7 +11,7 @@ from msgspec.structs import astuple, replace
 
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL, Pool, Pooling
-from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, WAITING, WORKING, Run
+from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, INTERNAL, LEFT, RESTING, WAITING, WORKING, Run
 from rayraft.machine.moment import new_token, now
 
 if TYPE_CHECKING:
@@ -51,12 +51,19 @@ class Flows(Pooling):
     # --- to ask for one -----------------------------------------------------------------------------------------------
 
     def plan(
-        self, name: str, code: bytes, keep: bool, delay: float, coord: Coordinator, pool: str = SHARED_POOL
+        self,
+        name: str,
+        code: bytes,
+        keep: bool,
+        delay: float,
+        coord: Coordinator,
+        pool: str = SHARED_POOL,
+        retries: bool = True,
     ) -> bool:
         """Make a run known, or let one that nobody works on go on with other code. Return whether it is known.
 
         Without ``code``, one that was stopped by an edit goes on with what it had before. The ``pool`` changes
-        together with the code.
+        together with the code. With ``keep`` and ``retries``, a failed run is retried.
         """
         run = self.runs.get(name)
         if run is None:
@@ -76,7 +83,7 @@ class Flows(Pooling):
             run.code, run.former = run.former, b""
             self._try_again(name, coord, told=False)
         run.kept = run.kept or keep
-        if keep and self._has_failed(name):
+        if keep and retries and self._has_failed(name):
             self._try_again(name, coord, told=False)
         elif keep and self.state(name) == LEFT:
             self._offer(name, coord)
@@ -239,7 +246,10 @@ class Flows(Pooling):
         name = self.taken[ticket]
         run = self.runs[name]
         run.since, run.begun, run.former = now(), 1, b""
-        run.steps.setdefault(key, (call, mark, well, data, run.since))
+        if key not in run.steps:
+            run.steps[key] = call, mark, well, data, run.since
+            run.internal += key.startswith(INTERNAL)
+            run.again = (), True
         self.failures.pop(name, None)
         return True
 
@@ -301,7 +311,7 @@ class Flows(Pooling):
         run.again = again
         if well:
             self.failures.pop(name, None)
-            run.steps, run.mail, run.code, run.former = {}, [], b"", b""
+            run.steps, run.internal, run.mail, run.code, run.former, run.modules = {}, 0, [], b"", b"", ()
             self._assign(name, SHARED_POOL)
         self._conclude(name, DONE if well else FAILED, data, coord)
         return True
@@ -368,8 +378,8 @@ class Flows(Pooling):
         run = self.runs[name]
         again, always = run.again
         if always or told:
-            for key in again:
-                run.steps.pop(key, None)
+            dropped = {*again}
+            run.keep_steps({key: step for key, step in run.steps.items() if key not in dropped})
             run.again = (), True
         run.outcome = None
         self._clear(name)
@@ -402,7 +412,8 @@ class Flows(Pooling):
         if run is None or run.ticket or (steps is not None and self.state(name) == DONE):
             return False
         if steps is not None:
-            run.steps, run.again = dict(islice(run.steps.items(), steps)), ((), True)
+            run.keep_steps(dict(islice(run.steps.items(), steps)))
+            run.again = (), True
             return True
         self.drop(name, coord)
         self._assign(name, SHARED_POOL)
@@ -414,13 +425,13 @@ class Flows(Pooling):
         run = self.runs[name]
         times, error, process, _ = self.failures.get(name, (0, "", "", 0.0))
         return {
-            "state": self.state(name),
+            "state": self.shown_state(name),
             "since": run.since + self.ahead,  # the time of day
             "ahead": self.ahead,
-            "steps": len(run.steps),
-            "last": next(reversed(run.steps.values()))[0] if run.steps else "",
+            "steps": len(run.steps) - run.internal,
+            "last": run.first_call(reversed(run.steps)),
             "doing": run.doing,
-            "failed_at": next((run.steps[key][0] for key in run.again[0] if key in run.steps and run.outcome), ""),
+            "failed_at": run.first_call(run.again[0] if run.outcome else ()),
             "process": process_of(run.ticket) if run.ticket else process,
             "failures": times,
             "error": error,
@@ -442,11 +453,18 @@ class Flows(Pooling):
         name = self.taken.get(ticket)
         return None if name is None else [name, self.runs[name].token, self.runs[name].begun]
 
+    def shown_state(self, name: str) -> str:
+        """Return the state that users see."""
+        return self.state(name)
+
+    def counts(self, prefix: str) -> dict[str, int]:
+        """Return how many runs whose names start with ``prefix`` are in each state."""
+        return dict(Counter(self.shown_state(name) for name in self.runs if name.startswith(prefix)))
+
     def summary(self) -> dict[str, Any]:
-        states = [self.state(name) for name in self.runs]
         kept = len(self._unfinished())
         workers = [process_of(ticket) for ticket in self.taken]
-        return {**{state: states.count(state) for state in dict.fromkeys(states)}, "kept": kept, "workers": workers}
+        return {**self.counts(""), "kept": kept, "workers": workers}
 
     def dump(self) -> tuple[Any, ...]:
         runs = {name: astuple(run) for name, run in self.runs.items()}
@@ -467,6 +485,7 @@ class Flows(Pooling):
             assert sum(places) == (self.state(name) != LEFT), f"1: {name} is {self.state(name)}, and nothing else"
             assert (name in self.aside) == (self.state(name) == FAILED), "1: what has failed can be tried again"
             assert not (run.kept and self.state(name) == LEFT), "1: what Ray keeps workers for waits for them"
+            assert run.internal == sum(key.startswith(INTERNAL) for key in run.steps)
             assert not (run.listens and run.mail and name in self.resting), "3: nor rests until it comes"
         assert not any(any(self._idle_workers(self.pool_of(name))) for name in self.line), (
             "2: a worker takes what waits"

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
-from rayraft.machine.coordination.flows import Flows
 from rayraft.machine.coordination.ledgers import Ledger
 from rayraft.machine.coordination.locks import Line
 from rayraft.machine.coordination.places import NamedPlace
 from rayraft.machine.coordination.queues import Jobs
+from rayraft.machine.coordination.workflows import Workflows
 
 KINDS: dict[str, type[NamedPlace]] = {
     "lock": Line,
@@ -19,7 +19,7 @@ KINDS: dict[str, type[NamedPlace]] = {
     "progress": Ledger,
     "barrier": BarrierState,
     "latch": LatchState,
-    "flow": Flows,
+    "flow": Workflows,
 }
 
 

@@ -3,42 +3,194 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+import inspect
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from functools import lru_cache, partial
+from typing import Any, Final
 
+import cloudpickle
 import ray
 from ray.exceptions import RayError, RayTaskError
 
+from rayraft.client.interrupts import wait_for
+from rayraft.client.waiting import in_thread
 from rayraft.coordination.journal import ThisStep
-from rayraft.coordination.outcomes import RemoteTraceback, pack_error, traceback_of, unpack
-from rayraft.coordination.steps import StepFunction, launch_here
+from rayraft.coordination.outcomes import Outcome
+from rayraft.coordination.replay import code
+from rayraft.coordination.replay.code import Modules
+from rayraft.coordination.replay.remote import Boxed, RemoteCall, attempt_here, perform, timed_out
 from rayraft.errors import FlowStopped
-from rayraft.ray.context import ray_is_up
+
+SHARED_BYTES: Final = 100 << 10  # from which a function or an array goes through the object store, once
+KILL_SECONDS: Final = 2.0  # for a step to unwind after its timeout; then its process exits
+POLL_SECONDS: Final = 0.05
+_in_flight: dict[Any, None] = {}  # the tasks that this process has launched
 
 
-async def launch(step: StepFunction[Any, Any], args: Any, kwargs: Any, this: ThisStep) -> bytes:
-    """Run a step as a Ray task. Raise FlowStopped if its process has died."""
-    if not ray_is_up():
-        return await launch_here(step, args, kwargs, this)
-    if step.task is None:  # once, because Ray sends each new one to the whole cluster
+def externalize(value: Any, is_argument: bool) -> Any:
+    """See `Workshop.externalize`: references pass as they are, and Ray serializes what it has a better way for."""
+    cls = type(value)
+    if isinstance(value, (ray.ObjectRef, ray.actor.ActorHandle)):
+        return [value]
+    is_array = is_argument and cls.__name__ == "ndarray" and value.nbytes >= SHARED_BYTES and not value.dtype.hasobject
+    custom = getattr(ray.cloudpickle.CloudPickler, "dispatch", ())  # filled by ray.util.register_serializer
+    if is_array or (cls in custom and cls not in cloudpickle.Pickler.dispatch_table and cls.__module__ != "builtins"):
+        return ray.put([value])
+    return None
 
-        def perform(this: ThisStep, /, *args: Any, **kwargs: Any) -> tuple[bytes, str]:
-            try:
-                return step.call_and_pack(args, kwargs, this), ""
-            except Exception as error:  # Ray cannot bring back every class of errors
-                return pack_error(error), traceback_of(error)
 
-        perform.__name__ = perform.__qualname__ = step.name
-        step.task = ray.remote(**{"max_retries": 0, **step.resources})(perform)
-    task = step.task.remote(this, *args, **kwargs)
+@lru_cache(maxsize=16)
+def _put(value: Any, job: str) -> Any:
+    return ray.put(value)
+
+
+def _shared(value: Any, size: int) -> Any:
+    return value if size < SHARED_BYTES else _put(value, ray.get_runtime_context().get_job_id())
+
+
+@lru_cache(maxsize=1024)
+def _task(name: str, max_calls: int | None) -> Any:
+    """Return one Ray function for all steps of a name, because Ray sends each new one to the whole cluster."""
+
+    def task(*args: Any) -> tuple[bytes, str]:
+        return run_step(*args)
+
+    task.__name__ = task.__qualname__ = name
+    return ray.remote(max_retries=0, **({} if max_calls is None else {"max_calls": max_calls}))(task)
+
+
+async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
+    """Run a step as a Ray task. Its error is FlowStopped if its process dies."""
+    step, began = call.step, time.monotonic()
+    options = {**step.resources}
+    max_calls = options.pop("max_calls", 1 if options.get("num_gpus") else None)  # as Ray does, to free the GPU
+    boxed = [at for at, each in enumerate(call.externals) if type(each) is Boxed]
+    externals = [each.reference if type(each) is Boxed else each for each in call.externals]
+    function, modules = _shared(call.function, len(call.function)), _shared(code.hosted, len(code.hosted.sources))
     try:
-        data, trace = await task
+        remote = _task(step.name, max_calls)
+        about = this, function, call.arguments, modules, step.spill_dir, step.timeout, boxed
+        task = (remote.options(**options) if options else remote).remote(*about, *externals)
+    except Exception as error:
+        return Outcome(error=error)
+    _in_flight[task] = None
+    try:
+        return call.outcome(*await task)
     except asyncio.CancelledError:
-        ray.cancel(task)
+        if not ray.wait([task], timeout=0, fetch_local=False)[0]:
+            ray.cancel(task)
         raise
-    except RayTaskError as error:
-        raise error.cause from error
+    except RayTaskError as error:  # of a reference among the arguments
+        return Outcome(error=error.cause)
     except RayError as error:
-        raise FlowStopped(f"the process of {this.call} has ended: {error}") from error
-    if trace:
-        raise unpack(data) from RemoteTraceback(f"\n{trace}")
-    return data  # type: ignore[no-any-return]
+        if step.timeout is not None and time.monotonic() - began >= step.timeout + KILL_SECONDS:
+            return Outcome(error=timed_out(this, step.timeout))
+        return Outcome(error=FlowStopped(f"the process of {this.call} has ended: {error}"))
+    except Exception as error:  # its outcome cannot be read here
+        return Outcome(error=error)
+    finally:
+        del _in_flight[task]
+
+
+def block(wait: Callable[[float], bool], seconds: float) -> bool:
+    """Wait for remote steps. A task lends them its CPUs meanwhile, which Ray does only during a Ray call."""
+    if threading.current_thread() is not threading.main_thread() or not _is_task():
+        return wait_for(wait, seconds)
+    deadline = time.monotonic() + seconds
+    while not wait(0.001 if _in_flight else min(POLL_SECONDS, seconds)):
+        if (left := deadline - time.monotonic()) <= 0:
+            return False
+        if tasks := [*_in_flight][:100]:
+            ray.wait(tasks, timeout=min(left, 5 * POLL_SECONDS), fetch_local=False)
+    return True
+
+
+def _is_task() -> bool:
+    context = ray.get_runtime_context() if ray.is_initialized() else None
+    with suppress(Exception):
+        return context is not None and context.worker.mode == ray.WORKER_MODE and context.get_actor_id() is None
+    return False
+
+
+# --- in the task ------------------------------------------------------------------------------------------------------
+
+
+class _Expired(BaseException):
+    """Interrupts a step at its timeout, past any ``except Exception``."""
+
+
+def run_step(
+    this: ThisStep,
+    function: bytes,
+    arguments: bytes,
+    modules: Modules,
+    spill_dir: str | None,
+    timeout: float | None,
+    boxed: list[int],
+    *externals: Any,
+) -> tuple[bytes, str]:
+    values = [[each] if at in boxed else each for at, each in enumerate(externals)]
+    before, code.hosted = code.hosted, modules
+    try:
+        with modules.overlay().installed() if modules.digest else nullcontext():
+            attempt = partial(_attempt, timeout)
+            return perform(this, function, arguments, values, spill_dir, modules=modules.digest, attempt=attempt)
+    finally:
+        code.hosted = before
+
+
+def _attempt(timeout: float | None, function: Any, args: Any, kwargs: Any, this: ThisStep) -> Outcome:
+    """Attempt a step in the task's main thread. An async one leaves that thread free to lend CPUs to nested steps."""
+    is_async = inspect.iscoroutinefunction(function)
+    attempt = partial(_attempt_async if is_async else attempt_here, function, args, kwargs, this)
+    if timeout is None:
+        return attempt()
+
+    def expire(*_: object) -> None:
+        raise _Expired
+
+    killer = threading.Timer(timeout + KILL_SECONDS, _exit)
+    handler = signal.signal(signal.SIGALRM, expire)
+    try:
+        killer.start()
+        signal.setitimer(signal.ITIMER_REAL, timeout)
+        outcome = attempt()
+        signal.setitimer(signal.ITIMER_REAL, 0)
+    except _Expired as error:
+        outcome = Outcome(error=error)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, handler)
+        killer.cancel()
+    return Outcome(error=timed_out(this, timeout)) if isinstance(outcome.error, _Expired) else outcome
+
+
+def _attempt_async(function: Any, args: Any, kwargs: Any, this: ThisStep) -> Outcome:
+    running: list[asyncio.Task[Any] | None] = []
+
+    async def call() -> Any:
+        running.append(asyncio.current_task())
+        return await function(*args, **kwargs)
+
+    done = in_thread(partial(attempt_here, call, (), {}, this))
+    try:
+        block(done.has_come, threading.TIMEOUT_MAX)
+    except BaseException:  # a timeout, or the task was cancelled
+        for task in filter(None, running):
+            with suppress(RuntimeError):  # its loop is closed
+                task.get_loop().call_soon_threadsafe(task.cancel)
+        done.has_come(threading.TIMEOUT_MAX if running else 0.0)
+        raise
+    outcome: Outcome = done.result()
+    return outcome
+
+
+def _exit() -> None:
+    print("rayraft: a step ignores its timeout, so its process exits", file=sys.stderr, flush=True)
+    os._exit(1)

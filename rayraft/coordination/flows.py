@@ -1,0 +1,131 @@
+"""`rayraft.Flows`: all workflow runs of a coordinator."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from datetime import timedelta
+from itertools import islice
+from typing import Any, Final
+
+from rayraft.client.handle import Handle
+from rayraft.client.waiting import wait
+from rayraft.coordination.flow import Flow, require_lifecycle
+from rayraft.coordination.outcomes import files_of, remove_files
+from rayraft.coordination.replay.worker import has_lifecycle
+from rayraft.errors import BadCall
+from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
+
+PAGE = 1000  # runs per query
+FINISHED: Final = DONE, FAILED, CANCELLED
+STATES: Final = WORKING, WAITING, LEFT, RESTING, *FINISHED
+States = str | Iterable[str] | None
+
+
+class Flows:
+    """Lists, counts and deletes the workflow runs of a coordinator.
+
+    ```python
+    runs = rayraft.Flows(coord)
+    for name, status in runs.list("order/", state="failed"):
+        print(name, status["error"])
+    runs.set_retention(timedelta(days=30))
+    ```
+    """
+
+    def __init__(self, coordinator: Handle) -> None:
+        """Make no request yet. ``coordinator`` is the handle of a `rayraft.Coordinator`."""
+        self._coordinator = Flow(coordinator, "any")._coordinator
+
+    def list(
+        self, prefix: str = "", *, state: States = None, after: str = "", limit: int | None = None
+    ) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yield the name and `Flow.status` of each matching run, in the order of their names. It pages by itself.
+
+        Args:
+            prefix: Only runs whose names start with this.
+            state: Only runs in this state, or in one of these.
+            after: Only names that sort after this one: the last name of the previous page.
+            limit: At most so many runs. Default: all.
+        """
+        if not isinstance(prefix, str) or not isinstance(after, str):
+            raise BadCall(f"prefix and after are strings, not {prefix!r} and {after!r}")
+        if limit is not None and (type(limit) is not int or limit < 0):
+            raise BadCall(f"limit is an integer from 0 on, or None for all runs, not {limit!r}")
+        return islice(self._pages(prefix, _states(state, STATES), after, min(PAGE, limit or PAGE)), limit)
+
+    def _pages(self, prefix: str, states: tuple[str, ...], after: str, size: int) -> Iterator[tuple[str, Any]]:
+        group = self._coordinator
+        if not has_lifecycle(group):
+            runs = sorted(group.runs(prefix, 0).items())
+            yield from (run for run in runs if run[0] > after and (not states or run[1]["state"] in states))
+            return
+        while page := group.list_runs(prefix, states, after, size):
+            yield from page.items()
+            if len(page) < size:
+                return
+            after = next(reversed(page))
+
+    def counts(self, prefix: str = "") -> dict[str, int]:
+        """Return how many runs whose names start with ``prefix`` are in each state."""
+        if has_lifecycle(self._coordinator):
+            return self._coordinator.count_runs(prefix)  # type: ignore[no-any-return]
+        return dict(Counter(status["state"] for _, status in self.list(prefix)))
+
+    def forget(self, prefix: str = "", *, state: States = DONE, older_than: float | timedelta = 0) -> int:
+        """Delete finished runs, and return how many. Their names can then be executed again.
+
+        Args:
+            prefix: Only runs whose names start with this.
+            state: ``"done"``, ``"failed"``, ``"cancelled"``, or several of these.
+            older_than: Only runs that finished at least so many seconds ago.
+        """
+        group, age = self._coordinator, _seconds("older_than", older_than, 0)
+        require_lifecycle(group, "bulk deletion of runs")
+        before, count = time.time() - age, 0
+        runs = self.list(prefix, state=_states(state, FINISHED) or FINISHED)
+        while page := [*islice(runs, PAGE)]:
+            old = {name: run for name, run in page if not run["cleaning_up"] and (not age or run["since"] <= before)}
+            for each in FINISHED:
+                count += self._forget({name: run["steps"] for name, run in old.items() if run["state"] == each}, each)
+        return count
+
+    def _forget(self, steps: dict[str, int], state: str) -> int:
+        """Forget runs unless their state has changed. Those with steps may have results in files."""
+        group, count = self._coordinator, 0
+        for name in filter(steps.get, steps):
+            files = files_of(entry[3] for _, entry in wait(Flow(group, name)._history()))
+            count += (forgotten := group.forget_runs([name], state))
+            remove_files(files if forgotten else ())
+        names = [name for name, number in steps.items() if not number]
+        return count + (int(group.forget_runs(names, state)) if names else 0)
+
+    def set_retention(self, period: float | timedelta | None) -> None:
+        """Have the coordinator delete each run so many seconds after it has finished. None, the default: never."""
+        require_lifecycle(self._coordinator, "retention for runs")
+        self._coordinator.retain_runs(None if period is None else _seconds("the retention period", period, 1))
+
+    def retention(self) -> float | None:
+        """Return the retention period in seconds, or None."""
+        return (self._coordinator.look(RUNS) or {}).get("retention")
+
+
+def _states(given: States, allowed: tuple[str, ...]) -> tuple[str, ...]:
+    states = (
+        ()
+        if given is None
+        else tuple(given)
+        if isinstance(given, Iterable) and not isinstance(given, str)
+        else (given,)
+    )
+    if any(state not in allowed for state in states):
+        raise BadCall(f"state is one or several of {', '.join(allowed)}, not {given!r}")
+    return states
+
+
+def _seconds(what: str, given: float | timedelta, least: float) -> float:
+    value = given.total_seconds() if isinstance(given, timedelta) else given
+    if type(value) not in (int, float) or not least <= value < 9e8:
+        raise BadCall(f"{what} is a timedelta or a number of seconds, from {least} s to 28 years, not {given!r}")
+    return value

@@ -1,0 +1,362 @@
+"""Executes the steps of a run, in place or remotely, with their retries and timeouts, and records their outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import sys
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from rayraft.client.waiting import Awaited, Either, Steps, in_thread, wait_async
+from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
+from rayraft.coordination.outcomes import (
+    Outcome,
+    files_of,
+    fitting,
+    pack,
+    pack_error,
+    remove_files,
+    spill,
+    traceback_of,
+)
+from rayraft.coordination.replay.changes import Patch, Unreplayable, Watch
+from rayraft.coordination.replay.classes import Classes
+from rayraft.coordination.replay.execution import EFFECT, STEP, Claim
+from rayraft.coordination.replay.history import CONCURRENT, SAW_CANCEL, WATCHED, Entry
+from rayraft.coordination.replay.remote import RemoteCall, attempt_here, launch, timed_out
+from rayraft.coordination.replay.results import RecordedResult, StepResult, load_outcome, turn_of
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.errors import BadCall, CommandFailed, FlowStopped, NonRetryableError
+from rayraft.machine.arguments import PLAIN
+from rayraft.machine.code.border import OWN_LOADS
+from rayraft.machine.coordination.retries import LONGEST_REST, backoff
+
+if TYPE_CHECKING:
+    from rayraft.coordination.steps import StepFunction
+
+DEATHS: Final = 3  # of a remote step's process, after which that counts as the step's error
+
+
+def _attempts(
+    step: StepFunction[Any, Any], claim: Claim, attempt: Callable[[ThisStep], Awaited], pause: Callable[[float], Any]
+) -> Steps[Outcome]:
+    """Attempt a step until it succeeds or may not be retried."""
+    run, failures, deaths = claim.branch.run, 0, 0
+    while True:
+        run.check()
+        with run.in_progress(claim):
+            outcome: Outcome = yield attempt(
+                ThisStep(run.name, claim.call, claim.attempt + failures + deaths, run.fence)
+            )
+        error = outcome.error
+        if error is not None and run.is_crash(error) and outcome.data is None:
+            raise run.crashed(error)
+        if not isinstance(error, Exception) or isinstance(error, (BadCall, NonRetryableError, *step.non_retryable)):
+            return outcome
+        deaths += isinstance(error, FlowStopped)
+        failures += not isinstance(error, FlowStopped)
+        if failures > step.retries or deaths > max(DEATHS, step.retries):
+            return outcome
+        if step.interval_seconds is None:
+            delay = backoff(failures + deaths)
+        else:
+            longest = max(LONGEST_REST, step.interval_seconds)
+            delay = min(longest, step.interval_seconds * step.backoff_rate ** min(failures + deaths - 1, 100))
+        if delay:
+            yield Either(partial(pause, delay), partial(asyncio.sleep, delay))
+
+
+def entry_for(claim: Claim, outcome: Outcome, spill_dir: str | None = None, outer: Any = None) -> tuple[Entry, Outcome]:
+    """Return the entry of an outcome. If a result cannot be stored, the outcome becomes an error that says so."""
+    run = claim.branch.run
+    if outcome.error is None:
+        try:
+            data = outcome.data or pack(claim.call, outcome.value, spill_dir, run.classes.dumps)
+            return claim.outcome(True, fitting(run.coordinator, f"what {claim.call} has returned", data)), outcome
+        except Exception as error:
+            outcome = Outcome(error=error)
+    assert outcome.error is not None
+    with run.classes.active():
+        data = outcome.data or pack_error(outcome.error, run.classes.dumps, outer)
+    try:
+        return claim.outcome(False, fitting(run.coordinator, "", data)), outcome
+    except BadCall:
+        outcome = Outcome(error=CommandFailed(traceback_of(outcome.error)))
+        return entry_for(claim, outcome)
+
+
+# --- in place ---------------------------------------------------------------------------------------------------------
+
+
+class InPlace:
+    """One call of a step in the function's own thread or event loop."""
+
+    def __init__(
+        self, step: StepFunction[Any, Any], claim: Claim, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
+        self._step, self._claim, self._run = step, claim, claim.branch.run
+        self._args, self._kwargs = args, kwargs
+        self._watch: Watch | None = None
+        self._outcome: Outcome | None = None
+        self._outer = sys.exc_info()[1]
+        self._flags = 0
+
+    def _results(self) -> Iterable[StepResult]:
+        return [each for each in (*self._args, *self._kwargs.values()) if isinstance(each, StepResult)]
+
+    def _prepare(self, values: dict[StepResult, Any]) -> None:
+        """Put in the results of other steps, and begin to watch what the step can change."""
+        if values:
+            self._args = tuple(values[each] if isinstance(each, StepResult) else each for each in self._args)
+            self._kwargs = {k: values[v] if isinstance(v, StepResult) else v for k, v in self._kwargs.items()}
+        claim = self._claim
+        if claim.entry is None or claim.entry.flags & WATCHED:
+            inputs = [*self._args, *self._kwargs.values(), *self._run.inputs.captured_by(self._step)]
+            if not PLAIN.issuperset(map(type, inputs)):
+                self._watch = Watch(claim.covered, inputs, snapshots=claim.entry is None)
+
+    def _entry(self, outcome: Outcome) -> Entry:
+        """Return the entry of a live outcome, with the step's changes to its arguments."""
+        watch, self._outcome = self._watch, outcome
+        patches: list[Patch] | str = watch.changes() if watch is not None else []
+        if watch is not None and (patches or outcome.error is None):
+            try:
+                return self._entry_with(watch, outcome, patches)
+            except Unreplayable as error:
+                patches = str(error)
+            except Exception as error:
+                patches = patches and f"the changes cannot be stored ({error})"
+        entry, self._outcome = entry_for(self._claim, outcome, self._step.spill_dir, self._outer)
+        if watch is None or not patches:
+            return entry._replace(flags=self._flags)
+        remove_files(files_of([entry.data]))
+        return self._entry_with(watch, self._outcome, patches)
+
+    def _entry_with(self, watch: Watch, outcome: Outcome, patches: list[Patch] | str) -> Entry:
+        claim, run, well = self._claim, self._run, outcome.error is None
+        result = outcome.value if well else entry_for(claim, outcome, None, self._outer)[0].data
+        patches = patches if isinstance(patches, str) else watch.storable(run.classes, patches)
+        data, is_watched = watch.dumps(run.classes, result, patches)
+        data = data if well or is_watched else result
+        data = fitting(run.coordinator, "the outcome", spill(data, self._step.spill_dir))
+        return claim.outcome(well, data, self._flags | (WATCHED if is_watched else 0))
+
+    def _deliver(self, branch: Branch, *causes: str) -> Outcome:
+        run, claim = self._run, self._claim
+        entry = run.history.entries.get(claim.key)
+        if entry is None:
+            raise run.stopped()
+        outcome = self._outcome or load_outcome(
+            run, entry, partial(self._replay, entry) if entry.flags & WATCHED else None
+        )
+        branch.is_new |= claim.entry is None
+        if outcome.error is not None:
+            run.failures.note(outcome.error, branch, claim.key, *causes)
+        return outcome
+
+    def _replay(self, entry: Entry, data: bytes) -> Any:
+        run = self._run
+        try:
+            found = (self._watch or Watch([], [], snapshots=False)).replay(
+                run.classes, data, concurrent=bool(entry.flags & CONCURRENT)
+            )
+        except Unreplayable as error:
+            raise run.halt(
+                f"{entry.call} changed its arguments, and the run {run.name!r} cannot replay that: {error}. Have the "
+                "step return a new value instead, or leave caches out of __getstate__. run.retry() repeats the step",
+                [entry.key],
+            ) from None
+        return found if entry.well else run.classes.loads(found)
+
+    # --- in a thread --------------------------------------------------------------------------------------------------
+
+    def call(self) -> Any:
+        run, claim = self._run, self._claim
+        self._prepare({each: each.result() for each in self._results()})
+        if run.cancel_reason:
+            run.cancel_at(
+                claim.branch, claim.key, is_live=claim.entry is None and run.awaits_cancellation(claim.branch)
+            )
+        if claim.entry is None:
+            with run.inputs.watching(self._watch):
+                outcome = take_steps(_attempts(self._step, claim, self._attempt, self._pause))
+                entry = self._entry(outcome)
+            run.record(entry)
+        return self._deliver(claim.branch).get()
+
+    def _attempt(self, this: ThisStep) -> Awaited:
+        attempt = partial(attempt_here, self._step.function, self._args, self._kwargs, this)
+
+        def with_timeout() -> Outcome:  # Python cannot end a thread, so a late attempt is abandoned
+            with suppress(TimeoutError):
+                return in_thread(attempt).within(self._step.timeout).result()  # type: ignore[no-any-return]
+            return Outcome(error=timed_out(this, self._step.timeout))
+
+        return Either(attempt if self._step.timeout is None else with_timeout, partial(self._attempt_later, this))
+
+    def _pause(self, seconds: float) -> None:
+        run, branch = self._run, self._claim.branch
+        until = time.time() + seconds
+        run.wait(branch, lambda: run.awaits_cancellation(branch), until=until)
+        run.cancel_at(branch, self._claim.key, is_live=run.awaits_cancellation(branch))
+
+    # --- in an event loop ---------------------------------------------------------------------------------------------
+
+    async def call_later(self) -> Any:
+        """Run the step in a task of its own, and take its outcome from the history, also after a cancellation."""
+        run, claim, scope = self._run, self._claim, SCOPE.get()
+        branch = run.branch(scope, claim.hash) if isinstance(scope, Branch) else claim.branch
+        self._prepare({each: await each for each in self._results()})
+        loop, body = run.loops.get(asyncio.get_running_loop()), _Body(self)
+        if claim.entry is None:
+            self._flags |= CONCURRENT if loop is None or loop.has_other_tasks else 0
+            body.start() if loop is None else loop.when_live(body.start)
+        cancelled, cause = None, ""
+        awaits_cancel = loop is None and claim.entry is not None and claim.entry.flags & SAW_CANCEL
+        while True:
+            try:
+                await (asyncio.Future() if awaits_cancel and cancelled is None else turn_of(run, claim.key))
+                break
+            except asyncio.CancelledError as error:
+                cancelled, cause = error, cause or (loop.cause if loop is not None else "")
+                if claim.entry is None:
+                    body.cancel()
+            except Stop:
+                body.cancel()
+                raise
+        outcome = self._deliver(branch, *filter(None, [cause]))
+        if cancelled is None:
+            return outcome.get()
+        if run.history.entries[claim.key].flags & SAW_CANCEL and not isinstance(outcome.error, asyncio.CancelledError):
+            return outcome.get()
+        run.failures.note(cancelled, branch, claim.key, *filter(None, [cause]))
+        raise cancelled
+
+    async def _attempt_later(self, this: ThisStep) -> Outcome:
+        task, timeout, expired = asyncio.current_task(), self._step.timeout, []
+        assert task is not None
+        timer = timeout and asyncio.get_running_loop().call_later(timeout, lambda: expired.append(task.cancel()))
+        before = SCOPE.set(this)
+        try:
+            return Outcome(await self._step.function(*self._args, **self._kwargs))
+        except Stop:
+            raise
+        except BaseException as error:
+            if not expired or not isinstance(error, asyncio.CancelledError) or self._flags & SAW_CANCEL:
+                return Outcome(error=error)
+            getattr(task, "uncancel", lambda: None)()
+            return Outcome(error=timed_out(this, timeout))
+        finally:
+            SCOPE.reset(before)
+            if timer:
+                timer.cancel()
+
+
+class _Body:
+    """The task that runs an async step in place. It records exactly one outcome, however it is cancelled."""
+
+    def __init__(self, call: InPlace) -> None:
+        self._call, self._run = call, call._run
+        self._loop = self._run.loops.get(asyncio.get_running_loop())
+        self._context = contextvars.copy_context()
+        self._context.run(SCOPE.set, None)
+        self._task: asyncio.Task[Outcome] | None = None
+        self._is_over = False
+
+    def start(self) -> None:
+        if self._is_over:
+            return
+        call = self._call
+        work = wait_async(_attempts(call._step, call._claim, call._attempt, call._pause))
+        self._task = self._context.run(asyncio.ensure_future, work)
+        self._task.add_done_callback(self._end, context=self._context)
+        if self._loop is not None:
+            self._loop.running_steps += 1
+
+    def cancel(self) -> None:
+        if self._task is None and not self._is_over:
+            self._call._flags |= SAW_CANCEL
+            self._finish(Outcome(error=asyncio.CancelledError()))
+        elif self._task is not None and self._task.cancel():
+            self._call._flags |= SAW_CANCEL
+
+    def _end(self, task: asyncio.Task[Outcome]) -> None:
+        if self._loop is not None:
+            self._loop.running_steps -= 1
+        if task.cancelled():
+            self._finish(Outcome(error=asyncio.CancelledError()))
+        elif task.exception() is None:
+            self._finish(task.result())
+
+    def _finish(self, outcome: Outcome) -> None:
+        call, run = self._call, self._run
+        self._is_over = True
+        if run.is_over or (run.stop is not None and isinstance(outcome.error, asyncio.CancelledError)):
+            return
+        if self._task is None:  # it has not run
+            call._watch = None
+        if self._loop is not None and call._flags & CONCURRENT and call._watch is not None and call._watch.changes():
+            # Other tasks may change the same objects, so the entry must have their state when it is delivered.
+            self._loop.when_settled(lambda: run.record(call._entry(outcome)) and None)
+        else:
+            run.record_soon(call._entry(outcome))
+
+
+# --- remotely ---------------------------------------------------------------------------------------------------------
+
+
+def call_remotely(step: StepFunction[Any, Any], claim: Claim, args: Any, kwargs: Any) -> StepResult:
+    run, result = claim.branch.run, RecordedResult(claim)
+    if claim.entry is None:
+        call = RemoteCall.capture(step, args, kwargs, run.classes)
+        is_held = run.awaits_cancellation(claim.branch)
+        kind = EFFECT if run.cancel_reason and not is_held and not run.root.is_cancelled else STEP
+        cancelled = claim.outcome(False, pack_error(asyncio.CancelledError())) if kind == STEP else None
+        run.start(claim.key, kind, _remote_entry(call, claim, result, is_held), cancelled)
+    run.unasked[result] = None
+    return result
+
+
+async def _remote_entry(call: RemoteCall, claim: Claim, result: RecordedResult, is_held: bool) -> Entry:
+    if is_held:  # until the cancellation ends it
+        await asyncio.Future()
+    ready = await _with_results(call)
+    if isinstance(ready, RemoteCall):
+        attempt: Any = partial(launch, ready)
+        ready = await wait_async(_attempts(call.step, claim, attempt, time.sleep))
+    entry, outcome = entry_for(claim, ready)
+    result.outcome = None if outcome.error is None else outcome
+    return entry
+
+
+async def _with_results(call: RemoteCall) -> RemoteCall | Outcome:
+    """Wait for the steps among the arguments. Return the first of their errors, if any."""
+    stored = {}
+    for each in call.dependencies:
+        if (outcome := await each.stored()).error is not None:
+            return outcome
+        stored[each] = outcome.data or b""
+    return call.with_results(stored)
+
+
+def call_unrecorded(step: StepFunction[Any, Any], this: ThisStep, args: Any, kwargs: Any) -> StepResult:
+    """Start a remote step outside of a run's function: once, and without keeping its result."""
+    own = OWN_LOADS.get()
+    classes: Classes = getattr(own, "__self__", None) or Classes()
+    call, result = RemoteCall.capture(step, args, kwargs, classes), StepResult(this.call)
+
+    async def work() -> Outcome:
+        try:
+            ready = await _with_results(call)
+            outcome = await launch(ready, this) if isinstance(ready, RemoteCall) else ready
+            return outcome if outcome.error is not None else outcome._replace(value=classes.loads(outcome.data or b""))
+        except Exception as error:
+            return Outcome(error=error)
+
+    workshop.begin(work()).add_done_callback(lambda done: result.arrival.compute(done.result))
+    return result

@@ -1,0 +1,292 @@
+"""Records what a step changes in its arguments, and repeats those changes when its outcome is replayed."""
+
+from __future__ import annotations
+
+import inspect
+import io
+import operator
+import sys
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from copy import deepcopy
+from datetime import date, time, timedelta, tzinfo
+from decimal import Decimal
+from enum import Enum
+from pathlib import PurePath
+from types import BuiltinFunctionType, CellType, FunctionType, GeneratorType, MethodType, ModuleType
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+from rayraft.coordination.replay.classes import Classes, ClassPickler
+from rayraft.coordination.replay.identity import attributes_of, has_own_attributes, stable
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.machine.arguments import PLAIN
+from rayraft.machine.digest import digest_of
+
+Path: TypeAlias = tuple[Any, ...]  # leads from the step's inputs to an object
+Patch: TypeAlias = tuple[Any, str, Any]  # the object, the kind of its content, and the change
+ITEMS, PAIRS, MEMBERS, ATTRIBUTES, CELL, GENERATOR, OPAQUE = "items", "pairs", "set", "vars", "cell", "gen", "opaque"
+_CONSTANT: Final = (
+    *(type, FunctionType, BuiltinFunctionType, MethodType, ModuleType, Enum, frozenset, range, complex),
+    *(date, time, timedelta, tzinfo, Decimal, UUID, PurePath),
+)
+_PATCHES: Final = "changes"  # separates the result from the patches, by identity
+
+
+class Unreplayable(Exception):
+    """A step's changes to its arguments cannot be repeated."""
+
+
+class Watch:
+    """The mutable objects that a step can reach through its inputs, and their content before it runs.
+
+    Containers and instances of the user's classes are followed. Other objects are compared as a whole, and ignored if
+    they cannot be pickled, as connections cannot.
+    """
+
+    def __init__(self, covered: list[Any], others: list[Any], *, snapshots: bool) -> None:
+        """A replay verifies the content of the ``covered`` inputs. So only these may stand for a part of the result."""
+        self.nodes: dict[int, tuple[Any, int, Any]] = {}  # by id: the object, its parent's id, and its place there
+        self.rivals: list[dict[int, Any]] = []  # the nodes of steps that ran in other threads at the same time
+        self._children: dict[tuple[int, Any], Any] = {}
+        self._before: list[tuple[Any, str, Any]] = []
+        self._walk([(0, at, value) for at, value in enumerate(covered)], snapshots)
+        self._covered = {*self.nodes}
+        self._walk([(0, -1 - at, value) for at, value in enumerate(others)], snapshots)
+
+    def _walk(self, pending: list[tuple[int, Any, Any]], snapshots: bool) -> None:
+        for parent, place, value in pending:  # grows meanwhile
+            if type(value) in PLAIN or isinstance(value, _CONSTANT) or _is_handle(value):
+                continue
+            self._children[parent, place] = value
+            if id(value) in self.nodes:
+                continue
+            self.nodes[id(value)] = value, parent, place
+            if isinstance(value, tuple):
+                pending += _places(id(value), value, enumerate(value))
+            for kind in _kinds(value):
+                content: Any = _content(value, kind) if snapshots or kind != OPAQUE else None
+                self._before.append((value, kind, content))
+                if kind == ITEMS:
+                    pending += _places(id(value), content, enumerate(content))
+                elif kind == PAIRS:
+                    pending += _places(id(value), content.values(), enumerate(content.values()))
+                    pending += _places(id(value), content, zip(range(-1, -1 - len(content), -1), content, strict=True))
+                elif kind in (ATTRIBUTES, CELL):
+                    pending += _places(id(value), content.values(), content.items())
+
+    # --- the first execution ------------------------------------------------------------------------------------------
+
+    def changes(self) -> list[Patch]:
+        found = ((value, kind, _difference(value, kind, before)) for value, kind, before in self._before)
+        return [patch for patch in found if patch[2] is not None]
+
+    def dumps(self, classes: Classes, result: Any, patches: list[Patch] | str) -> tuple[bytes, bool]:
+        """Pickle a result with the patches, or with why there are none. Return also whether `replay` must load it."""
+        alias = self._path(id(result)) if id(result) in self.nodes and id(result) not in self._covered else None
+        pickler = _AliasPickler(classes, self)
+        if not patches and alias is None:
+            data = pickler.dumps(result)
+            if not pickler.has_aliases:
+                return data, False
+            pickler = _AliasPickler(classes, self)
+        return pickler.dumps((result, _PATCHES, patches, alias)), True
+
+    def storable(self, classes: Classes, patches: list[Patch]) -> list[Patch]:
+        """Return the patches without new attributes that hold a connection or the like. Raise Unreplayable."""
+        for value, kind, change in patches:
+            name = type(value).__name__
+            if kind == GENERATOR and change != inspect.GEN_CLOSED:
+                raise Unreplayable("it consumed part of a generator")
+            if kind != OPAQUE and any(id(value) in rival for rival in self.rivals):
+                raise Unreplayable(f"a step in another thread had the same {name}")
+            for key, new in [*change[1].items()] if kind in (ATTRIBUTES, CELL) else ():
+                if _kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN and id(new) not in self.nodes:
+                    try:
+                        classes.dumps(new)
+                    except Exception:
+                        del change[1][key]
+        return patches
+
+    def _path(self, node: int) -> Path:
+        places = []
+        while node:
+            _, node, place = self.nodes[node]
+            places.append(place)
+        return tuple(reversed(places))
+
+    # --- a replay -----------------------------------------------------------------------------------------------------
+
+    def replay(self, classes: Classes, data: bytes, *, concurrent: bool) -> Any:
+        """Apply what `dumps` has recorded, and return the result. Raise Unreplayable or Unreadable."""
+        result, _, patches, alias = classes.loads(data, persistent_load=self._at)
+        if isinstance(patches, str):
+            raise Unreplayable(patches)
+        for value, kind, change in patches:
+            try:
+                _apply(value, kind, change, concurrent)
+            except Exception as error:
+                raise Unreplayable(f"a {type(value).__name__} cannot be updated in place ({error})") from error
+        with suppress(Exception):
+            if alias is not None and _is_equal(self._at(alias), result):
+                return self._at(alias)
+        return result
+
+    def _at(self, path: Path) -> Any:
+        found = None
+        for place in path:
+            found = self._children[0 if found is None else id(found), place]
+        return found
+
+
+class _AliasPickler(ClassPickler):
+    """Writes the objects that the step was given as paths."""
+
+    def __init__(self, classes: Classes, watch: Watch) -> None:
+        super().__init__(classes, portable=False)
+        self.has_aliases = False
+        self._watch = watch
+        self._aliased: Any = watch._covered
+
+    def persistent_id(self, obj: Any) -> Path | None:
+        if obj is _PATCHES:
+            self._aliased = self._watch.nodes
+        if id(obj) not in self._aliased or type(obj) is tuple:
+            return None
+        self.has_aliases = True
+        return self._watch._path(id(obj))
+
+
+def _places(parent: int, values: Iterable[Any], pairs: Iterable[tuple[Any, Any]]) -> Iterator[tuple[int, Any, Any]]:
+    if not PLAIN.issuperset(map(type, values)):
+        yield from ((parent, place, value) for place, value in pairs if type(value) not in PLAIN)
+
+
+def _is_handle(value: Any) -> bool:
+    return isinstance(value, workshop.references) or type(value).__module__.startswith("rayraft.")
+
+
+def _kinds(value: Any) -> list[str]:
+    """Return the kinds of mutable content that an object has."""
+    cls = type(value)
+    if cls is list or cls is dict:
+        return [ITEMS if cls is list else PAIRS]
+    if cls is CellType or cls is GeneratorType:
+        return [CELL if cls is CellType else GENERATOR]
+    kinds = [ATTRIBUTES] if has_own_attributes(cls) else []
+    if isinstance(value, (list, deque)):
+        return [*kinds, ITEMS]
+    if isinstance(value, (dict, set)):
+        return [*kinds, PAIRS if isinstance(value, dict) else MEMBERS]
+    if _is_array(value):
+        return [OPAQUE]
+    is_file = isinstance(value, io.IOBase) and not isinstance(value, (io.BytesIO, io.StringIO))
+    return kinds or ([] if is_file or isinstance(value, tuple) else [OPAQUE])
+
+
+def _is_array(value: Any) -> bool:
+    return "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray)
+
+
+def _content(value: Any, kind: str) -> Any:
+    """Return a shallow copy, or a hash."""
+    if kind == ITEMS:
+        return [*value]
+    if kind == PAIRS:
+        return dict(value.items())
+    if kind == MEMBERS:
+        return {*value}
+    if kind == ATTRIBUTES:
+        return attributes_of(value)
+    if kind == GENERATOR:
+        return inspect.getgeneratorstate(value)
+    try:
+        if kind == CELL:
+            return {"cell_contents": value.cell_contents}
+        if type(value).__name__ == "ndarray" and value.flags.c_contiguous and value.dtype.kind in "biufc":
+            return value.shape, zlib.crc32(value.data)
+        return digest_of(value, stable)
+    except Exception:
+        return {} if kind == CELL else None
+
+
+def _difference(value: Any, kind: str, before: Any) -> Any:
+    """Return what `_apply` needs to turn the content ``before`` into the current one; None if they are the same."""
+    if before is None:
+        return None
+    after = _content(value, kind)
+    if kind == ITEMS:
+        if len(before) == len(after) and all(map(operator.is_, before, after)):
+            return None
+        same = [*map(operator.is_, before, after), False].index(False)
+        return same, after[same:]
+    if kind == MEMBERS:
+        return None if before == after else (before - after, after - before)
+    if kind == GENERATOR:
+        return after if after != before or after == inspect.GEN_SUSPENDED else None
+    if kind == OPAQUE:
+        return None if after == before or after is None else _Copy(value)
+    if len(before) == len(after) and all(map(operator.is_, (*before, *before.values()), (*after, *after.values()))):
+        return None
+    removed = [key for key in before if key not in after]
+    if kind == PAIRS and [*after][: len(before) - len(removed)] != [key for key in before if key in after]:
+        return [*before], after  # it was reordered
+    return removed, {key: new for key, new in after.items() if key not in before or before[key] is not new}
+
+
+class _Copy:
+    """Pickles as a copy of a watched object, which by itself would pickle as its path."""
+
+    def __init__(self, value: Any) -> None:
+        self._value = value
+
+    def __reduce__(self) -> Any:
+        return operator.getitem, ([deepcopy(self._value)], 0)
+
+
+def _is_equal(one: Any, other: Any) -> bool:
+    with suppress(Exception):
+        return digest_of(one, stable) == digest_of(other, stable)
+    return False
+
+
+def _apply(value: Any, kind: str, change: Any, concurrent: bool) -> None:
+    """Patch an object. With ``concurrent`` other tasks may have made the same change, and hold its objects."""
+    if kind == ITEMS:
+        same, tail = change
+        old = [value.pop() for _ in range(len(value) - same)][::-1]
+        kept = [mine if concurrent and _is_equal(mine, new) else new for mine, new in zip(old, tail, strict=False)]
+        value.extend(kept + tail[len(kept) :])
+    elif kind == MEMBERS:
+        value.difference_update(change[0])
+        value.update(change[1])
+    elif kind == GENERATOR:
+        value.close()
+    elif kind == OPAQUE:
+        _overwrite(value, change)
+    else:
+        current = _content(value, kind) if concurrent or change[0] else {}
+        for key in change[0]:
+            if key in current:
+                del current[key]
+                value.__delitem__(key) if kind == PAIRS else object.__delattr__(value, key)
+        for key, new in change[1].items():
+            if not (concurrent and key in current and _is_equal(current[key], new)):
+                value.__setitem__(key, new) if kind == PAIRS else object.__setattr__(value, key, new)
+
+
+def _overwrite(value: Any, new: Any) -> None:
+    """Give a library's object the state of another one."""
+    if (_is_array(value) and value.shape == new.shape) or type(value).__name__ == "Tensor":
+        value[...] = new
+    elif isinstance(value, bytearray):
+        value[:] = new
+    elif hasattr(value, "__setstate__"):
+        value.__setstate__(new.__reduce_ex__(2)[2])
+    else:
+        for name, each in attributes_of(new).items():
+            object.__setattr__(value, name, each)
+    if type(value).__name__ != "Tensor" and not _is_equal(value, new):
+        raise ValueError("its state differs afterwards")

@@ -1,0 +1,166 @@
+"""Records what a workflow does with other runs, so that a replay neither repeats it nor sees another outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Callable
+from concurrent.futures import CancelledError
+from typing import TYPE_CHECKING, Any
+
+from rayraft.client.waiting import Either, Limits, Steps, wait_async
+from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination.journal import SCOPE, Branch
+from rayraft.coordination.outcomes import Outcome, pack_error
+from rayraft.coordination.replay.calls import entry_for
+from rayraft.coordination.replay.execution import EFFECT, WAIT, Claim
+from rayraft.coordination.replay.history import Entry
+from rayraft.coordination.replay.results import RecordedResult
+from rayraft.errors import BadCall
+from rayraft.machine.arguments import pickled
+
+if TYPE_CHECKING:
+    from rayraft.coordination.flow import Flow
+
+
+def _claim(scope: Branch, flow: Flow, method: str, *, has_effect: bool = True) -> Claim:
+    run = scope.run
+    claim = run.claim(scope, f"Flow.{method}", (flow.name,), {}, is_step=False, has_effect=has_effect)
+    if run.cancel_reason:
+        run.cancel_at(claim.branch, claim.key, is_live=claim.entry is None and run.awaits_cancellation(claim.branch))
+    return claim
+
+
+def recorded(flow: Flow, method: str, operation: Callable[[], Steps[Any]], *, has_effect: bool = True) -> Steps[Any]:
+    """Perform an operation on a run. Inside a workflow it is a step."""
+    scope = SCOPE.get()
+    if not isinstance(scope, Branch):
+        return (yield from operation())
+    claim = _claim(scope, flow, method, has_effect=has_effect)
+
+    async def perform(steps: Steps[Any]) -> Entry:
+        try:
+            outcome = Outcome(await wait_async(steps))
+        except Exception as error:
+            outcome = Outcome(error=error)
+        return entry_for(claim, outcome)[0]
+
+    if claim.entry is None:
+        scope.run.start(claim.key, EFFECT, perform(operation()))
+    return (yield RecordedResult(claim))
+
+
+def send_from_run(scope: Branch, flow: Flow, message: bytes, refusal: BadCall) -> Steps[None]:
+    """Send a message exactly once: the same command records it."""
+    run, claim = scope.run, _claim(scope, flow, "send")
+
+    def write(entry: Entry) -> Steps[Entry | None]:
+        about = flow.name, message, entry.key, entry.call, entry.mark, entry.data
+        sent = yield from run.send(run.coordinator.send_from_run, *about)
+        if sent is None:
+            return (yield from run.write(entry._replace(well=False, data=pack_error(refusal))))
+        return entry if sent else None
+
+    if claim.entry is None:
+        run.record_soon(claim.outcome(True, pickled(None)), write)
+    yield _Uninterrupted(claim)
+
+
+class _Uninterrupted(RecordedResult):
+    def result(self, timeout: float | None = None) -> Any:
+        branch = self._branch()
+        assert branch is not None
+        self.run.wait(branch, self.is_recorded)
+        return self.deliver(branch).get()
+
+
+class ChildResult(RecordedResult):
+    """The outcome of another run."""
+
+    def __init__(self, scope: Branch, flow: Flow) -> None:
+        self._claim, self._flow = _claim(scope, flow, "result", has_effect=flow._function is not None), flow
+        super().__init__(self._claim)
+        if flow._coordinator.name == self.run.coordinator.name:
+            self.run.awaited_runs[self.key] = flow.name
+        if self._claim.entry is None and not (flow._is_started and flow._code):
+            flow._pack(self.run, must=False)
+
+    def _finishing(self) -> Steps[Outcome]:
+        try:
+            return (yield from self._flow._finish(Limits(None, self._flow._coordinator._timeout_s), self.run))
+        except BadCall as error:
+            return Outcome(error=error)
+
+    def _entry_for(self, outcome: Outcome) -> Entry:
+        entry, outcome = entry_for(self._claim, outcome)
+        self.outcome = outcome if self._flow._function is not None and not self._flow._is_started else None
+        return entry
+
+    def _is_cascade(self, outcome: Outcome) -> bool:
+        """Return whether the child ended because of a cancellation that the function has yet to see."""
+        return (
+            isinstance(outcome.error, CancelledError)
+            and bool(self.run.cancel_reason)
+            and not self.run.root.is_cancelled
+        )
+
+    def start(self) -> ChildResult:
+        """Wait for the child in the background."""
+
+        async def finish() -> Entry:
+            if self._is_cascade(outcome := await wait_async(self._finishing())):
+                await self.run.root_cancelled
+            return self._entry_for(outcome)
+
+        if self._claim.entry is None:
+            self.run.start(self.key, WAIT, finish())
+        return self
+
+    def here(self, timeout: float | None) -> Outcome:
+        """Wait in this thread, which also executes a child that was not started."""
+        run, claim, flow = self.run, self._claim, self._flow
+        if claim.entry is None and timeout is None and flow._function is not None and not flow._is_started:
+            context = contextvars.copy_context()
+            context.run(SCOPE.set, None)
+            if self._is_cascade(outcome := context.run(take_steps, self._finishing())):
+                run.cancel_at(claim.branch, claim.key)
+            run.record(self._entry_for(outcome))
+        else:
+            self.start()
+        try:
+            if run.decide(claim.branch, self.is_recorded, timeout, error := self._expired(timeout)):
+                return Outcome(error=error)
+        finally:
+            self._give_up()
+        return self.deliver(claim.branch)
+
+    async def later(self, timeout: float | None) -> Outcome:
+        """Wait in a task."""
+
+        async def outcome() -> Outcome:
+            try:
+                return Outcome(await self.start())
+            except Exception as error:
+                return Outcome(error=error)
+
+        try:
+            return await (outcome() if timeout is None else asyncio.wait_for(outcome(), timeout))
+        except asyncio.TimeoutError as error:
+            expired = self._expired(timeout)
+            expired.__context__ = error
+            return Outcome(error=expired)
+        finally:
+            self._give_up()
+
+    def _expired(self, timeout: float | None) -> TimeoutError:
+        return TimeoutError(f"the run {self._flow.name!r} is not done within {timeout} s")
+
+    def _give_up(self) -> None:
+        if (operation := self.run.open.get(self.key)) is not None:
+            operation.cancel()
+
+
+def child_result(scope: Branch, flow: Flow, timeout: float | None) -> Steps[Outcome]:
+    result = ChildResult(scope, flow)
+    outcome: Outcome = yield Either(lambda: result.here(timeout), lambda: result.later(timeout))
+    return outcome

@@ -1,0 +1,189 @@
+"""Pickles the values of a run so that each of the user's classes exists once in it.
+
+A class that travels by value is recreated by every process that loads it, and two copies are not equal. So values name
+such a class, and the reader uses the copy that came with the code it executes.
+"""
+
+from __future__ import annotations
+
+import importlib
+import io
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
+from functools import partial, reduce
+from types import FunctionType, ModuleType
+from typing import Any, Final, TypeAlias
+
+from cloudpickle import cloudpickle
+
+from rayraft.machine.arguments import PLAIN, PROTOCOL, ValuePickler
+from rayraft.machine.code.border import OWN_LOADS, BorderUnpickler, ResultUnpickler, loads_with
+
+Name: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among namesakes
+ANONYMOUS: Final = -1  # the ordinal of a class that is not part of the code, and must not be mistaken for one that is
+_SKELETONS: Final = (cloudpickle._make_skeleton_class, cloudpickle._make_skeleton_enum)
+
+
+def known_class(module: str, qualname: str, ordinal: int) -> Any:
+    """Import a class that the reader's code does not have. Stored pickles name this function."""
+    return reduce(getattr, qualname.split("."), importlib.import_module(module))
+
+
+def external(index: int) -> Any:
+    """Stands in a pickle for an object that is passed beside it."""
+    raise LookupError(f"external object {index} is missing")
+
+
+class Classes:
+    """The user's classes in one execution of a workflow or of a remote step."""
+
+    def __init__(self) -> None:
+        self.names: dict[type, Name] = {}
+        self.tracker_ids: dict[type, str] = {}  # what cloudpickle calls each class in the program that defined it
+        self.modules: dict[int, ModuleType] = {}  # copies that came by value, by id
+        self.namespace: Mapping[str, Any] = {}  # the globals of the function, for when it cannot be pickled
+        self._by_name: dict[Name, type] = {}
+
+    def copy(self) -> Classes:
+        copy = Classes()
+        copy.names, copy.tracker_ids, copy.modules = {**self.names}, {**self.tracker_ids}, {**self.modules}
+        copy._by_name = {**self._by_name}
+        return copy
+
+    def add(self, cls: type, ordinal: int | None = None) -> None:
+        """Register a class. Without ``ordinal`` it comes after its namesakes."""
+        if cls in self.names:
+            return
+        if ordinal is None:
+            ordinal = 0
+            while (cls.__module__, cls.__qualname__, ordinal) in self._by_name:
+                ordinal += 1
+        self.names[cls] = name = cls.__module__, cls.__qualname__, ordinal
+        self._by_name[name] = cls
+
+    def learn(self, value: Any, seen: set[int] | None = None) -> None:
+        """Register the classes of a value, or of a function's closure, that the workflow has defined as it ran."""
+        if type(value) is not FunctionType:
+            cls = value if isinstance(value, type) else type(value)
+            if cls not in self.names and cls not in PLAIN and not cloudpickle._should_pickle_by_reference(cls):
+                self.add(cls, 0 if "<locals>" in cls.__qualname__ else None)
+        elif value.__closure__ and id(value) not in (seen := seen or set()):
+            seen.add(id(value))
+            for cell in value.__closure__:
+                content = cloudpickle._get_cell_contents(cell)
+                content = content.function if type(content).__name__ == "StepFunction" else content
+                if isinstance(content, (type, FunctionType)):
+                    self.learn(content, seen)
+
+    def find(self, module: str, qualname: str, ordinal: int = 0) -> Any:
+        found = self._by_name.get((module, qualname, ordinal))
+        if found is None:  # pickles of earlier versions have no qualified names
+            found = self._by_name.get((module, qualname.rpartition(".")[2], 0))
+        if found is None and self.namespace.get("__name__") == module:
+            found = self.namespace.get(qualname)
+        return found if isinstance(found, type) else None
+
+    def dumps(self, value: Any, *, portable: bool = False) -> bytes:
+        """Pickle a value. Only a ``portable`` pickle can be read without the run's code."""
+        return ClassPickler(self, portable=portable).dumps(value)
+
+    def loads(self, data: bytes, **hooks: Any) -> Any:
+        """Unpickle a value with these classes. Raise Unreadable."""
+        return loads_with(data, partial(_ValueUnpickler, self, **hooks), is_plain=not (hooks or self.names))
+
+    def load_code(self, data: bytes, externals: Callable[[int], Any] = external) -> Any:
+        """Unpickle code, and register a new copy of each class in it that is not known yet."""
+        return _CodeUnpickler(self, data, externals).load()
+
+    @contextmanager
+    def active(self) -> Generator[None]:
+        """Make all that this context reads from any group use these classes."""
+        before = OWN_LOADS.set(self.loads)
+        try:
+            yield
+        finally:
+            OWN_LOADS.reset(before)
+
+
+class ClassPickler(ValuePickler):
+    """Writes a registered class as its name, or by value together with its name."""
+
+    def __init__(self, classes: Classes, *, portable: bool = True, registers: bool = False) -> None:
+        self._stream = io.BytesIO()
+        super().__init__(self._stream, PROTOCOL)
+        self._classes, self._portable, self._registers = classes, portable, registers
+
+    def dumps(self, value: Any) -> bytes:
+        self.dump(value)
+        return self._stream.getvalue()
+
+    def reducer_override(self, obj: Any) -> Any:
+        classes = self._classes
+        if id(obj) in classes.modules:  # another version of it may be importable here
+            state = {name: value for name, value in vars(obj).items() if name != "__builtins__"}
+            return cloudpickle.dynamic_subimport, (obj.__name__, state)
+        is_class = issubclass(type(obj), type)
+        if is_class and not self._portable and obj in classes.names:
+            return known_class, classes.names[obj]
+        reduced = super().reducer_override(obj)
+        if not is_class or reduced is NotImplemented or reduced[0] not in _SKELETONS:
+            return reduced
+        if self._registers:
+            classes.add(obj)
+            classes.tracker_ids.setdefault(obj, reduced[1][-2])
+        make, (*args, tracker_id, _), *rest = reduced
+        extra = {"qualname": obj.__qualname__, "ordinal": classes.names.get(obj, (ANONYMOUS,))[-1]}
+        return make, (*args, classes.tracker_ids.get(obj, tracker_id), extra), *rest
+
+
+class _ValueUnpickler(ResultUnpickler):
+    def __init__(self, classes: Classes, data: bytes, persistent_load: Callable[[Any], Any] | None = None) -> None:
+        super().__init__(data)
+        self._classes, self._resolve = classes, persistent_load
+
+    def persistent_load(self, pid: Any) -> Any:
+        assert self._resolve is not None
+        return self._resolve(pid)
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == (__name__, "known_class"):
+            return lambda *full: self._classes.find(*full) or known_class(*full)
+        return self._classes.find(module, name) or super().find_class(module, name)
+
+    def _make(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
+        extra = args[-1] or {"qualname": name[1], "ordinal": 0}
+        if extra["ordinal"] == ANONYMOUS:
+            return self._unknown(name, make, *args)
+        return self._classes.find(name[0], extra["qualname"], extra["ordinal"]) or super()._make(name, make, *args)
+
+
+class _CodeUnpickler(BorderUnpickler):
+    """Creates classes outside cloudpickle's tracker: executions in one process share no class, and no global."""
+
+    def __init__(self, classes: Classes, data: bytes, externals: Callable[[int], Any]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._classes, self._externals = classes, externals
+        self._known = {tracker_id: cls for cls, tracker_id in [*classes.tracker_ids.items()]}
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == (__name__, "external"):
+            return self._externals
+        found = super().find_class(module, name)
+        return self._module if found is cloudpickle.dynamic_subimport else found
+
+    def _module(self, name: str, state: dict[str, Any]) -> ModuleType:
+        module: ModuleType = cloudpickle.dynamic_subimport(name, state)
+        self._classes.modules[id(module)] = module
+        return module
+
+    def _make(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
+        *shape, tracker_id, extra = args
+        if tracker_id in self._known:
+            return self._known[tracker_id]
+        made = self.made[name[0], tracker_id] = make(*shape, None, None)
+        if extra:
+            made.__qualname__ = extra["qualname"]
+        if not extra or extra["ordinal"] != ANONYMOUS:
+            self._classes.add(made, extra["ordinal"] if extra else None)
+        self._classes.tracker_ids[made] = tracker_id
+        return made

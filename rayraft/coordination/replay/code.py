@@ -1,0 +1,170 @@
+"""The code of a run as it is stored: the function with its arguments, and the sources of the modules it imports."""
+
+from __future__ import annotations
+
+import dis
+import hashlib
+import os
+import sys
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from functools import cache, lru_cache
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from rayraft.coordination.replay.classes import Classes, ClassPickler
+from rayraft.machine.code.modules import MAIN, Overlay, from_import, is_own, pack_sources, sources_of, unpack_sources
+from rayraft.machine.code.travelling import by_value
+
+Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
+CODELESS: Final = b"-"  # stands for a function that only its own process can run
+_TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores what follows its end
+_DIGEST: Final = 12  # hexadecimal digits
+_IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
+
+
+class Modules(NamedTuple):
+    """The sources of the user's modules that a worker has to import for a run, because they cannot be pickled."""
+
+    digest: str = ""
+    sources: bytes = b""
+
+    def overlay(self) -> Overlay:
+        return _overlay(self.sources)
+
+
+class Code(NamedTuple):
+    data: bytes
+    classes: Classes
+    modules: Modules = Modules()
+
+
+hosted = Modules()  # what this process imports in place of its files
+
+
+@lru_cache(maxsize=8)
+def _overlay(sources: bytes) -> Overlay:
+    return Overlay(unpack_sources(sources))
+
+
+def modules_digest(data: bytes) -> str:
+    """Return the hash of the `Modules` that stored code needs; empty if it needs none."""
+    return data[-len(_TRAILER) - _DIGEST : -len(_TRAILER)].decode() if data.endswith(_TRAILER) else ""
+
+
+def pack_code(call: Call, parent: Classes | None = None) -> Code:
+    """Pickle a call with what it uses of the user's modules, which other machines may lack or have in another version.
+
+    ``parent`` has the classes of the run that makes the call.
+    """
+    own = _own_modules()
+    try:
+        return _pack(call, own, parent)
+    except Exception:  # one of them has a lock or a connection: the worker imports all but the function's package
+        package = (getattr(call[0], "__module__", None) or MAIN).partition(".")[0]
+        return _pack(call, [name for name in own if name.partition(".")[0] == package], parent)
+
+
+def _pack(call: Call, copied: Collection[str], parent: Classes | None) -> Code:
+    with by_value(copied):
+        data = (pickler := _CodePickler((), parent)).dumps(call)
+        modules = _modules_for(frozenset(pickler.imports))
+        if modules.digest:
+            data = (pickler := _CodePickler(modules.overlay().sources, parent)).dumps(call)
+            data += modules.digest.encode() + _TRAILER
+    return Code(data, pickler.classes, modules)
+
+
+class _CodePickler(ClassPickler):
+    """Collects in ``imports`` the modules that loading or running the code imports."""
+
+    def __init__(self, imported: Collection[str], parent: Classes | None) -> None:
+        """The classes of the modules in ``imported`` are pickled by name: the worker gets them by import anyway."""
+        self.classes = Classes() if parent is None else parent.copy()
+        super().__init__(self.classes, registers=True)
+        self.imports: set[str] = set()
+        self._imported = imported
+
+    def reducer_override(self, obj: Any) -> Any:
+        is_class = issubclass(type(obj), type)
+        if is_class and obj.__module__ in self._imported and _is_importable(obj):
+            return NotImplemented
+        reduced = super().reducer_override(obj)
+        if type(obj) is FunctionType and reduced is not NotImplemented:
+            self.imports.update(_imports(obj.__code__, obj.__globals__.get("__package__") or ""))
+        elif reduced is NotImplemented and (is_class or type(obj) is FunctionType):
+            self.imports.add(obj.__module__)
+        elif type(obj) is ModuleType and self.dispatch_table[ModuleType](obj)[1] == (obj.__name__,):
+            self.imports.add(obj.__name__)
+        return reduced
+
+
+def _is_importable(cls: type) -> bool:
+    found: Any = sys.modules.get(cls.__module__)
+    for part in cls.__qualname__.split("."):
+        found = getattr(found, part, None)
+    return found is cls
+
+
+@lru_cache(maxsize=4096)
+def _imports(code: CodeType, package: str) -> frozenset[str]:
+    """Return the modules that a function may import when it runs. Some of these names may not be modules."""
+    found = {name for inner in code.co_consts if type(inner) is CodeType for name in _imports(inner, package)}
+    if "import_module" in code.co_names or "__import__" in code.co_names:
+        found |= {text for text in code.co_consts if type(text) is str and text.replace(".", "_").isidentifier()}
+    if _IMPORT_NAME in code.co_code[::2]:
+        found.update(_import_statements(code, package))
+    return frozenset(found - {""})
+
+
+def _import_statements(code: CodeType, package: str) -> Iterator[str]:
+    instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    for at, instruction in enumerate(instructions):
+        if instruction.opcode == _IMPORT_NAME:
+            level, names = instructions[at - 2].argval, instructions[at - 1].argval
+            yield from from_import(package, level, instruction.argval, names or ())
+
+
+_found_modules: dict[frozenset[str], tuple[Modules, list[str], list[tuple[int, int]]]] = {}
+
+
+def _modules_for(imports: frozenset[str]) -> Modules:
+    """Return the sources of these modules and of what they import, as far as they are the user's own."""
+    if hosted.digest and not imports.isdisjoint(hosted.overlay().sources):  # a child run gets its parent's version
+        return hosted
+    if (known := _found_modules.get(imports)) is not None and _versions(known[1]) == known[2]:
+        return known[0]
+    sources = sources_of(sorted(name for name in imports if name and name != MAIN and is_own(name)))
+    sources = {name: source for name, source in sources.items() if name.partition(".")[0] != "rayraft"}
+    packed, files = pack_sources(sources), [source.file for source in sources.values()]
+    modules = Modules(hashlib.sha256(packed).hexdigest()[:_DIGEST], packed) if sources else Modules()
+    _found_modules[imports] = modules, files, _versions(files)
+    return modules
+
+
+def _versions(files: list[str]) -> list[tuple[int, int]]:
+    versions = []
+    for file in files:
+        with suppress(OSError):
+            status = os.stat(file)
+            versions.append((status.st_mtime_ns, status.st_size))
+    return versions
+
+
+_own: tuple[tuple[int, str], list[str]] = (0, ""), []
+
+
+def _own_modules() -> list[str]:
+    """Return the user's modules that this process has imported. The list is renewed after each import."""
+    global _own
+    if _own[0] != (state := (len(sys.modules), next(reversed(sys.modules)))):
+        _own = state, [name for name in [*sys.modules] if _travels(name)]
+    return _own[1]
+
+
+@cache
+def _travels(name: str) -> bool:
+    module = sys.modules.get(name)
+    return (
+        type(module) is ModuleType and module.__name__ == name != MAIN and "__file__" in vars(module) and is_own(name)
+    )

@@ -1,0 +1,523 @@
+"""One execution of a run: it claims the entries of the history in order, waits for new ones, and records them."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+import threading
+import time
+import traceback
+from asyncio import _get_running_loop as running_loop
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from rayraft.client.handle import Handle
+from rayraft.client.uptime import uptime
+from rayraft.client.waiting import Arrival, Calling, Steps, task_or_thread, wait_async
+from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination.held import NEVER, Holding
+from rayraft.coordination.journal import SCOPE, Branch, Cancelled, Stop
+from rayraft.coordination.mailbox import Mailbox
+from rayraft.coordination.outcomes import pack_error
+from rayraft.coordination.replay.classes import Classes
+from rayraft.coordination.replay.failures import DEADLINE, Failures, is_cleaning_up
+from rayraft.coordination.replay.history import REUSED, Entry, History
+from rayraft.coordination.replay.identity import CallHash, FirstCallKeys, Inputs, call_hash, call_text
+from rayraft.coordination.replay.inbox import Inbox
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.errors import ClientClosed, CommandTimeout, FlowStopped, Overloaded, SessionExpired
+from rayraft.machine.coordination.runs import CANCELLATION, TIMED_OUT
+
+if TYPE_CHECKING:
+    from rayraft.coordination.replay.loop import ReplayLoop
+
+PATIENCE = 1.0  # seconds that a run waits in its thread before it is suspended; more if it has a long history:
+STEPS_A_SECOND: Final = 100  # all of it is replayed on resumption
+POLL_SECONDS: Final = 60.0  # between two readings of the clock, which may be set meanwhile
+# The kinds of background operations. A run ends after its steps and effects; cancellation interrupts only its steps.
+STEP, EFFECT, WAIT = "step", "effect", "wait"
+
+
+class Claim(NamedTuple):
+    """One call of the function, at its place in the history."""
+
+    branch: Branch
+    key: str
+    call: str
+    hash: bytes
+    covered: list[Any]  # the arguments whose content the hash verifies
+    entry: Entry | None  # its outcome, if it had one when it was made
+    attempt: int  # how often it may have started, this time included: nothing is stored before a step
+
+    def outcome(self, well: bool, data: bytes, flags: int = 0) -> Entry:
+        return Entry(self.key, self.call, self.hash, well, data, flags)
+
+
+@dataclass(slots=True)
+class Operation:
+    """Work in the background loop that ends in an entry."""
+
+    kind: str
+    task: asyncio.Task[Entry | None] | None = None
+
+    def cancel(self) -> None:
+        workshop.call_soon(lambda: self.task is not None and self.task.cancel())
+
+
+class Pause(NamedTuple):
+    """A wait that needs no process: for a time of day, for a message, or for whichever comes first."""
+
+    until: float | None
+    listens: bool = False
+
+
+class TakenRun(Holding):
+    """A run that this process executes.
+
+    1. An outcome is committed before the function sees it.
+    2. Whatever decides a branch of the function and is not the outcome of a step is an entry too.
+    3. Once ``stop`` is set or the run is lost, every call and every wait raises `Stop`.
+    """
+
+    def __init__(
+        self, mailbox: Mailbox, ticket: str, name: str, token: int, begun: int, cancel: str = "", code: Any = None
+    ) -> None:
+        self.name, self.begun, self.cancel_reason = name, begun, cancel
+        self.code: bytes | None = code
+        self.history, self.classes = History(), Classes()
+        self.failures = Failures(self.history)
+        self.inputs = Inputs()
+        self.root = Branch(self, None)
+        self.is_kept = False  # a worker that Ray keeps executes it, so it may be suspended
+        self.stop: Stop | None = None
+        self.outer_error: BaseException | None = None  # what its caller is handling
+        self.free_slot: Callable[[], None] = lambda: None
+        self.await_children: Callable[[], None] = lambda: None  # until the cleanup of each cancelled one has ended
+        self.open: dict[str, Operation] = {}
+        self.pauses: dict[str, Pause] = {}
+        self.deadlines: dict[str, float] = {}  # of asyncio's timers, as times of day
+        self.unasked: dict[Any, None] = {}  # each `StepResult` that nobody has waited for
+        self._inbox: Inbox | None = None
+        self.root_cancelled = Arrival()
+        self.cancellations: list[BaseException] = []
+        self.awaited_runs: dict[str, str] = {}  # by the key of the entry that has their outcome
+        self.loops: dict[Any, ReplayLoop] = {}
+        self.jobs: dict[int, Branch] = {}  # by thread, what the loops' executors are doing
+        self.threads: set[threading.Thread] = set()  # the user's, in which branches have begun
+        self.doing: dict[str, tuple[str, float]] = {}  # by key, the running steps, and since when
+        self.reported: list[str] = []  # those of them that the group knows to be running
+        super().__init__(mailbox, ticket, None, uptime())
+        self.fence = f"{self.coordinator.name}/flow/{name}:{token}"
+
+    @property
+    def coordinator(self) -> Handle:
+        return self._mailbox.coordinator
+
+    @property
+    def inbox(self) -> Inbox:
+        with self.history.lock:
+            self._inbox = self._inbox or Inbox(self)
+            return self._inbox
+
+    def load(self) -> bytes:
+        """Fetch the history unless that is done, and return the stored code."""
+        stored: list[Entry] = []
+        while self.code is None:
+            code, _, _, count, steps = take_steps(self.call(self.coordinator.run, self.name, len(stored)))
+            stored += [Entry.load(*each) for each in steps]
+            if len(stored) >= count:
+                self.history, self.code = History(stored), code
+                self.failures = Failures(self.history)
+        return self.code
+
+    # --- ownership ----------------------------------------------------------------------------------------------------
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the group has said so. Work done while it was unreachable is not lost."""
+        return self.was_lost
+
+    @property
+    def sure_until(self) -> float:
+        return NEVER
+
+    def update(self, answer: Any) -> None:
+        if len(answer) > 3 and answer[3]:
+            self._note_cancellation(answer[3])
+
+    def _note_cancellation(self, reason: str) -> None:
+        self.cancel_reason = reason
+        self.free_slot()  # its step may hang
+        self.history.notify()
+
+    def lose(self) -> None:
+        super().lose()
+        self.abandon()
+
+    def abandon(self) -> None:
+        """Stop the function and its background work: nothing more is recorded."""
+        self._end("leave")
+        self.stopped()
+        self.free_slot()
+        self.cancel_open(STEP, EFFECT, WAIT)
+
+    def cancel_open(self, *kinds: str) -> list[str]:
+        with self.history.lock:
+            operations = {key: each for key, each in self.open.items() if each.kind in kinds}
+        for each in operations.values():
+            each.cancel()
+        return [*operations]
+
+    def let_go(self) -> None:
+        """Note that the group knows that this process no longer has the run."""
+        self.ended = True
+        self._mailbox.let_go(self.ticket)
+
+    def check(self) -> None:
+        """Raise `Stop` if the execution is over. Block while another process may have the run and nobody can say."""
+        while self.stop is None and not self.is_over and self._mailbox.lease.is_over():
+            continue
+        if self.stop is not None or self.is_over:
+            raise self.stopped()
+
+    def stopped(self, then: Steps[None] | None = None) -> Stop:
+        """Stop the execution, and return what to raise. The first reason counts."""
+        if self.stop is None:
+            self.stop = Stop(then)
+            self.history.abandon()
+        return Stop(None)
+
+    def is_crash(self, error: BaseException | None) -> bool:
+        """Return whether an error comes from a signal. It is no part of the run, which resumes as after a kill."""
+        if self.is_kept or error is self.outer_error or not isinstance(error, (KeyboardInterrupt, SystemExit)):
+            return False
+        handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+        frames = traceback.walk_tb(error.__traceback__)
+        return isinstance(error, KeyboardInterrupt) or any(frame.f_code in handlers for frame, _ in frames)
+
+    def crashed(self, error: BaseException) -> BaseException:
+        """Stop the execution with an error that its caller gets and the history does not, and return that."""
+        self.stopped(_raising(error))
+        self.abandon()
+        return error
+
+    def halt(self, why: str, again: list[str]) -> Stop:
+        """Fail the run with FlowStopped, and return what to raise. Only `Flow.retry` drops the entries ``again``."""
+
+        def then() -> Steps[None]:
+            error = FlowStopped(why)
+            yield from self.send(self.coordinator.end_run, False, pack_error(error), why, again, False)
+            raise error
+
+        return self.stopped(then())
+
+    def misfit(self, entry: Entry, problem: str) -> Stop:
+        """Halt because the function does not match an entry of its history."""
+        number = [key for key, each in self.history.entries.items() if each.is_step].index(entry.key) + 1
+        return self.halt(
+            f"step {number} of the run {self.name!r} was {entry.call}, and now its function {problem}. Was it edited, "
+            "or does it depend on something that is not a step, such as the time or the order of a set? Restore the "
+            f"code, or choose how to continue. With run = Flow(coordinator, {self.name!r}), run.retry() repeats this "
+            "step and all after it, run.forget() starts over, and run.result() finishes it with the old code",
+            [entry.key, *self.history.unclaimed],
+        )
+
+    # --- claims -------------------------------------------------------------------------------------------------------
+
+    def branch(self, scope: Branch, first_call: bytes = b"") -> Branch:
+        """Return the branch of the current task or thread, whose context has ``scope``."""
+        owner = task_or_thread()
+        if scope.owner is None and scope is self.root:
+            scope.owner = owner
+        if scope.owner == owner:
+            return scope
+        if (loop := self.loops.get(running_loop())) is not None:
+            return loop.branch_of(owner)
+        if (job := self.jobs.get(threading.get_ident())) is not None and running_loop() is None:
+            return job
+        # Nothing tells where a thread of the user's was created, so it is named after its first call.
+        with self.history.lock:
+            count = scope.namesakes[first_call] = scope.namesakes.get(first_call, 0) + 1
+            branch = Branch(self, owner, scope, f"{first_call.hex()}.{count}")
+        SCOPE.set(branch)
+        self.threads.add(threading.current_thread())
+        return branch
+
+    def claim(
+        self,
+        scope: Branch,
+        name: str,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        *,
+        receiver: str = "",
+        is_step: bool = True,
+        has_effect: bool = True,
+    ) -> Claim:
+        """Give a call its key, and look up its outcome. Raise `Stop` if the history has another call there.
+
+        Earlier versions recorded only calls that are ``is_step``, so in their histories no other call takes a number.
+        """
+        self.check()
+        if (handled := sys.exc_info()[1]) is not None and self.is_crash(handled):
+            raise self.crashed(handled)
+        history, text = self.history, call_text(name, args, kwargs)
+        hashed = call_hash(name + receiver, args, kwargs, self.classes.learn)
+        branch = self.branch(scope, hashed.hash)
+        if not history.has_first_call_keys:
+            key = branch.next_step()
+        elif is_step:
+            key, digest = FirstCallKeys.next(name, args, kwargs)
+            hashed = CallHash(digest, [])
+        else:
+            key = branch.next_decision()
+        entry = history.entries.get(key)
+        if entry is not None and entry.hash != hashed.hash:
+            where = " on an object with other attributes" if receiver and entry.call == text else ""
+            raise self.misfit(entry, f"calls {text}{where} there")
+        history.unclaimed.pop(key, None)
+        branch.claimed(key)
+        self.failures.note_call(key, has_effect=has_effect)
+        claim = Claim(branch, key, text, *hashed, entry, 1 if branch.is_new else self.begun)
+        return claim if entry is not None else self._reuse(claim, name)
+
+    def _reuse(self, claim: Claim, name: str) -> Claim:
+        """Give a new call the outcome that the same call had before the run was retried."""
+        if (spare := self.failures.take_spare(claim.hash)) is not None:
+            return claim._replace(entry=self.record(claim.outcome(True, spare.data, spare.flags | REUSED)))
+        if (spare := self.failures.repeated_compensation(claim.key, name)) is not None:
+            why = (
+                f"the run {self.name!r} has already handled this failure with {spare.call}, and now calls {claim.call}"
+            )
+            raise self.halt(f"{why}. If that may run as well, call run.retry() again", [spare.key])
+        return claim
+
+    def decision(self, branch: Branch) -> tuple[str, Entry | None]:
+        """Return the key of a branch's next decision, and its entry if it has one."""
+        key = branch.next_decision()
+        branch.claimed(key)
+        self.history.unclaimed.pop(key, None)
+        return key, self.history.entries.get(key)
+
+    @contextmanager
+    def in_progress(self, claim: Claim) -> Generator[None]:
+        self.doing[claim.key] = claim.call, uptime()
+        try:
+            yield
+        finally:
+            del self.doing[claim.key]
+
+    # --- recording ----------------------------------------------------------------------------------------------------
+
+    def call(self, method: Any, *args: Any) -> Steps[Any]:
+        """Make an idempotent call until it has an answer."""
+        while True:
+            try:
+                return (yield Calling(method, *args))
+            except (CommandTimeout, Overloaded, SessionExpired):
+                continue
+            except ClientClosed as error:
+                raise self.stopped(_raising(error)) from error
+
+    def send(self, method: Any, *args: Any) -> Steps[Any]:
+        """Send a command about the run. It answers False if this process had lost the run."""
+        answer = yield from self.call(method, self.ticket, *args)
+        if answer is False:
+            self.lose()
+        return answer
+
+    def record(self, entry: Entry) -> Entry:
+        """Commit an entry, however long that takes, and return it with its sequence number. Raise `Stop`."""
+        take_steps(self._commit(entry := self.history.number(entry), None))
+        self.check()
+        return entry
+
+    def record_soon(self, entry: Entry, write: Callable[[Entry], Steps[Entry | None]] | None = None) -> None:
+        """Commit an entry in the background, or have ``write`` commit it or another one in its place."""
+        workshop.begin(wait_async(self._commit(self.history.number(entry), write)))
+
+    def write(self, entry: Entry) -> Steps[Entry | None]:
+        about = entry.key, entry.call, entry.mark, entry.well, entry.data
+        answer = yield from self.send(self.coordinator.record_step, *about)
+        if isinstance(answer, str):  # the news may come later, and no step may start meanwhile
+            self._note_cancellation(answer)
+        return entry if answer else None
+
+    def _commit(self, entry: Entry, write: Callable[[Entry], Steps[Entry | None]] | None) -> Steps[None]:
+        written = None
+        try:
+            written = yield from (write or self.write)(entry)
+        except Stop:
+            raise
+        except BaseException as error:  # it may be committed or not, so the function must not go on
+            raise self.crashed(error) from error.__cause__
+        finally:
+            self.history.settle(written or entry, committed=written is not None)
+
+    def start(
+        self, key: str, kind: str, work: Coroutine[Any, Any, Entry | None], cancelled: Entry | None = None
+    ) -> None:
+        """Record what a coroutine returns in the background, or ``cancelled`` if the run's cancellation ends it."""
+        with self.history.lock:
+            operation = self.open[key] = Operation(kind)
+
+        def begin() -> None:
+            operation.task = asyncio.ensure_future(work)
+            operation.task.add_done_callback(end)
+            if self.is_over:
+                operation.task.cancel()
+
+        def end(task: asyncio.Task[Entry | None]) -> None:
+            error = None if task.cancelled() else task.exception()
+            if error is not None and not isinstance(error, Stop):
+                self.crashed(error)
+            elif error is None and not self.is_over and (entry := cancelled if task.cancelled() else task.result()):
+                self.record_soon(entry)
+            with self.history.lock:
+                del self.open[key]
+                self.history.notify()
+
+        workshop.call_soon(begin)
+
+    # --- waiting ------------------------------------------------------------------------------------------------------
+
+    def wait(self, branch: Branch, is_ready: Callable[[], Any], position: str = "", until: float | None = None) -> bool:
+        """Block this thread, and return False if the time of day ``until`` comes first.
+
+        With a ``position`` the run's cancellation may interrupt the wait. It may be suspended if ``pauses`` allows it.
+        """
+        began = time.monotonic()
+        self.cancel_at(branch, position, is_live=False)
+        while True:
+            version = self.history.version
+            if is_ready():
+                return True
+            self.check()
+            self.cancel_at(branch, position)
+            if (left := POLL_SECONDS if until is None else until - time.time()) <= 0:
+                return False
+            patience = self.time_to_suspend(began)
+            if patience <= 0 and (running_loop() is None or len(asyncio.all_tasks()) == 1):
+                raise self.suspend()
+            self.free_slot()
+            seconds = min(left, patience if patience > 0 else POLL_SECONDS)
+            workshop.block(partial(self.history.changes_within, version), seconds)
+
+    def decide(
+        self, branch: Branch, is_ready: Callable[[], Any], timeout: float | None, error: Any = None, awaited: str = ""
+    ) -> bool:
+        """Wait as `wait` does, with a timeout that a replay repeats. Return whether it has expired.
+
+        Cancellation does not interrupt a wait for the operation ``awaited`` if that goes on anyway.
+        """
+        key, entry = self.decision(branch)
+        if entry is None:
+            operation = self.open.get(awaited)
+            self.cancel_at(branch, key, is_live=False)
+            position = "" if operation is not None and operation.kind == EFFECT else key
+            if self.wait(branch, is_ready, position, None if timeout is None else time.time() + timeout):
+                return False
+            self.record(Entry(key, f"timeout({timeout:g})"))
+        self.failures.note(error, branch, key)
+        return True
+
+    @property
+    def has_open_steps(self) -> bool:
+        with self.history.lock:
+            return any(operation.kind != WAIT for operation in self.open.values())
+
+    def drain(self) -> None:
+        """Block until the background work has ended and all entries are settled."""
+        self.cancel_open(WAIT)
+        while True:
+            version = self.history.version
+            if self.is_over or (not self.open and self.history.is_settled):
+                return
+            if self.cancel_reason and self.stop is not None:
+                self.cancel_open(STEP)
+            self.free_slot()
+            workshop.block(partial(self.history.changes_within, version), POLL_SECONDS)
+
+    # --- suspension ---------------------------------------------------------------------------------------------------
+
+    def time_to_suspend(self, idle_since: float) -> float:
+        """Return the seconds until a function that has been idle since then may be suspended, or is to ask again."""
+        if not self.is_kept or not self.pauses:
+            return POLL_SECONDS
+        patience, pause = PATIENCE + len(self.history.entries) / STEPS_A_SECOND, self._pause()
+        is_busy = self.jobs or any(thread.is_alive() for thread in [*self.threads]) or not self.history.is_settled
+        if is_busy or len(self.open) > len(self.pauses) or {*self.open} - {*self.pauses}:
+            return max(patience, 0.01)
+        if pause.until is not None and pause.until - time.time() <= patience:
+            return max(patience, 0.01)
+        return idle_since + patience - time.monotonic() if pause.listens else 0.0
+
+    def _pause(self) -> Pause:
+        pauses = [*self.pauses.values()]
+        times = [*self.deadlines.values(), *(each.until for each in pauses if each.until is not None)]
+        return Pause(min(times, default=None), any(each.listens for each in pauses))
+
+    def suspend(self) -> Stop:
+        """Return what to raise so that the run needs no process until its next pause ends."""
+        pause, deadlines, last_seq = self._pause(), {**self.deadlines}, self.history.last_seq
+        extra = (bool(self.cancel_reason),) if "cancel_run" in self.coordinator._group.commands else ()
+
+        def then() -> Steps[None]:
+            is_due = self.history.last_seq != last_seq or (pause.listens and (yield from self.inbox.has_unread()))
+            for key, due in deadlines.items():
+                if key + DEADLINE not in self.history.entries:
+                    entry = Entry(key + DEADLINE, "deadline", data=repr(due).encode())
+                    yield from self._commit(self.history.number(entry), None)
+            until = 0.0 if is_due else pause.until
+            yield from self.send(self.coordinator.pause_run, until, pause.listens, time.time(), *extra)
+
+        return self.stopped(then())
+
+    # --- cancellation -------------------------------------------------------------------------------------------------
+
+    def awaits_cancellation(self, branch: Branch) -> bool:
+        """Return whether the run is cancelled, and this branch neither knows that nor is cleaning up anyway."""
+        if not self.cancel_reason or branch.is_cancelled or (branch.is_task and self.root.is_cancelled):
+            return False
+        return not is_cleaning_up(self.outer_error)
+
+    def cancel_at(self, branch: Branch, position: str, *, is_live: bool = True) -> None:
+        """Raise the run's cancellation if the history has it at this position, or has none and this is new ground."""
+        if self.cancel_reason and position and self.records_cancellation(branch, position, is_live=is_live):
+            raise self.cancellation(branch)
+
+    def records_cancellation(self, branch: Branch, position: str, *, is_live: bool) -> bool:
+        if branch.is_task or branch.is_cancelled:
+            return False
+        entry = self.history.entries.get(CANCELLATION + branch.path)
+        if entry is None and is_live:
+            entry = self.record(Entry(CANCELLATION + branch.path, "cancel", data=position.encode()))
+        return entry is not None and entry.data == position.encode()
+
+    def cancellation(self, branch: Branch) -> Cancelled:
+        """Return what to raise in a branch. For the function itself, its remote steps and its children end first."""
+        branch.is_cancelled = True
+        self.history.unclaimed.pop(CANCELLATION + branch.path, None)
+        if branch is self.root:
+            self.root_cancelled.offer(None)
+            steps = self.cancel_open(STEP)
+            self.await_children()
+            self.wait(branch, lambda: self.open.keys().isdisjoint(steps) and self.history.is_settled)
+        verb = "has timed out" if self.cancel_reason == TIMED_OUT else "was cancelled"
+        self.cancellations.append(error := Cancelled(f"the run {self.name!r} {verb}"))
+        return error
+
+
+def _raising(error: BaseException) -> Steps[None]:
+    yield from ()
+    raise error
+
+
+def current_branch(first_call: bytes = b"") -> Branch | None:
+    """Return the branch that executes here; None in a step or outside of runs."""
+    scope = SCOPE.get()
+    return scope.run.branch(scope, first_call) if isinstance(scope, Branch) else None

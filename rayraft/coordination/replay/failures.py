@@ -1,0 +1,171 @@
+"""Decides what a retry repeats of a failed run, and keeps it from repeating any step that has completed."""
+
+from __future__ import annotations
+
+import dis
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from functools import lru_cache
+from types import CodeType, FrameType
+from typing import Final, NamedTuple
+
+from rayraft.coordination.journal import Branch, ticks
+from rayraft.coordination.replay.history import MESSAGE, REUSED, SPARE, Entry, History
+from rayraft.machine.coordination.runs import CANCELLATION
+
+DEADLINE: Final = "@"  # appended to the key of a timer or timeout, for the entry that says when it is due
+_EXITS: Final = ("__exit__", "__aexit__")
+
+
+class Setback(NamedTuple):
+    """An error or a timeout, as a branch saw it."""
+
+    error: BaseException | None
+    keys: tuple[str, ...]
+    branch: Branch
+    tick: int
+
+
+class RetryPlan(NamedTuple):
+    dropped: dict[str, None]  # the keys to remove from the history
+    spares: list[Entry]  # copies of the completed steps among them
+    compensation: str  # the first completed step that ran because of the failure, so that only an operator may retry
+
+
+class Failures:
+    """The errors that one execution has seen.
+
+    1. A completed step that a retry drops from its place stays in the history as a spare. The next equal call gets its
+       outcome, wherever it is made.
+    """
+
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._setbacks: dict[object, Setback] = {}
+        self._harmless: set[str] = set()  # steps that would have run without the error too, and calls that only read
+        self._spares: dict[bytes, list[Entry]] = {}  # unused ones, by hash
+        entries = history.entries
+        used = Counter(entry.hash for entry in entries.values() if entry.flags & REUSED and entry.is_step)
+        for spare in [entry for key, entry in entries.items() if key.startswith(SPARE)]:
+            seq, key = _origin(spare)
+            if key not in entries or entries[key].seq != seq:
+                used[spare.hash] -= 1
+                if used[spare.hash] < 0:
+                    self._spares.setdefault(spare.hash, []).append(spare)
+
+    def note(self, error: BaseException | None, branch: Branch, *keys: str) -> None:
+        """Note that a branch sees the error, or the timeout, of these entries now."""
+        self._setbacks.setdefault(keys if error is None else id(error), Setback(error, keys, branch, next(ticks)))
+
+    def note_call(self, key: str, *, has_effect: bool) -> None:
+        """Note whether a call that is being made could compensate for an error."""
+        if self._setbacks and (not has_effect or _handles_in_finally()):
+            self._harmless.add(key)
+
+    def take_spare(self, digest: bytes) -> Entry | None:
+        return spares.pop(0) if (spares := self._spares.get(digest)) else None
+
+    def repeated_compensation(self, key: str, name: str) -> Entry | None:
+        """Return the spare of this very call in an ``except`` block, if it was made with other arguments."""
+        if not self._spares or sys.exc_info()[1] is None or key in self._harmless:
+            return None
+        unused = (spare for spares in self._spares.values() for spare in spares)
+        return next((each for each in unused if _origin(each)[1] == key and each.call.startswith(f"{name}(")), None)
+
+    def plan(self, error: BaseException, *, is_cancelled: bool) -> RetryPlan:
+        """Return what to drop when the run is retried after ``error``.
+
+        That is each setback that caused it with all that followed from that, and each other one that nothing followed.
+        After a cancellation it is also the whole cleanup.
+        """
+        causes, entries = {id(each) for each in causes_of(error)}, self._history.entries
+        failed, followed = dict[str, None](), dict[str, None]()
+        for setback in sorted(self._setbacks.values(), key=lambda each: id(each.error) not in causes):
+            later = (key for key in setback.branch.keys_after(setback.tick) if key in entries)
+            if id(setback.error) in causes:
+                followed |= dict.fromkeys(later)
+            elif any(entries[key].is_step for key in later):
+                continue
+            failed |= dict.fromkeys(setback.keys)
+        if is_cancelled:
+            first = min(entry.seq for key, entry in entries.items() if key.startswith(CANCELLATION))
+            followed |= {
+                key: None for key, entry in entries.items() if entry.seq >= first and not key.startswith(SPARE)
+            }
+        seen = {key for setback in self._setbacks.values() for key in setback.keys}
+        unseen = [key for key, entry in entries.items() if not (entry.well or key in seen)]
+        # A cancelled await of a step that succeeds anyway leaves nothing to repeat.
+        dropped = [key for key in failed if key not in entries or not (entries[key].well and entries[key].is_step)]
+        dropped += [*followed, *(key for key in unseen if key not in self._history.unclaimed)]
+        dropped += [deadline for key in dropped if (deadline := key + DEADLINE) in entries]
+        completed = [entries[key] for key in followed if _has_effect(entries[key])]
+        spares = [each._replace(key=f"{SPARE}{each.seq}:{each.key}") for each in completed if not each.flags & REUSED]
+        compensation = next((each.call for each in completed if each.key not in self._harmless), "")
+        return RetryPlan(dict.fromkeys(dropped), [each for each in spares if each.key not in entries], compensation)
+
+
+def _has_effect(entry: Entry) -> bool:
+    is_deadline = entry.call.startswith(("sleep(", "receive(")) and entry.call != "receive()"
+    return entry.well and entry.is_step and not entry.flags & MESSAGE and not is_deadline
+
+
+def _origin(spare: Entry) -> tuple[int, str]:
+    seq, _, key = spare.key.removeprefix(SPARE).partition(":")
+    return int(seq), key
+
+
+def causes_of(error: BaseException, *, chains: bool = True) -> Iterator[BaseException]:
+    """Yield an error, the members of its groups, and with ``chains`` their causes and contexts."""
+    seen = {id(error)}
+    for each in (pending := [error]):  # grows meanwhile
+        yield each
+        grouped, earlier = getattr(each, "exceptions", ()), (each.__cause__, each.__context__) if chains else ()
+        for cause in (*earlier, *(grouped if isinstance(grouped, tuple) else ())):
+            if isinstance(cause, BaseException) and id(cause) not in seen:
+                seen.add(id(cause))
+                pending.append(cause)
+
+
+# --- finally blocks ---------------------------------------------------------------------------------------------------
+
+
+def is_cleaning_up(outer: BaseException | None) -> bool:
+    """Return whether the caller runs in an ``except`` or ``finally`` block, or exits a ``with`` block.
+
+    Only frames of the workflow count, and not the error ``outer`` that its caller is handling.
+    """
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_code.co_name != "call_here":
+        is_ours = frame.f_globals.get("__name__", "").startswith(("rayraft.", "asyncio.", "threading", "concurrent."))
+        if not is_ours and (frame.f_code.co_name in _EXITS or _is_finally(frame.f_code, frame.f_lasti)):
+            return True
+        frame = frame.f_back
+    return sys.exc_info()[1] not in (None, outer)
+
+
+def _handles_in_finally() -> bool:
+    """Return whether an exception is passing through a block that also runs without one."""
+    trace = sys.exc_info()[2]
+    if trace is None:
+        return False
+    handler = trace.tb_frame
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_back is not handler:
+        frame = frame.f_back
+    return (frame is not None and frame.f_code.co_name in _EXITS) or _is_finally(handler.f_code, handler.f_lasti)
+
+
+@lru_cache(maxsize=1024)
+def _is_finally(code: CodeType, offset: int) -> bool:
+    """Python compiles a ``finally`` body once for each way to reach it, so a handler starts between two copies."""
+    lines = {at: line for start, end, line in code.co_lines() for at in range(start, end, 2)}
+    instructions = [*dis.get_instructions(code)]
+    places = [(each.opname, getattr(each, "positions", None) or lines.get(each.offset)) for each in instructions]
+    here = max((at for at, each in enumerate(instructions) if each.offset <= offset), default=0)
+    copies = [at for at, place in enumerate(places) if place == places[here]]
+    between = instructions[copies[0] : copies[-1]]
+    if "PUSH_EXC_INFO" in dis.opmap:  # from Python 3.11 on, handlers come after all other code
+        return any(each.opname == "PUSH_EXC_INFO" for each in between)
+    handlers = {each.argval for each in instructions[: copies[0]] if each.opname == "SETUP_FINALLY"}
+    return any(each.offset in handlers for each in between)

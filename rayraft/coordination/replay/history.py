@@ -1,0 +1,135 @@
+"""The history of a run, as the process that executes it knows it."""
+
+from __future__ import annotations
+
+import struct
+import threading
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from rayraft.client.waiting import Arrival
+from rayraft.machine.coordination.runs import ARGUMENTS, INTERNAL, MAIL, Step
+
+# The flags of an entry. They are stored.
+WATCHED: Final = 1  # its data refers to the step's arguments, or has changes to them
+SAW_CANCEL: Final = 2  # its task was cancelled while the step ran
+MESSAGE: Final = 4  # its data is the key of the message that was received
+REUSED: Final = 8  # it is a copy of a step that was completed before a retry
+FIRST_CALL_KEYS: Final = 16  # the run names its branches as versions without `_MARK` did
+CONCURRENT: Final = 32  # its changes may include those of other tasks
+
+SPARE: Final = f"{INTERNAL}spare:"  # then the sequence number and the key of a completed step that a retry drops
+NO_HASH: Final = bytes(8)
+_MARK: Final = struct.Struct(">8sBQ")  # the hash of the call, the flags and the sequence number
+
+
+class Entry(NamedTuple):
+    """The outcome of a step, or a decision such as a timeout."""
+
+    key: str
+    call: str
+    hash: bytes = NO_HASH
+    well: bool = True
+    data: bytes = b""
+    flags: int = 0
+    seq: int = 0  # the order in which the function sees entries; 0 if the entry has no place in it
+
+    @classmethod
+    def load(cls, key: str, step: Step) -> Entry:
+        call, mark, well, data, _ = step
+        if len(mark) != _MARK.size:  # a message or arguments, or a step with a bare hash
+            return cls(key, call, mark, well, data, FIRST_CALL_KEYS if mark else 0)
+        digest, flags, seq = _MARK.unpack(mark)
+        return cls(key, call, digest, well, data, flags, seq)
+
+    @property
+    def mark(self) -> bytes:
+        return _MARK.pack(self.hash, self.flags, self.seq)
+
+    @property
+    def is_step(self) -> bool:
+        return not self.key.startswith(INTERNAL)
+
+
+class History:
+    """The entries of one run. Any thread may use it.
+
+    1. An entry is in ``entries`` only once the group has committed it.
+    2. Sequence numbers grow, and each one that is assigned and not yet committed is in flight.
+    """
+
+    def __init__(self, stored: Iterable[Entry] = ()) -> None:
+        self.entries = {entry.key: entry for entry in stored}
+        self.has_first_call_keys = any(entry.flags & FIRST_CALL_KEYS for entry in self.entries.values())
+        self.last_seq = self.last_loaded = max((entry.seq for entry in self.entries.values()), default=0)
+        # The loaded entries that the function has not reached yet, in order.
+        self.unclaimed = dict.fromkeys(key for key in self.entries if not key.startswith((MAIL, ARGUMENTS, SPARE)))
+        self._order = sorted(((self.entries[key].seq, key) for key in self.unclaimed), reverse=True)
+        self.version = 0  # grows whenever something happens that a waiter may care about
+        self.lock = threading.Condition()
+        self.listeners: list[Callable[[Entry | None], None]] = []  # called with the lock held
+        self._in_flight: dict[int, None] = {}
+        self._arrivals: dict[str, Arrival] = {}
+
+    def first_unclaimed(self) -> int:
+        """Return the lowest sequence number that the function has not reached; 0 if there is none."""
+        with self.lock:
+            while self._order and (not self._order[-1][0] or self._order[-1][1] not in self.unclaimed):
+                self._order.pop()
+            return self._order[-1][0] if self._order else 0
+
+    def number(self, entry: Entry) -> Entry:
+        """Return the entry with the next sequence number. `settle` must follow."""
+        with self.lock:
+            self.last_seq += 1
+            self._in_flight[self.last_seq] = None
+            flags = entry.flags | (FIRST_CALL_KEYS if self.has_first_call_keys else 0)
+            return Entry(*entry[:5], flags, self.last_seq)
+
+    def settle(self, entry: Entry, *, committed: bool) -> None:
+        with self.lock:
+            del self._in_flight[entry.seq]
+            if committed:
+                self.entries.setdefault(entry.key, entry)
+                if (arrival := self._arrivals.pop(entry.key, None)) is not None:
+                    arrival.offer(None)
+            self.notify(entry if committed else None)
+
+    @property
+    def horizon(self) -> int:
+        """All entries with a lower sequence number are settled. Read it with the lock held."""
+        return next(iter(self._in_flight), self.last_seq + 1)
+
+    @property
+    def is_settled(self) -> bool:
+        return not self._in_flight
+
+    def notify(self, entry: Entry | None = None) -> None:
+        with self.lock:
+            self.version += 1
+            self.lock.notify_all()
+            for listener in self.listeners:
+                listener(entry)
+
+    def changes_within(self, version: int, seconds: float) -> bool:
+        with self.lock:
+            return self.lock.wait_for(lambda: self.version != version, seconds)
+
+    def arrival(self, key: str) -> Arrival:
+        """Return a future that is done when the entry is committed, or after `abandon`."""
+        with self.lock:
+            if key not in self.entries:
+                return self._arrivals.setdefault(key, Arrival())
+        (done := Arrival()).offer(None)
+        return done
+
+    def abandon(self) -> None:
+        """Wake all waiters, because the execution stops."""
+        with self.lock:
+            while self._arrivals:
+                self._arrivals.popitem()[1].offer(None)
+            self.notify()
+
+    def check(self) -> None:
+        assert self._in_flight.keys().isdisjoint(entry.seq for entry in self.entries.values()), "1: committed first"
+        assert [*self._in_flight] == sorted(self._in_flight), "2: sequence numbers grow"

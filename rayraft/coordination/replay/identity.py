@@ -1,0 +1,259 @@
+"""Identifies the calls of a workflow function, so that a replay recognizes each one and notices any other."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+import weakref
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from enum import Enum
+from functools import cache
+from reprlib import Repr
+from types import FrameType, MemberDescriptorType, SimpleNamespace
+from typing import Any, Final, NamedTuple
+
+from rayraft.client.handle import Handle
+from rayraft.client.waiting import task_or_thread
+from rayraft.coordination.replay.results import StepResult
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.machine.arguments import PLAIN
+from rayraft.machine.code.modules import MAIN, is_own
+from rayraft.machine.digest import digest_of
+from rayraft.machine.state import cached_names
+
+HASH_BYTES: Final = 8
+_PICKLING: Final = frozenset({"__getstate__", "__reduce__", "__reduce_ex__"})
+_text = Repr()
+_text.maxother = _text.maxstring = 40
+
+
+class CallHash(NamedTuple):
+    hash: bytes
+    covered: list[Any]  # the arguments whose content is part of it
+
+
+def call_text(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    shown = [_text.repr(_shown(each)) for each in args]
+    shown += [f"{key}={_text.repr(_shown(value))}" for key, value in kwargs.items()]
+    return f"{name}({', '.join(shown)})"
+
+
+def call_hash(
+    name: str, args: tuple[Any, ...], kwargs: dict[str, Any], visit: Callable[[Any], None] = lambda value: None
+) -> CallHash:
+    """Return a hash that is equal for equal calls in every process. ``visit`` sees each object in the arguments.
+
+    An argument that only this process can use, such as a connection, does not count.
+    """
+    if not kwargs and PLAIN.issuperset(map(type, args)):
+        return CallHash(digest_of((name, args))[:HASH_BYTES], [])
+
+    def stand_in(value: Any) -> Any:
+        visit(value)
+        if isinstance(value, StepResult):
+            value.note_asked()
+        return stable(value)
+
+    parts, covered = list[Any](), list[Any]()
+    for value in (*args, *kwargs.values()):
+        try:
+            parts.append(value if type(value) in PLAIN else digest_of(value, stand_in))
+            covered.append(value)
+        except Exception:
+            parts.append(None)
+    return CallHash(digest_of((name, parts, [*kwargs]))[:HASH_BYTES], covered)
+
+
+def stable(value: Any) -> Any:
+    """Return what stands for an object in hashes: something that is equal in every execution."""
+    if isinstance(value, StepResult):
+        return "step", value.key
+    if type(value) is Handle:
+        return "handle", value.name
+    if isinstance(value, workshop.references):
+        return type(value).__name__
+    masked = sys.modules.get("numpy.ma")
+    if masked is not None and isinstance(value, masked.MaskedArray):  # masked data is garbage; reading sets fill_value
+        return "masked", masked.filled(value, 0), masked.getmaskarray(value)
+    return value
+
+
+def receiver_state(value: Any) -> Any:
+    """As `stable`, for the ``self`` of a step. It counts by its data, with or without connections and locks."""
+    if (other := stable(value)) is not value:
+        return other
+    if has_own_attributes(type(value)) and not isinstance(value, (dict, list, tuple, int, float, str, bytes)):
+        fields = [(name, _or_none(each)) for name, each in attributes_of(value).items()]
+        return type(value).__qualname__, sorted(field for field in fields if field[1] is not None)
+    return _or_none(value)
+
+
+def _or_none(value: Any) -> Any:
+    if type(value) in PLAIN or type(value) in (list, tuple, dict, set) or has_own_attributes(type(value)):
+        return value
+    with suppress(Exception):
+        return digest_of(value, stable)
+    return None
+
+
+class Inputs:
+    """What the steps of one execution depend on besides their arguments: ``self``, and the function's variables."""
+
+    def __init__(self) -> None:
+        self._roots: dict[int, tuple[Any, str]] = {}  # objects that the run was given, with their names
+        self._receivers: dict[int, tuple[weakref.ref[Any], str]] = {}
+        self._outer_cells: set[int] = set()
+        self._watches: dict[Any, None] = {}  # of the steps that run in place, in any thread
+
+    def note_roots(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._outer_cells = {*map(id, getattr(function, "__closure__", None) or ())}
+        for name, root in (("self", getattr(function, "__self__", None)), *enumerate(args), *kwargs.items()):
+            if type(root) not in PLAIN:
+                parts = attributes_of(root) if has_own_attributes(type(root)) else {}
+                for part, value in (("", root), *parts.items()):
+                    self._roots.setdefault(id(value), (value, f"{name}.{part}"))
+
+    def receiver(self, owner: Any, caller: FrameType) -> str:
+        """Identify the ``self`` of a step: by name if it is a global or the run's argument, else by its first state."""
+        if id(owner) in self._roots:
+            return f"@{self._roots[id(owner)][1]}"
+        if (known := self._receivers.get(id(owner))) is not None and known[0]() is owner:
+            return known[1]
+        name = next((name for name in caller.f_code.co_names if caller.f_globals.get(name) is owner), "")
+        try:
+            found = f"@{name or digest_of(owner, receiver_state).hex()}"
+        except Exception:
+            found = f"@{type(owner).__qualname__}"
+        with suppress(TypeError):
+            self._receivers[id(owner)] = weakref.ref(owner), found
+        return found
+
+    def captured_by(self, step: Any) -> list[Any]:
+        """Return a step's ``self``, and the variables of the function that it can see."""
+        cells = getattr(step.function, "__closure__", None) if step.is_local else None
+        return [step.owner, *(cell for cell in cells or () if id(cell) not in self._outer_cells)]
+
+    @contextmanager
+    def watching(self, watch: Any) -> Generator[None]:
+        """Let a `Watch` know those of the steps that run at the same time."""
+        if watch is not None:
+            self._watches[watch] = None
+            for other in [*self._watches]:
+                if other is not watch:
+                    other.rivals.append(watch.nodes)
+                    watch.rivals.append(other.nodes)
+        try:
+            yield
+        finally:
+            self._watches.pop(watch, None)
+
+
+# --- the user's objects -----------------------------------------------------------------------------------------------
+
+
+def is_library(cls: type) -> bool:
+    """Return whether a class is from Python or an installed package."""
+    return cls.__module__ != MAIN and cls.__module__ in sys.modules and not _is_own(cls.__module__)
+
+
+@cache
+def _is_own(module: str) -> bool:
+    return is_own(module)
+
+
+def has_own_attributes(cls: type) -> bool:
+    """Return whether the state of an instance is its attributes, as opposed to what its class says when pickled."""
+    if cls is SimpleNamespace:
+        return True
+    if issubclass(cls, (Enum, type)) or (is_library(cls) and not dataclasses.is_dataclass(cls)):
+        return False
+    return dataclasses.is_dataclass(cls) or all(_PICKLING.isdisjoint(vars(b)) for b in cls.__mro__ if not is_library(b))
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Return an object's attributes and slots, without cached properties."""
+    cls: type = type(value)
+    found = dict(getattr(value, "__dict__", ()))
+    for base in cls.__mro__:
+        for name, slot in vars(base).items() if "__slots__" in vars(base) else ():
+            if type(slot) is MemberDescriptorType and name != "__dict__":
+                with suppress(AttributeError):
+                    found[name] = slot.__get__(value)
+    for name in cached_names(cls):
+        found.pop(name, None)
+    return found
+
+
+# --- histories of earlier versions ------------------------------------------------------------------------------------
+
+
+class FirstCallKeys:
+    """Names steps as earlier versions did: a task or thread is known by the hash of its first call."""
+
+    _current: ContextVar[FirstCallKeys] = ContextVar("rayraft_first_call_keys")
+
+    def __init__(self, path: str = "") -> None:
+        self._path, self._owner, self._count = path, task_or_thread(), 0
+        self._children: dict[bytes, int] = {}
+
+    @contextmanager
+    def as_root(self) -> Generator[None]:
+        before = self._current.set(self)
+        try:
+            yield
+        finally:
+            self._current.reset(before)
+
+    @classmethod
+    def move_here(cls) -> None:
+        """Let the current task continue the numbering of the thread that runs its event loop."""
+        if (keys := cls._current.get(None)) is not None:
+            keys._owner = task_or_thread()
+
+    @classmethod
+    def next(cls, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
+        """Return the key and the hash of a call."""
+        args, kwargs = tuple(map(_shown, args)), {key: _shown(value) for key, value in kwargs.items()}
+        try:
+            mark = digest_of((name, args, kwargs))[:HASH_BYTES]
+        except Exception:
+            mark = digest_of([name, *map(_digest_or_empty, (*args, *kwargs.items()))])[:HASH_BYTES]
+        keys = cls._current.get()
+        if keys._owner != task_or_thread():
+            count = keys._children[mark] = keys._children.get(mark, 0) + 1
+            cls._current.set(keys := cls(f"{keys._path}/{mark.hex()}.{count}"))
+        keys._count += 1
+        return f"{keys._path}:{keys._count}", mark
+
+
+def _digest_or_empty(argument: Any) -> bytes:
+    with suppress(Exception):
+        return digest_of(argument)
+    return b""
+
+
+def _shown(argument: Any) -> Any:
+    if type(argument) in PLAIN:
+        return argument
+    if isinstance(argument, StepResult):
+        return _Earlier(argument)
+    if type(argument) in (list, tuple) and argument and isinstance(argument[0], workshop.references):
+        return [_shown(each) for each in argument]
+    return type(argument).__name__ if isinstance(argument, workshop.references) else argument
+
+
+class _Earlier:
+    """An argument that is the result of another step."""
+
+    __module__ = "rayraft.coordination.steps"  # part of stored hashes
+
+    def __init__(self, result: StepResult) -> None:
+        self._result = result
+
+    def __reduce__(self) -> str:
+        return self._result.key
+
+    def __repr__(self) -> str:
+        return self._result.call

@@ -1,0 +1,114 @@
+"""The messages of a run. A message that no `receive` has returned is never lost, whatever is cancelled or retried."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from rayraft.client.waiting import Steps, wait_async
+from rayraft.coordination.mailbox import request
+from rayraft.coordination.replay.history import MESSAGE, Entry
+from rayraft.errors import CommandTimeout, LockLost
+from rayraft.machine.coordination.runs import MAIL, RUNS
+
+if TYPE_CHECKING:
+    from rayraft.coordination.replay.execution import TakenRun
+
+
+class Inbox:
+    """Moves messages from the run's mailbox into its history, and hands them to receivers in order.
+
+    1. The history has the messages under growing numbers, and a receiver's entry only names one.
+    2. A message is unread unless a receiver has it that was not withdrawn.
+    """
+
+    def __init__(self, run: TakenRun) -> None:
+        self._run = run
+        entries = run.history.entries
+        self.messages = {key: entry.data for key, entry in entries.items() if key.startswith(MAIL)}
+        self._next = max(map(_number, self.messages), default=-1) + 1
+        self._given = {key: entry.data.decode() for key, entry in entries.items() if entry.flags & MESSAGE}
+        self._holders = Counter(self._given.values())
+        self._unread = [_number(key) for key in self.messages if not self._holders[key]]
+        self._withdrawn: set[str] = set()
+        self._lock, self._turn = threading.Lock(), asyncio.Lock()
+
+    async def receive(self, receiver: Entry, until: float | None) -> bool:
+        """Record the next message for a receiver. Return False if there is none before the time of day ``until``."""
+        if until is None or not self._turn.locked():
+            await self._turn.acquire()
+        else:
+            try:
+                await asyncio.wait_for(self._turn.acquire(), until - time.time())
+            except asyncio.TimeoutError:
+                return False
+        try:
+            while not self._give(receiver):
+                limit = None if until is None else max(0.0, until - time.time())
+                if not await wait_async(self._fetch(limit)) and until is not None and time.time() >= until:
+                    return False
+            return True
+        finally:
+            self._turn.release()
+
+    def _give(self, receiver: Entry) -> bool:
+        with self._lock:
+            if receiver.key in self._withdrawn:
+                return True
+            if not self._unread:
+                return False
+            self._unread.remove(number := min(self._unread))
+            key = self._given[receiver.key] = f"{MAIL}{number}"
+            self._holders[key] += 1
+        self._run.record_soon(receiver._replace(data=key.encode(), flags=MESSAGE))
+        return True
+
+    def _fetch(self, limit: float | None) -> Steps[bool]:
+        """Move the next message into the history. Asking twice for the same number is harmless."""
+        run, key = self._run, f"{MAIL}{self._next}"
+        about = run.ticket, key, "message", b""
+        while True:
+            if run.is_over:
+                raise run.stopped()
+            with suppress(LockLost, CommandTimeout):  # the answer was missed
+                found = yield from request(run.coordinator, "read_in_run", RUNS, limit, *about, is_final=True)
+                break
+            limit = 0.0
+        if found is False:
+            run.lose()
+        elif found is not None:
+            with self._lock:
+                self.messages[key], self._next = found[0], self._next + 1
+                self._unread.append(_number(key))
+        return bool(found)
+
+    def withdraw(self, receiver: str) -> None:
+        """Note that a receiver was cancelled. The next one gets its message."""
+        with self._lock:
+            self._withdrawn.add(receiver)
+            if (key := self._given.pop(receiver, None)) is not None:
+                self._holders[key] -= 1
+                if not self._holders[key]:
+                    self._unread.append(_number(key))
+
+    def has_unread(self) -> Steps[bool]:
+        """Return whether a message is there. One may have entered the history as its receiver was cancelled."""
+        return bool(self._unread) or (yield from self._fetch(0.0))
+
+    @property
+    def read(self) -> list[str]:
+        return [key for key, holders in self._holders.items() if holders]
+
+    def check(self) -> None:
+        assert all(_number(key) < self._next for key in self.messages), "1: numbers grow"
+        assert {f"{MAIL}{number}" for number in self._unread} == self.messages.keys() - {*self._given.values()}, (
+            "2: unread"
+        )
+
+
+def _number(key: str) -> int:
+    return int(key.removeprefix(MAIL))

@@ -1,0 +1,473 @@
+"""The event loop of a workflow. It makes asyncio deterministic: tasks, timeouts and races replay as they happened.
+
+The function's own callbacks run in a fixed order already. What varies is when steps, timers and threads finish. So
+each of these becomes an entry of the history, and the loop delivers one entry at a time, when the function has nothing
+else to do, always the one with the lowest sequence number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import heapq
+import itertools
+import signal
+import socket
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from rayraft.coordination.journal import SCOPE, Branch, Stop
+from rayraft.coordination.replay.failures import DEADLINE
+from rayraft.coordination.replay.history import Entry
+from rayraft.machine.coordination.runs import CANCELLATION
+
+if TYPE_CHECKING:
+    from rayraft.coordination.replay.execution import TakenRun
+
+MAX_SPINS: Final = 200  # iterations after which a function that polls with sleep(0) counts as idle
+GAP_SECONDS = 2.0  # for a function that awaits something besides steps to reach the next entry of its history
+_WAITS_FOR_TASKS: Final = frozenset({"_wait", "wait_for", "_cancel_and_wait", "__aexit__"})
+
+
+class _Waiter(NamedTuple):
+    deliver: Callable[[], Any]
+    is_void: Callable[[], bool]
+    is_ready: Callable[[], bool] = lambda: True
+
+
+class _Task(asyncio.Task[Any]):
+    """Hashes by its creation order, so that the sets which asyncio returns have the same order on replay."""
+
+    def __init__(self, number: int, *args: Any, **kwargs: Any) -> None:
+        self._number = number
+        super().__init__(*args, **kwargs)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class _Timer(asyncio.TimerHandle):
+    on_cancel: Callable[[], None]
+
+    def cancel(self) -> None:
+        if not self.cancelled():
+            self.on_cancel()
+        super().cancel()
+
+
+class ReplayLoop(asyncio.SelectorEventLoop):
+    """An event loop for the tasks of one run.
+
+    1. A task or thread is named by where it was created.
+    2. An entry is delivered only when no callback of the function is ready, and all earlier entries are settled.
+    3. Nothing new starts while the history has more to replay: that may still cancel it.
+    """
+
+    def __init__(self, branch: Branch) -> None:
+        self._branch, self._run = branch, branch.run
+        self._own = contextvars.Context()  # for callbacks that are not the function's
+        self._branches: dict[Any, Branch] = {}  # of the unfinished tasks
+        self._main: asyncio.Task[Any] | None = None
+        self._early: dict[Any, asyncio.Task[Any]] = {}  # tasks that were created before they were asked for
+        self._numbers, self._arrivals = itertools.count(), itertools.count()
+        self._waiting: dict[str, list[_Waiter]] = {}
+        self._futures: dict[asyncio.Future[Any], str] = {}
+        self._due: list[tuple[int, int, _Waiter]] = []
+        self._arrived: deque[Entry] = deque()
+        self._gated: deque[Callable[[], None]] = deque()
+        self._settling: deque[Callable[[], None]] = deque()
+        self._busy = self._is_pumping = self._is_aborted = self._skips_gaps = False
+        self._spins, self._idle_since, self._gap = 0, 0.0, (0, 0.0)
+        self._recheck: asyncio.TimerHandle | None = None
+        self.running_steps = 0
+        self.cause = ""  # the key of the timeout that was delivered last, if nothing was delivered since
+        super().__init__()
+        self.set_exception_handler(self._on_exception)
+        self._position = self._run.decision(branch)[0]
+        self._run.loops[self] = self
+        self._run.history.listeners.append(self._on_change)
+
+    def close(self) -> None:
+        if self._run.loops.pop(self, None) is not None:
+            with self._run.history.lock:
+                self._run.history.listeners.remove(self._on_change)
+        super().close()
+
+    def run_until_complete(self, future: Any) -> Any:
+        with _interruptible():
+            try:
+                return super().run_until_complete(future)
+            except BaseException as error:
+                if self._run.is_crash(error):  # before asyncio cancels the tasks, which would be recorded
+                    self._run.crashed(error)
+                raise
+
+    @staticmethod
+    def _on_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        if not isinstance(context.get("exception"), Stop):
+            loop.default_exception_handler(context)
+
+    # --- tasks and threads --------------------------------------------------------------------------------------------
+
+    def branch_of(self, task: Any) -> Branch:
+        return self._branches.get(task, self._branch)
+
+    @property
+    def has_other_tasks(self) -> bool:
+        return len(self._branches) > 1
+
+    def _caller(self) -> Branch | None:
+        """Return the branch that calls the loop; None for a step."""
+        scope = SCOPE.get()
+        if not isinstance(scope, Branch) or scope.run is not self._run or self._is_aborted:
+            return None
+        return self.branch_of(asyncio.current_task(self))
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        if getattr(coro, "__qualname__", "").startswith("BaseEventLoop.shutdown"):
+            return self._own.copy().run(super().create_task, coro)
+        if (parent := self._caller()) is None:
+            return super().create_task(coro, **options)
+        if not self._early:
+            for each in _arguments_of_as_completed(sys._getframe(1), coro):
+                self._early[each] = self._spawn(parent, each, {})
+        return self._early.pop(coro) if coro in self._early else self._spawn(parent, coro, options)
+
+    def _spawn(self, parent: Branch, coro: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
+        is_main = not self.is_running() and self._branch not in self._branches.values()
+        branch = self._branch if is_main else parent.spawn(is_task=True)
+        task: asyncio.Task[Any]
+        if self.get_task_factory() is None:
+            options.pop("eager_start", None)
+            task = _Task(next(self._numbers), coro, loop=self, **options)
+        else:
+            task = super().create_task(coro, **options)
+        self._branches[task] = branch
+        self._main = task if is_main else self._main
+        task.add_done_callback(self._branches.pop, context=self._own)
+        return task
+
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        parent, run = self._caller(), self._run
+        if parent is None or func is socket.getaddrinfo or not isinstance(executor, ThreadPoolExecutor | None):
+            return super().run_in_executor(executor, func, *args)
+        branch, (key, entry) = parent.spawn(is_task=False), run.decision(parent)
+        future = self.create_future()
+
+        def in_thread() -> Any:
+            run.jobs[threading.get_ident()] = branch
+            try:
+                return func(*args)
+            finally:
+                del run.jobs[threading.get_ident()]
+
+        def finished(_: Any) -> None:
+            if not job.cancelled():
+                job.exception()  # asyncio would log it if the job was abandoned
+            if entry is None and not future.done() and run.stop is None:
+                run.record_soon(Entry(key, "thread"))
+            self._wake()
+
+        def deliver() -> None:
+            if job.cancelled():
+                future.cancel()
+            elif (error := job.exception()) is None:
+                future.set_result(job.result())
+            else:
+                future.set_exception(error)
+
+        job = super().run_in_executor(executor, contextvars.copy_context().run, in_thread)
+        job.add_done_callback(finished, context=self._own)
+        future.add_done_callback(lambda _: self.when_live(job.cancel), context=self._own)  # a replay may need it
+        self._watch(future, key, _Waiter(deliver, future.done, job.done))
+        return future
+
+    # --- timers -------------------------------------------------------------------------------------------------------
+
+    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
+        frame = sys._getframe(1)
+        caller = (frame.f_back or frame) if frame.f_code.co_name == "call_later" else frame
+        branch, run = self._caller(), self._run
+        if branch is None or caller.f_globals.get("__name__", "").startswith("rayraft."):
+            return super().call_at(when, callback, *args, context=context)
+        context = context or contextvars.copy_context()
+        key, _ = run.decision(branch)
+        run.history.unclaimed.pop(key + DEADLINE, None)
+        stored = run.history.entries.get(key + DEADLINE)  # its time went on while the run was suspended
+        run.deadlines[key] = until = time.time() + when - self.time() if stored is None else float(stored.data)
+        timer = _Timer(when, callback, args, self, context)
+
+        def deliver() -> None:
+            del run.deadlines[key]
+            if caller_name != "sleep":
+                self.cause = key
+                run.failures.note(None, branch, key)
+            context.run(callback, *args)
+
+        def cancel() -> None:
+            run.deadlines.pop(key, None)
+            disarm()
+
+        caller_name, timer.on_cancel = caller.f_code.co_name, cancel
+        disarm = self._alarm(key, until, _Waiter(deliver, timer.cancelled))
+        return timer
+
+    def sleep_until(self, key: str, until: float) -> asyncio.Future[None]:
+        """Return a future that is done at a time of day."""
+        future = self.create_future()
+        self._futures[future] = key
+        disarm = self._alarm(key, until, _Waiter(partial(future.set_result, None), future.done))
+        future.add_done_callback(lambda _: (disarm(), self._futures.pop(future)), context=self._own)
+        return future
+
+    def _alarm(self, key: str, until: float, waiter: _Waiter) -> Callable[[], None]:
+        """Record the entry ``key`` at a time of day unless it exists, and deliver it. Return what disarms it."""
+        handle: asyncio.TimerHandle | None = None
+
+        def arm() -> None:
+            nonlocal handle
+            if waiter.is_void() or self._run.stop is not None:
+                return
+            if (left := until - time.time()) > 0:  # in parts, because the clock may be set meanwhile
+                handle = self._real_timer(min(left, 60.0), arm)
+            else:
+                self._run.record_soon(Entry(key, "timer"))
+
+        def disarm() -> None:
+            self._waiting.pop(key, None)
+            if handle is not None:
+                handle.cancel()
+
+        if key not in self._run.history.entries:
+            self.when_live(arm)
+        self._expect(key, waiter)
+        return disarm
+
+    def _real_timer(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
+        return super().call_at(self.time() + seconds, callback, context=self._own)
+
+    # --- what steps use -----------------------------------------------------------------------------------------------
+
+    def expect(self, key: str) -> asyncio.Future[None]:
+        """Return a future that is done when it is the turn of this entry."""
+        future = self.create_future()
+        self._watch(future, key, _Waiter(partial(future.set_result, None), future.done))
+        return future
+
+    def _watch(self, future: asyncio.Future[Any], key: str, waiter: _Waiter) -> None:
+        self._futures[future] = key
+        future.add_done_callback(self._futures.pop, context=self._own)
+        self._expect(key, waiter)
+
+    def _expect(self, key: str, waiter: _Waiter) -> None:
+        if (entry := self._run.history.entries.get(key)) is None:
+            self._waiting.setdefault(key, []).append(waiter)
+        else:
+            heapq.heappush(self._due, (entry.seq, next(self._arrivals), waiter))
+        self._wake()
+
+    def when_live(self, start: Callable[[], Any]) -> None:
+        """Call a function once the history is replayed."""
+        self._gated.append(start)
+        self._wake()
+
+    def when_settled(self, record: Callable[[], None]) -> None:
+        """Call a function when every entry so far is delivered, so that the one it records is the next."""
+        self._settling.append(record)
+        self._wake()
+
+    # --- delivery -----------------------------------------------------------------------------------------------------
+
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
+        handle = super().call_soon(callback, *args, context=context)
+        if isinstance(SCOPE.get() if context is None else context.get(SCOPE), Branch):
+            self._busy, self._idle_since = True, 0.0
+            self._wake()
+        return handle
+
+    def _wake(self) -> None:
+        if not self._is_pumping and not self.is_closed():
+            self._is_pumping = True
+            super().call_soon(self._pump, context=self._own)
+
+    def _on_change(self, entry: Entry | None) -> None:
+        """Called in any thread."""
+        if entry is not None:
+            self._arrived.append(entry)
+        self.call_soon_threadsafe(self._wake, context=self._own)
+
+    def _pump(self) -> None:
+        self._is_pumping = False
+        self._spins = self._spins + 1 if self._busy else 0
+        self._busy = False
+        if 0 < self._spins < MAX_SPINS:
+            self._wake()
+            return
+        self._spins = 0
+        try:
+            if self._run.stop is None:
+                self._advance()
+        except Stop:
+            pass
+        except Exception as error:  # asyncio would log it, and the function would wait for ever
+            self._run.crashed(error)
+        if self._run.stop is not None:
+            self._abort()
+
+    def _advance(self) -> None:
+        run, history = self._run, self._run.history
+        with history.lock:
+            arrived, self._arrived, horizon = self._arrived, deque(), history.horizon
+        for entry in arrived:
+            for waiter in self._waiting.pop(entry.key, ()):
+                heapq.heappush(self._due, (entry.seq, next(self._arrivals), waiter))
+        while self._due and self._due[0][2].is_void():
+            heapq.heappop(self._due)
+        seq = self._due[0][0] if self._due else sys.maxsize
+        is_live = seq > history.last_loaded
+        if run.cancel_reason and self._cancels(seq, is_live=False):
+            return
+        if self._has_gap(seq):
+            self._check_in(0.005)
+            return
+        if is_live and run.cancel_reason and self._cancels(seq, is_live=True):
+            return
+        if self._settling and not self._due and history.is_settled:
+            self._settling.popleft()()
+            self._wake()
+            return
+        while is_live and self._gated and not self._settling:
+            self._gated.popleft()()
+        if self._due and seq < horizon and self._due[0][2].is_ready():
+            self.cause = ""
+            self._wake()
+            heapq.heappop(self._due)[2].deliver()
+        elif not self._due and not self.running_steps:
+            self._idle()
+
+    def _cancels(self, seq: int, *, is_live: bool) -> bool:
+        """Cancel the main task if it is the turn of the run's cancellation. Return whether anything was done."""
+        run, branch = self._run, self._branch
+        entry = run.history.entries.get(CANCELLATION + branch.path)
+        if self._main is None or self._main.done() or (entry is None and (not is_live or self._due)):
+            return False
+        if entry is None and (branch.is_cancelled or not run.history.is_settled):
+            return False
+        if (entry is None or entry.seq < seq) and run.records_cancellation(branch, self._position, is_live=is_live):
+            self._main.cancel(str(run.cancellation(branch)))
+            self._wake()
+            return True
+        return False
+
+    def _has_gap(self, seq: int) -> bool:
+        """Return whether to wait for the function to reach an entry before ``seq``."""
+        history = self._run.history
+        if self._skips_gaps or not history.unclaimed or not 0 < history.first_unclaimed() < seq:
+            return False
+        if self._gap[0] != len(history.unclaimed):
+            self._gap = len(history.unclaimed), time.monotonic()
+        self._skips_gaps = time.monotonic() - self._gap[1] > GAP_SECONDS
+        return not self._skips_gaps
+
+    def _check_in(self, seconds: float) -> None:
+        if self._recheck is not None:
+            self._recheck.cancel()
+        self._recheck = self._real_timer(seconds, self._wake)
+
+    def _idle(self) -> None:
+        run = self._run
+        run.free_slot()
+        if run.is_kept and run.pauses:
+            self._idle_since = self._idle_since or time.monotonic()
+            if (left := run.time_to_suspend(self._idle_since)) > 0:
+                self._check_in(left)
+            elif len(run.loops) == 1 and all(map(self._only_waits, asyncio.all_tasks(self))):
+                run.suspend()
+
+    def _only_waits(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether a task waits for `rayraft.sleep`, `rayraft.receive` or other tasks."""
+        awaited = getattr(task, "_fut_waiter", None)  # without it, the run keeps its thread
+        if awaited in self._futures:
+            return self._futures[awaited] in self._run.pauses
+        inner: Any = task.get_coro()
+        while hasattr(getattr(inner, "cr_await", None), "cr_frame"):
+            inner = inner.cr_await
+        frame = getattr(inner, "cr_frame", None)
+        in_asyncio = frame is not None and frame.f_globals.get("__name__") in ("asyncio.tasks", "asyncio.taskgroups")
+        is_join = isinstance(awaited, asyncio.Task) or type(awaited).__name__ == "_GatheringFuture"
+        return is_join or (in_asyncio and inner.cr_code.co_name in _WAITS_FOR_TASKS)
+
+    def _abort(self) -> None:
+        """Raise `Stop` in each task that waits for the history, and cancel those that wait for anything else."""
+        if waiting := [future for future in self._futures if not future.done()]:
+            for future in waiting:
+                future.set_exception(Stop(None))
+            self._wake()
+        elif not self._is_aborted:
+            self._is_aborted = True
+            for task in [*self._branches]:
+                task.cancel()
+
+
+def _arguments_of_as_completed(frame: FrameType | None, coro: Any) -> list[Coroutine[Any, Any, Any]]:
+    """`asyncio.as_completed` creates its tasks in the order of a set. Return its coroutines in the caller's order."""
+    while frame is not None and frame.f_globals.get("__name__") == "asyncio.tasks":
+        if frame.f_code.co_name in ("as_completed", "__init__"):
+            given = frame.f_locals.get("fs", frame.f_locals.get("aws", ()))
+            coroutines = dict.fromkeys(each for each in given if asyncio.iscoroutine(each))
+            return [*coroutines] if coro in coroutines else []
+        frame = frame.f_back
+    return []
+
+
+@contextmanager
+def _interruptible() -> Generator[None]:
+    """Let Ctrl-C raise KeyboardInterrupt. `asyncio.run` would cancel the tasks, and the run would record that."""
+    handler = signal.getsignal(signal.SIGINT) if threading.current_thread() is threading.main_thread() else None
+    if getattr(getattr(handler, "func", None), "__module__", "") != "asyncio.runners":
+        yield
+        return
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, handler)
+
+
+class _LoopFactory:
+    """While a run executes in this process, `asyncio.run` in its function gets a `ReplayLoop`, and nobody else does."""
+
+    def __init__(self) -> None:
+        self._lock, self._users = threading.Lock(), 0
+        self._original = asyncio.events.new_event_loop
+
+    def __call__(self) -> asyncio.AbstractEventLoop:
+        scope = SCOPE.get()
+        if isinstance(scope, Branch) and not scope.run.is_over:
+            run: TakenRun = scope.run
+            return ReplayLoop(run.branch(scope))
+        return self._original()
+
+    def __enter__(self) -> None:
+        with self._lock:
+            self._users += 1
+            if asyncio.events.new_event_loop is not self:
+                self._original = asyncio.events.new_event_loop
+                asyncio.events.new_event_loop = asyncio.new_event_loop = self
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._users -= 1
+            if not self._users and asyncio.events.new_event_loop is self:
+                asyncio.events.new_event_loop = asyncio.new_event_loop = self._original
+
+
+replay_loops = _LoopFactory()

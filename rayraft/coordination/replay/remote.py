@@ -1,0 +1,208 @@
+"""A call of a step in another process: captured when it is made, and performed there."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Sequence
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from cloudpickle import cloudpickle
+
+from rayraft.client.waiting import in_thread
+from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
+from rayraft.coordination.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback
+from rayraft.coordination.replay.classes import Classes, ClassPickler, external
+from rayraft.coordination.replay.identity import FirstCallKeys
+from rayraft.coordination.replay.results import StepResult
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.errors import BadCall, StepTimeout
+
+if TYPE_CHECKING:
+    from rayraft.coordination.steps import StepFunction
+
+
+def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branch | ThisStep) -> Any:
+    """Call a function or a coroutine function in this thread, as a run or as a step. Return its result."""
+    before = SCOPE.set(scope)
+    try:
+        found = function(*args, **kwargs)
+        if not inspect.isawaitable(found):
+            return found
+        if asyncio._get_running_loop() is None:
+            return asyncio.run(_continue(found))
+        SCOPE.set(scope if isinstance(scope, ThisStep) else scope.for_another_thread())  # as in a notebook's cell
+        return in_thread(lambda: asyncio.run(_continue(found))).within(None).result()
+    finally:
+        SCOPE.reset(before)
+
+
+async def _continue(found: Awaitable[Any]) -> Any:
+    if isinstance(SCOPE.get(), Branch):
+        FirstCallKeys.move_here()
+    return await found
+
+
+def attempt_here(function: Callable[..., Any], args: Any, kwargs: Any, this: ThisStep) -> Outcome:
+    try:
+        return Outcome(call_here(function, args, kwargs, this))
+    except Stop:
+        raise
+    except BaseException as error:
+        return Outcome(error=error)
+
+
+def timed_out(this: ThisStep, timeout: float | None) -> StepTimeout:
+    return StepTimeout(f"attempt {this.attempt} of {this.call} exceeded its timeout of {timeout:g} s")
+
+
+class Boxed(NamedTuple):
+    """An argument that the cluster resolves to its value, as Ray does with a reference that is not nested."""
+
+    reference: Any
+
+
+class RemoteCall(NamedTuple):
+    """A step with its arguments, as they were when `remote` was called."""
+
+    step: StepFunction[Any, Any]
+    classes: Classes
+    function: bytes  # empty without a cluster
+    arguments: bytes | tuple[Any, Any]  # not pickled if that is impossible and there is no cluster
+    externals: list[Any]  # what the pickles refer to: other steps, and what the cluster serializes
+
+    @classmethod
+    def capture(cls, step: StepFunction[Any, Any], args: Any, kwargs: Any, classes: Classes) -> RemoteCall:
+        externals: list[Any] = []
+        is_remote = workshop.has_cluster()
+        target: Any = step.function
+        if is_remote and step.owner is not None:  # ``self`` is an argument, and no task may see what another did to it
+            target, args = target.__func__, (step.owner, *args)
+        boxed = [_box(each) for each in args], {name: _box(each) for name, each in kwargs.items()}
+        try:
+            function = _CallPickler(classes, externals, is_argument=False).dumps(target) if is_remote else b""
+            arguments: Any = _CallPickler(classes, externals, is_argument=True).dumps(boxed)
+        except Exception as error:
+            if is_remote:
+                raise BadCall(
+                    f"{step.name}.remote(...) cannot send the step or its arguments to another process: {error}. "
+                    "Create locks, files and connections inside the step, or call it in place"
+                ) from error
+            function, arguments = b"", (args, kwargs)
+            externals = [each for each in (*args, *kwargs.values()) if isinstance(each, StepResult)]
+        return cls(step, classes, _shared(function), arguments, externals)
+
+    @property
+    def dependencies(self) -> list[StepResult]:
+        return [each for each in self.externals if isinstance(each, StepResult)]
+
+    def with_results(self, stored: dict[StepResult, bytes]) -> RemoteCall:
+        if not isinstance(self.arguments, bytes):
+            with self.classes.active():
+                values = {id(result): unpack(data) for result, data in stored.items()}
+            args, kwargs = self.arguments
+            arguments = (
+                [values.get(id(each), each) for each in args],
+                {k: values.get(id(v), v) for k, v in kwargs.items()},
+            )
+            return self._replace(arguments=arguments)
+        return self._replace(externals=[stored[x] if isinstance(x, StepResult) else x for x in self.externals])
+
+    def outcome(self, data: bytes, trace: str) -> Outcome:
+        """Return what `perform` has returned."""
+        if not trace:
+            return Outcome(data=data)
+        with self.classes.active():
+            return Outcome(error=with_remote_traceback(unpack(data), trace), data=data)
+
+
+def _box(argument: Any) -> Any:
+    return Boxed(argument) if workshop.references and isinstance(argument, workshop.references[0]) else argument
+
+
+@lru_cache(maxsize=8)
+def _shared(function: bytes) -> bytes:
+    """Return one copy for all pending calls of a step that has not changed."""
+    return function
+
+
+class _CallPickler(ClassPickler):
+    def __init__(self, classes: Classes, externals: list[Any], *, is_argument: bool) -> None:
+        super().__init__(classes, registers=True)
+        self._externals, self._is_argument = externals, is_argument
+
+    def reducer_override(self, obj: Any) -> Any:
+        is_external = isinstance(obj, (StepResult, Boxed))
+        passed = obj if is_external else workshop.externalize(obj, self._is_argument)
+        if passed is None:
+            return super().reducer_override(obj)
+        self._externals.append(passed)
+        return external, (len(self._externals) - 1,)
+
+
+# --- in the step's process --------------------------------------------------------------------------------------------
+
+
+@lru_cache(maxsize=32)
+def _load_function(data: bytes, modules: str) -> tuple[Callable[..., Any], Classes] | None:
+    """Load a step once per process, so that it can cache a model in its globals. None if it has a run's variables."""
+    classes = Classes()
+    function = classes.load_code(data)
+    cells = getattr(function, "__closure__", None) or ()
+    return None if any(not callable(cloudpickle._get_cell_contents(cell)) for cell in cells) else (function, classes)
+
+
+def perform(
+    this: ThisStep,
+    function: bytes | Callable[..., Any],
+    arguments: bytes | tuple[Any, Any],
+    externals: Sequence[Any],
+    spill_dir: str | None,
+    *,
+    classes: Classes | None = None,
+    modules: str = "",
+    attempt: Callable[..., Outcome] = attempt_here,
+) -> tuple[bytes, str]:
+    """Run a step. Return its result or its error as it is stored, and the error's traceback.
+
+    An external is the stored result of another step, or a list with one value.
+    """
+    own = classes or Classes()
+
+    def resolve(index: int) -> Any:
+        with own.active():
+            return unpack(each) if isinstance(each := externals[index], bytes) else each[0]
+
+    try:
+        if isinstance(function, bytes):
+            try:
+                cached = _load_function(function, modules)
+            except LookupError:  # it refers to externals, which differ between calls
+                cached = None
+            own = own if cached is None else cached[1].copy()
+            function = own.load_code(function, resolve) if cached is None else cached[0]
+        args, kwargs = own.load_code(arguments, resolve) if isinstance(arguments, bytes) else arguments
+        with own.active():
+            value = attempt(function, args, kwargs, this).get()
+        return pack(this.call, value, spill_dir, lambda value: own.dumps(value, portable=True)), ""
+    except KeyboardInterrupt:  # the task was cancelled
+        raise
+    except BaseException as error:
+        with own.active():
+            return pack_error(error, lambda value: own.dumps(value, portable=True)), traceback_of(error) or "\n"
+
+
+async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
+    """Run a step in the cluster, or in a thread if there is none."""
+    if call.function:
+        return await workshop.launch(call, this)
+    step = call.step
+    about = this, step.function, call.arguments, call.externals, step.spill_dir
+    done = in_thread(lambda: perform(*about, classes=call.classes))
+    try:
+        return call.outcome(*await done.within(step.timeout))
+    except TimeoutError:
+        return Outcome(error=timed_out(this, step.timeout))
+    except KeyboardInterrupt as error:  # it would end the background loop
+        return Outcome(error=error)

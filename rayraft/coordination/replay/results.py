@@ -1,0 +1,221 @@
+"""The futures of steps that run concurrently with the function, and the ways to wait for them."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import time
+from asyncio import _get_running_loop as running_loop
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent import futures
+from typing import TYPE_CHECKING, Any
+
+from rayraft.client.waiting import Arrival
+from rayraft.coordination.journal import SCOPE, Branch
+from rayraft.coordination.outcomes import Outcome, unspill
+from rayraft.coordination.replay.history import MESSAGE, Entry
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.structure import seconds
+from rayraft.errors import BadCall, Unreadable
+
+if TYPE_CHECKING:
+    from rayraft.coordination.replay.execution import Claim, TakenRun
+
+FOREVER = 1e9  # seconds
+
+
+class StepResult:
+    """A step that runs concurrently: ``result()`` waits for it in a thread, ``await`` in a coroutine."""
+
+    key = ""
+
+    def __init__(self, call: str) -> None:
+        self.call = call
+        self.arrival = Arrival()  # of its `Outcome`
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Return what the step returned, or raise what it raised. Raise TimeoutError after ``timeout`` seconds."""
+        if not workshop.block(self.arrival.has_come, FOREVER if (limit := seconds(timeout)) is None else limit):
+            raise self._timeout(timeout)
+        return self.arrival.result().get()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return (yield from self.arrival.__await__()).get()
+
+    def done(self) -> bool:
+        """Return whether the step has finished."""
+        return self.arrival.done()
+
+    async def stored(self) -> Outcome:
+        """Wait for the step in the background loop, and return its outcome with the data that another step gets."""
+        outcome: Outcome = await self.arrival
+        return outcome
+
+    def note_asked(self) -> None:
+        """Note that the function cares for the outcome. An error that nobody asks for fails the run."""
+
+    def _timeout(self, timeout: float | None) -> TimeoutError:
+        return TimeoutError(f"{self.call} did not finish within {timeout:g} s")
+
+    def __reduce__(self) -> Any:
+        raise BadCall(f"{self!r} works only in this process: pass it to a step as an argument, or use its result()")
+
+    def __repr__(self) -> str:
+        return f"<rayraft step {self.call}>"
+
+
+class RecordedResult(StepResult):
+    """The future of a call in a run. Its outcome is an entry of the history, and so is each timeout of a wait."""
+
+    def __init__(self, claim: Claim) -> None:
+        self.call, self.key, self.run = claim.call, claim.key, claim.branch.run
+        self.outcome: Outcome | None = None
+        self._is_new = claim.entry is None
+
+    def is_recorded(self) -> bool:
+        return self.key in self.run.history.entries
+
+    def note_asked(self) -> None:
+        self.run.unasked.pop(self, None)
+
+    def _branch(self) -> Branch | None:
+        scope = SCOPE.get()
+        return (
+            self.run.branch(scope, self.key.encode()) if isinstance(scope, Branch) and scope.run is self.run else None
+        )
+
+    def result(self, timeout: float | None = None) -> Any:
+        self.note_asked()
+        limit, branch = seconds(timeout), self._branch()
+        error = None if limit is None else self._timeout(limit)
+        if branch is None:
+            has_come = workshop.block(self.run.history.arrival(self.key).has_come, FOREVER if limit is None else limit)
+        else:
+            has_come = not self.run.decide(branch, self.is_recorded, limit, error, self.key)
+        if not has_come and error is not None:
+            raise error
+        return self.deliver(branch).get()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self.note_asked()
+        branch, loop = self._branch(), self.run.loops.get(running_loop())
+        try:
+            yield from turn_of(self.run, self.key, ordered=branch is not None).__await__()
+        except asyncio.CancelledError as error:
+            if branch is not None and loop is not None and loop.cause:
+                self.run.failures.note(error, branch, loop.cause)
+            raise
+        return self.deliver(branch).get()
+
+    def done(self) -> bool:
+        branch = self._branch()
+        return self.is_recorded() if branch is None else not self.run.decide(branch, self.is_recorded, 0.0)
+
+    async def stored(self) -> Outcome:
+        await self.run.history.arrival(self.key)
+        entry = self._entry()
+        return Outcome(None, None if entry.well else load_outcome(self.run, entry).error, entry.data)
+
+    def _entry(self) -> Entry:
+        if not self.is_recorded():
+            raise self.run.stopped()
+        return self.run.history.entries[self.key]
+
+    def deliver(self, branch: Branch | None) -> Outcome:
+        """Return the outcome, which is recorded, to a branch."""
+        entry = self._entry()
+        outcome = self.outcome = self.outcome or load_outcome(self.run, entry)
+        if branch is not None:
+            branch.is_new |= self._is_new
+            if outcome.error is not None:
+                self.run.failures.note(outcome.error, branch, self.key)
+        return outcome
+
+
+def turn_of(run: TakenRun, key: str, *, ordered: bool = True) -> Any:
+    """Return what a task awaits for an entry. Only the run's own event loop can deliver entries in order."""
+    if run.stop is not None and key not in run.history.entries:
+        raise run.stopped()
+    loop = run.loops.get(running_loop())
+    return loop.expect(key) if loop is not None and ordered else run.history.arrival(key)
+
+
+def load_outcome(run: TakenRun, entry: Entry, loads: Callable[[bytes], Any] | None = None) -> Outcome:
+    """Return a recorded outcome. Raise `Stop` if it cannot be read: no ``except`` may take that for its error."""
+    data = run.inbox.messages[entry.data.decode()] if entry.flags & MESSAGE else entry.data
+    try:
+        with run.classes.active():
+            found = (loads or run.classes.loads)(unspill(data))
+    except Unreadable as error:
+        advice = "Fix that and start the run again, or repeat the step with run.retry()"
+        why = f"the outcome of {entry.call} in the run {run.name!r} cannot be read: {error}. {advice}"
+        raise run.halt(why, [entry.key, *([entry.data.decode()] if entry.flags & MESSAGE else [])]) from error
+    return Outcome(found) if entry.well else Outcome(error=found)
+
+
+def completion_order(results: Sequence[StepResult], timeout: float | None) -> Iterator[int]:
+    """Yield the positions of steps as they finish. Raise TimeoutError when ``timeout`` seconds have passed in all."""
+    deadline = None if timeout is None else time.monotonic() + timeout
+    recorded = [each for each in results if isinstance(each, RecordedResult)]
+    branch = recorded[0]._branch() if recorded and len(recorded) == len(results) else None
+    order = _as_they_arrive(results) if branch is None else _as_recorded(branch, recorded)
+    next(order)
+    try:
+        for left in range(len(results), 0, -1):
+            error = TimeoutError(f"{left} of {len(results)} steps did not finish within {timeout} s")
+            found = order.send((None if deadline is None else max(0.0, deadline - time.monotonic()), error))
+            if found is None:
+                raise error
+            yield found
+    finally:
+        order.close()
+
+
+def _as_they_arrive(results: Sequence[StepResult]) -> Generator[int | None, Any, None]:
+    finished: list[int] = []
+    news = [Arrival()]
+
+    def note(at: int, _: futures.Future[Any]) -> None:
+        finished.append(at)
+        news[0].offer(None)
+
+    for at, each in enumerate(results):
+        arrival = each.run.history.arrival(each.key) if isinstance(each, RecordedResult) else each.arrival
+        arrival.add_done_callback(lambda future, at=at: note(at, future))  # type: ignore[misc]
+    limit, _ = yield None
+    for count in range(len(results)):
+        news[0] = Arrival()
+        has_come = len(finished) > count or workshop.block(news[0].has_come, FOREVER if limit is None else limit)
+        limit, _ = yield finished[count] if has_come else None
+
+
+def _as_recorded(branch: Branch, results: Sequence[RecordedResult]) -> Generator[int | None, Any, None]:
+    """The order is that of the sequence numbers, so it needs no entries of its own."""
+    history, finished = branch.run.history, list[tuple[int, int]]()
+    positions: dict[str, list[int]] = {}
+    for at, each in enumerate(results):
+        positions.setdefault(each.key, []).append(at)
+
+    def note(entry: Entry | None) -> None:
+        if entry is not None:
+            for at in positions.pop(entry.key, ()):
+                heapq.heappush(finished, (entry.seq, at))
+
+    def is_ready() -> bool:
+        with history.lock:
+            return bool(finished) and finished[0][0] < history.horizon
+
+    with history.lock:
+        for each in results:
+            note(history.entries.get(each.key))
+        history.listeners.append(note)
+    try:
+        limit, error = yield None
+        while not branch.run.decide(branch, is_ready, limit, error):
+            with history.lock:
+                at = heapq.heappop(finished)[1]
+            limit, error = yield at
+        yield None
+    finally:
+        with history.lock:
+            history.listeners.remove(note)

@@ -1,0 +1,222 @@
+"""Takes a run from the coordinator, executes its function, and reports how that ended."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import Any
+
+from rayraft.client.handle import Handle
+from rayraft.client.waiting import Steps, task_or_thread
+from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination.journal import SCOPE, Cancelled, Stop
+from rayraft.coordination.mailbox import FREE_SLOT, Mailbox, request
+from rayraft.coordination.outcomes import (
+    Outcome,
+    files_of,
+    fitting,
+    pack,
+    pack_error,
+    remove_files,
+    traceback_of,
+)
+from rayraft.coordination.replay.classes import Classes
+from rayraft.coordination.replay.code import CODELESS, Call
+from rayraft.coordination.replay.execution import TakenRun
+from rayraft.coordination.replay.failures import causes_of
+from rayraft.coordination.replay.identity import FirstCallKeys
+from rayraft.coordination.replay.loop import replay_loops
+from rayraft.coordination.replay.remote import call_here
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
+from rayraft.machine.coordination.retries import MAX_ERROR
+from rayraft.machine.coordination.runs import ARGUMENTS, NOTIFIED, RUNS
+
+log = logging.getLogger("rayraft")
+
+
+class ContinueAsNew(BaseException):
+    """Unwinds a workflow function that is to restart with these pickled arguments."""
+
+    def __init__(self, arguments: bytes) -> None:
+        super().__init__()
+        self.arguments = arguments
+
+
+def has_lifecycle(group: Handle) -> bool:
+    """Return whether the group's version of the coordinator has children, cleanup, timeouts and retention."""
+    return "cancel_run" in group._group.commands
+
+
+def join(group: Handle, name: str, limit: float | None, *more: Any, command: str = "join_run") -> Steps[Any]:
+    """Return a run that this process now has, False if it is over, a refusal, or None after ``limit`` seconds."""
+
+    def make(ticket: str, answer: Any) -> Any:
+        return TakenRun(Mailbox.of(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
+
+    return (yield from request(group, command, RUNS, limit, name, time.time(), *more, make=make, suffix=NOTIFIED))
+
+
+def serve(group: Handle, limit: float | None, ticket: str = "") -> TakenRun | None:
+    """Return the next run of the shared pool, or None if there is none within ``limit`` seconds.
+
+    With the ``ticket`` of another worker, take over the run that this one has.
+    """
+    return _taken_by_worker(join(group, ticket, limit, command="adopt_run" if ticket else "join_run"))
+
+
+def serve_pool(group: Handle, limit: float, pool: str, generation: int) -> TakenRun | None:
+    """Return the next run of a worker pool, or None if there is none within ``limit`` seconds or the pool is closed."""
+    return _taken_by_worker(join(group, pool, limit, generation, command="serve_pool"))
+
+
+def _taken_by_worker(joining: Steps[Any]) -> TakenRun | None:
+    run: TakenRun | None = take_steps(joining) or None
+    if run is not None:
+        run.is_kept = True
+    return run
+
+
+def work(run: TakenRun, call: Call | None = None, classes: Classes | None = None) -> Outcome | None:
+    """Execute a run, with its stored code if there is no ``call``. Return None unless it succeeds or fails here.
+
+    Raise FlowStopped if the function does not match its history, and what a signal raises.
+    """
+    run.free_slot, run.outer_error = FREE_SLOT.get(), sys.exc_info()[1]
+    run.await_children = partial(_await_children, run)
+    run.classes = classes or run.classes
+    try:
+        with workshop.running(run), run.classes.active():
+            outcome = _execute(run, call)
+            run.drain()
+            if run.stop is None:
+                with suppress(Stop):
+                    return _report(run, outcome)
+            assert run.stop is not None
+            with suppress(Stop):
+                take_steps(run.stop.then or (_ for _ in ()))
+            return None
+    finally:
+        run.abandon()
+
+
+def _execute(run: TakenRun, call: Call | None) -> Outcome:
+    try:
+        function, args, kwargs = _load(run, call)
+        run.root.owner = task_or_thread()
+        run.inputs.note_roots(function, args, kwargs)
+        run.classes.namespace = getattr(function, "__globals__", {})
+        with replay_loops, FirstCallKeys().as_root() if run.history.has_first_call_keys else nullcontext():
+            outcome = Outcome(call_here(function, args, kwargs, run.root))
+    except BaseException as error:
+        outcome = Outcome(error=error)
+    before = SCOPE.set(run.root)
+    try:
+        return _join_steps(run, outcome)
+    except BaseException as error:
+        if run.is_crash(error):
+            run.crashed(error)
+        return Outcome(error=error)
+    finally:
+        SCOPE.reset(before)
+
+
+def _load(run: TakenRun, call: Call | None) -> Call:
+    code = run.load()
+    if call is None and code == CODELESS:
+        raise BadCall(
+            f"the function of {run.name!r} could not be stored: only a program that has it can resume the run"
+        )
+    try:
+        function, args, kwargs = call or run.classes.load_code(code)
+    except Exception as error:
+        raise Unreadable(
+            f"the function of {run.name!r} cannot be loaded here ({type(error).__name__}: {error}). Install what it "
+            "imports on this machine or in the job's runtime environment, then call run.retry()"
+        ) from error
+    if (continued := run.history.entries.get(ARGUMENTS)) is not None:
+        args, kwargs = run.classes.loads(continued.data)
+    return function, args, kwargs
+
+
+def _join_steps(run: TakenRun, outcome: Outcome) -> Outcome:
+    """Wait for the remote steps of a function that has ended. Raise the first error that it has not asked for."""
+    if outcome.error is not None and run.is_crash(outcome.error):
+        run.crashed(outcome.error)
+    if run.stop is not None:
+        return outcome
+    run.root.owner = task_or_thread()
+    if outcome.error is None or _continuation(outcome.error):
+        for step in [] if run.root.is_cancelled else [*run.unasked]:
+            step.result()
+        skipped = (entry for key in run.history.unclaimed if (entry := run.history.entries[key]).is_step and entry.well)
+        if not (run.cancel_reason or run.history.has_first_call_keys) and (first := next(skipped, None)):
+            raise run.misfit(first, "returns without calling it")
+    with suppress(Cancelled):
+        run.cancel_at(run.root, "end")
+        run.wait(run.root, lambda: not run.has_open_steps, "end")
+    return outcome
+
+
+def _continuation(error: BaseException) -> ContinueAsNew | None:
+    found = [each for each in causes_of(error, chains=False) if not hasattr(each, "exceptions")]
+    return found[0] if len(found) == 1 and isinstance(found[0], ContinueAsNew) else None
+
+
+def _report(run: TakenRun, outcome: Outcome) -> Outcome | None:
+    group, dumps = run.coordinator, partial(run.classes.dumps, portable=True)
+    if outcome.error is None and not run.cancellations:
+        try:
+            data = fitting(group, f"what {run.name!r} has returned", pack(run.name, outcome.value, None, dumps))
+        except BadCall as error:
+            return _report_failure(run, error)
+        state = take_steps(run.send(group.end_run, True, data))
+        run.let_go()
+        if state is True:
+            remove_files(files_of(entry.data for entry in run.history.entries.values()))
+        return outcome._replace(data=data) if state is True else None
+    if outcome.error is not None and not run.cancellations and (continuation := _continuation(outcome.error)):
+        if take_steps(run.send(group.continue_run, continuation.arguments, run.inbox.read)):
+            remove_files(files_of(entry.data for entry in run.history.entries.values()))
+        run.let_go()
+        return None
+    return _report_failure(run, outcome.error or run.cancellations[0])
+
+
+def _report_failure(run: TakenRun, error: BaseException) -> Outcome | None:
+    plan, stored = run.failures.plan(error, is_cancelled=bool(run.cancellations)), error
+    for spare in plan.spares:
+        run.record_soon(spare)
+    run.drain()
+    run.check()
+    text = "" if run.cancellations and not isinstance(error, Exception) else traceback_of(error)
+    if not isinstance(error, Exception):  # it must not end the programs that ask for the result
+        stored = FlowStopped(f"the function of {run.name!r} has ended with {error!r}")
+    if plan.compensation and not run.cancellations:
+        note = (
+            f"the run {run.name!r} ran {plan.compensation} after its step failed, so starting it again does not retry "
+            "that step. run.retry() does, and repeats no completed step; run.forget() starts over"
+        )
+        log.warning(note)
+        text = f"{note[: MAX_ERROR // 4]}\n{text[-MAX_ERROR * 3 // 4 + 1 :]}"
+    children = [name for key, name in run.awaited_runs.items() if key in plan.dropped]
+    data = pack_error(stored, partial(run.classes.dumps, portable=True), run.outer_error)
+    about = data, text, [*plan.dropped], not plan.compensation, *([children] if has_lifecycle(run.coordinator) else [])
+    state = take_steps(run.send(run.coordinator.end_run, False, *about))
+    run.let_go()
+    return Outcome(error=error, data=data) if state is True else None
+
+
+def _await_children(run: TakenRun) -> None:
+    """Wait for the cleanup of a cancelled run's children, and execute it for those that have no worker."""
+    group = run.coordinator
+    for child in take_steps(run.call(group.cancelled_children, run.name)):
+        joined = None
+        while joined is not False:
+            run.check()
+            with suppress(LockLost, FlowStopped):
+                if joined := take_steps(join(group, child, 1.0)):
+                    work(joined)

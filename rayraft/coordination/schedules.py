@@ -1,0 +1,183 @@
+"""`rayraft.Schedule`: starts a workflow at the times of a cron expression."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from itertools import islice, takewhile
+from typing import Any, Final
+from zoneinfo import ZoneInfo
+
+from rayraft.client.handle import Handle
+from rayraft.coordination.flow import Flow, continue_as_new, require_lifecycle
+from rayraft.coordination.pauses import receive
+from rayraft.coordination.replay.code import Call
+from rayraft.coordination.replay.execution import current_branch
+from rayraft.coordination.steps import step
+from rayraft.errors import BadCall
+from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED
+
+PREFIX: Final = "schedule:"  # of the run that keeps a schedule
+MISSED: Final = "latest", "skip", "all"
+OVERLAP: Final = "allow", "skip"
+GRACE_SECONDS: Final = 60.0  # a tick that is later than this was missed
+CATCH_UP: Final = 100  # ticks that are started before the history is cleared
+UTC: Final = ZoneInfo("UTC")
+
+
+@dataclass(frozen=True)
+class Scheduler:
+    """The workflow that keeps a schedule. Stored runs name this class and its fields."""
+
+    name: str
+    cron: str
+    timezone: str
+    missed: str
+    overlap: str
+    timeout: float | timedelta | None
+    call: Call
+
+    def ticks(self, start: float, *, reverse: bool = False) -> Iterator[datetime]:
+        """Return the ticks after a time of day, or before it. Raise BadCall."""
+        try:
+            from cronsim import CronSim, CronSimError
+        except ImportError as error:
+            raise BadCall("schedules need the package cronsim: install rayraft with its extra [schedules]") from error
+        try:
+            zone = ZoneInfo(self.timezone)
+        except Exception as error:
+            raise BadCall(f'timezone is an IANA name such as "Europe/Berlin", not {self.timezone!r}') from error
+        try:
+            ticks: Iterator[datetime] = CronSim(self.cron, datetime.fromtimestamp(start, zone), reverse=reverse)
+        except (CronSimError, AttributeError) as error:
+            raise BadCall(
+                f"{self.cron!r} is not a cron expression ({error}): write minute, hour, day, month and weekday, as in "
+                '"30 3 * * 1-5", with seconds in front if you need them'
+            ) from error
+        return ticks
+
+    def due(self, last: float | None, now: float) -> tuple[list[datetime], float, datetime | None]:
+        """Return the ticks to start, up to when that settles the schedule, and the next tick."""
+        start = now if last is None else min(last, now)
+        if self.missed == "skip":
+            start = max(start, now - GRACE_SECONDS)
+        if self.missed == "latest":
+            past = takewhile(lambda tick: tick.timestamp() > start, self.ticks(int(now) + 1, reverse=True))
+            ticks = [*islice(past, 1)]
+        else:
+            ticks = [*islice(takewhile(lambda tick: tick.timestamp() <= now, self.ticks(start)), CATCH_UP)]
+        settled = ticks[-1].timestamp() if len(ticks) == CATCH_UP else max(now, last or now)
+        return ticks, settled, next(self.ticks(settled), None)
+
+    def __call__(self, last: float | None = None, previous: str = "") -> None:
+        branch = current_branch()
+        assert branch is not None
+        group = branch.run.coordinator
+
+        @step
+        def plan() -> Any:  # with the options, so that a replay after an update makes the same calls
+            return *self.due(last, time.time()), self.overlap
+
+        ticks, settled, upcoming, overlap = plan()
+        for tick in ticks:
+            if overlap == "skip" and previous and not _is_over(Flow(group, previous).status()):
+                continue
+            previous = f"{self.name}/{tick.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
+            function, args, kwargs = self.call
+            Flow(group, previous, function, tick, *args, **kwargs).options(timeout=self.timeout, detached=True).start()
+        with suppress(TimeoutError):
+            updated = receive(upcoming)
+            if upcoming is None or updated < upcoming.timestamp():  # ticks of a new expression count from then on
+                settled = max(settled, updated)
+        continue_as_new(settled, previous)
+
+
+def _is_over(status: dict[str, Any]) -> bool:
+    return status["state"] in (DONE, FAILED, CANCELLED, "not begun") and not status.get("cleaning_up")
+
+
+class Schedule:
+    """Starts a run of a workflow at each tick of a cron expression, exactly once, whichever processes fail.
+
+    ```python
+    rayraft.Schedule(coord, "report", "30 3 * * *", report, "sales").start(timezone="Europe/Berlin")
+    ```
+
+    Each run is named ``NAME/TICK``, with the tick in UTC, and gets the tick as its first argument.
+    """
+
+    def __init__(
+        self,
+        coordinator: Handle,
+        name: str,
+        cron: str | None = None,
+        function: Callable[..., Any] | None = None,
+        /,
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
+        """Make no request yet.
+
+        Args:
+            coordinator: The handle of a `rayraft.Coordinator`.
+            name: The name of the schedule.
+            cron: Minute, hour, day, month and weekday, with optional seconds in front. Without it and the function,
+                this refers to an existing schedule.
+            function: The workflow. It is called with the tick, a `datetime` in the schedule's time zone.
+            args: Further arguments for the function.
+            kwargs: Keyword arguments for the function.
+        """
+        Flow(coordinator, name, function)
+        require_lifecycle(coordinator, "schedules")
+        self.name, self._coordinator, self._cron = name, coordinator, cron
+        self._call = None if function is None else (function, args, kwargs)
+        self._run = Flow(coordinator, PREFIX + name)
+
+    def start(
+        self,
+        *,
+        timezone: str = "UTC",
+        missed: str = "latest",
+        overlap: str = "allow",
+        timeout: float | timedelta | None = None,
+    ) -> Schedule:
+        """Create the schedule, or update its expression, options, code and arguments. Return it.
+
+        Args:
+            timezone: An IANA time zone. Daylight saving time is handled as Debian's cron does.
+            missed: What to do with ticks that passed while the cluster was down. ``"latest"`` starts the last one,
+                ``"all"`` each one, and ``"skip"`` none that is more than a minute late.
+            overlap: With ``"skip"``, a tick is dropped while the previous run is unfinished.
+            timeout: The timeout of each run: see `Flow.options`.
+        """
+        if self._cron is None or self._call is None:
+            raise BadCall("to start a schedule, write rayraft.Schedule(coordinator, name, cron, function).start()")
+        for option, value, allowed in (("missed", missed, MISSED), ("overlap", overlap, OVERLAP)):
+            if value not in allowed:
+                raise BadCall(f"{option} is one of {', '.join(map(repr, allowed))}, not {value!r}")
+        self._run.options(timeout=timeout)
+        scheduler = Scheduler(self.name, self._cron, timezone, missed, overlap, timeout, self._call)
+        if next(scheduler.ticks(time.time()), None) is None:
+            raise BadCall(f"{self._cron!r} never matches a date: check its day and month")
+        if (state := self._run.status()["state"]) == CANCELLED:
+            self.delete()
+        run = Flow(self._coordinator, self._run.name, scheduler).start()
+        if state not in (CANCELLED, "not begun"):
+            while not run._has_stored_code():  # a run keeps its code while a worker executes it
+                time.sleep(0.1)
+                run = Flow(self._coordinator, self._run.name, scheduler).start()
+            run.send(time.time())
+        return self
+
+    def next_run(self) -> datetime | None:
+        """Return the next tick in UTC; None if the schedule does not exist, or is starting a run just now."""
+        until = self._run.status().get("until")
+        return datetime.fromtimestamp(round(until), UTC) if until else None
+
+    def delete(self) -> bool:
+        """Delete the schedule. Its runs go on. Return False if it did not exist."""
+        self._run.terminate()
+        return self._run.forget()

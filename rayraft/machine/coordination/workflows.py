@@ -1,0 +1,351 @@
+"""The lifecycle of workflow runs: submission, children, cancellation, timeouts and retention."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Collection, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from rayraft.machine.coordination.flows import Flows
+from rayraft.machine.coordination.runs import (
+    ARGUMENTS,
+    BY_PARENT,
+    CANCELLED,
+    CONFLICT,
+    DONE,
+    FAILED,
+    MAIL,
+    NO_MODULES,
+    NOTIFIED,
+    REQUESTED,
+    UNSIGNED,
+)
+from rayraft.machine.moment import after, cancel, now
+
+if TYPE_CHECKING:
+    from rayraft.machine.coordination.coordinator import Coordinator
+
+INLINE_CODE: Final = 32 << 10  # bytes of code that are sent along with a new run, which saves its worker a query
+EXPIRE_AT_ONCE: Final = 1000  # runs per command
+
+
+class Submission(NamedTuple):
+    """What a caller sends along with a run's code. Programs of earlier versions send none of it."""
+
+    signature: bytes = b""
+    compared: bool = False  # whether the caller has compared its arguments with those of an unsigned run
+    timeout: float = 0.0
+    submitter: str = ""  # the ticket of the run that makes the call
+    detached: bool = False
+    modules: str = ""  # the hash of the module sources that the code needs
+    sources: bytes = b""
+
+
+class Workflows(Flows, kw_only=True):
+    """Adds to `Flows` what relates runs to their arguments, to each other and to time.
+
+    1. The arguments of a run that Ray keeps workers for never change, except by continue-as-new.
+    2. A cancelled run stays schedulable until its cleanup ends, and can only end as cancelled.
+    3. With a retention period, ``finished`` has exactly the runs that have an outcome, oldest first.
+    """
+
+    modules: dict[str, bytes] = {}  # module sources by hash, shared by the runs that need them
+    retention: float | None = None
+    finished: dict[str, float] = {}
+    retention_timer: int = 0
+
+    # --- submission ---------------------------------------------------------------------------------------------------
+
+    def refusal(self, name: str, code: bytes, submission: Submission, *, keep: bool) -> str:
+        """Return `CONFLICT`, `UNSIGNED` or `NO_MODULES` if this submission must change nothing."""
+        run = self.runs.get(name)
+        if run is not None and code and submission.signature and (keep or run.kept or run.ticket or not run.code):
+            if run.signature and run.signature != submission.signature:
+                return CONFLICT
+            if not run.signature and run.code and not submission.compared:
+                return UNSIGNED
+        lacks_modules = submission.modules and not submission.sources and submission.modules not in self.modules
+        return NO_MODULES if lacks_modules else ""
+
+    def submit(
+        self, name: str, code: bytes, keep: bool, delay: float, pool: str, submission: Submission, coord: Coordinator
+    ) -> bool:
+        """Create a run or update its code, as `plan` does. Return False if the same run has submitted it before.
+
+        Such a call is part of a replay, and must not retry the child.
+        """
+        submitter = self.taken.get(submission.submitter, "")
+        is_first = not submitter or name not in self.runs[submitter].children
+        is_new = name not in self.runs
+        if not self.plan(name, code, keep, delay, coord, pool, is_first):
+            return is_first
+        run = self.runs[name]
+        if submitter:
+            self.runs[submitter].children[name] = None
+        if code and code == run.code:
+            run.signature = submission.signature
+            self._add_modules(name, submission)
+        if is_new:
+            run.parent, run.timeout = "" if submission.detached else submitter, submission.timeout
+            self._start_timer(name, delay, coord)
+        return is_first
+
+    def _add_modules(self, name: str, submission: Submission) -> None:
+        run, digest = self.runs[name], submission.modules
+        if digest and digest not in run.modules:
+            run.modules = (*run.modules, digest)
+        if digest and digest not in self.modules:
+            needed = {each for other in self.runs.values() for each in other.modules}
+            self.modules = {each: data for each, data in self.modules.items() if each in needed}
+            self.modules[digest] = submission.sources
+
+    def _start_timer(self, name: str, delay: float, coord: Coordinator) -> None:
+        run = self.runs[name]
+        if run.timeout and not run.timer:
+            run.timer = after(min(delay + run.timeout, 9e8), coord.run_timed_out, name)
+
+    def answer(self, ticket: str) -> list[Any] | None:
+        """Add why the run was cancelled, and its code if that is all a worker needs to load."""
+        answer = super().answer(ticket)
+        if answer is None or not ticket.endswith(NOTIFIED):
+            return answer
+        run = self.runs[answer[0]]
+        return [*answer, run.cancel, run.code if not run.steps and len(run.code) <= INLINE_CODE else None]
+
+    # --- what workers do ----------------------------------------------------------------------------------------------
+
+    def acknowledgement(self, ticket: str, coord: Coordinator) -> bool | str:
+        """Return True, or why the ticket's run was cancelled. A worker that cannot clean up loses the run instead."""
+        name = self.taken[ticket]
+        if self.runs[name].cancel and not ticket.endswith(NOTIFIED):
+            return not self.drop(name, coord)
+        return self.runs[name].cancel or True
+
+    def suspend(self, ticket: str, until: float | None, listens: bool, knows_cancel: bool, coord: Coordinator) -> bool:
+        """As `pause`. The run is rescheduled at once if it was cancelled meanwhile."""
+        name = self.taken.get(ticket, "")
+        if not self.pause(ticket, until, listens, coord):
+            return False
+        if self.runs[name].cancel and not ticket.endswith(NOTIFIED):
+            self.drop(name, coord)
+        elif self.runs[name].cancel and not knows_cancel:
+            self._wake_now(name, coord)
+        return True
+
+    def _wake_now(self, name: str, coord: Coordinator) -> None:
+        if self.resting.pop(name, None) is not None:
+            self._offer(name, coord)
+
+    def finish(
+        self,
+        ticket: str,
+        well: bool,
+        data: bytes,
+        error: str,
+        again: tuple[Sequence[str], bool],
+        children: Sequence[str] | None,
+        coord: Coordinator,
+    ) -> bool | str:
+        """As `end`, but return `CANCELLED` if the outcome does not count.
+
+        ``children`` is None if the function was stopped, as by an edit, and did not fail by itself.
+        """
+        name = self.taken.get(ticket)
+        if name is None:
+            return False
+        run = self.runs[name]
+        run.again_children = children or ()
+        if children is not None:
+            run.former = b""
+        if not run.cancel or (well and run.resumes):
+            return self.end(ticket, well, data, error, again, coord)
+        resumes = run.resumes
+        self.end(ticket, False, b"", error, ([*again[0], *run.cancellations()], True), coord)
+        if resumes:
+            self._try_again(name, coord, told=True)
+        return CANCELLED if ticket.endswith(NOTIFIED) else False
+
+    def continue_as_new(self, ticket: str, arguments: bytes, read: Sequence[str], coord: Coordinator) -> bool:
+        """Replace a run's history with its next arguments. Messages that were not ``read`` stay queued."""
+        if ticket not in self.taken:
+            return False
+        name = self._take_back(ticket, coord)
+        run = self.runs[name]
+        gone = {*read}
+        run.mail[:0] = [step[3] for key, step in run.steps.items() if key.startswith(MAIL) and key not in gone]
+        run.keep_steps({ARGUMENTS: ("continue_as_new()", b"", True, arguments, now())})
+        run.children = {each: None for each in run.children if each in self.runs and not self.runs[each].outcome}
+        run.begun, run.former = 0, b""
+        self.failures.pop(name, None)
+        self._offer(name, coord)
+        return True
+
+    def _conclude(self, name: str, state: str, outcome: bytes, coord: Coordinator) -> None:
+        run = self.runs[name]
+        if state == FAILED and run.cancel:
+            state, outcome = CANCELLED, b""
+            self.aside.pop(name, None)
+        if state == DONE:
+            run.cancel, run.children = "", {}
+        if run.timer:
+            cancel(run.timer)
+        run.timer, run.resumes = 0, False
+        super()._conclude(name, state, outcome, coord)
+        if self.retention is not None:
+            self.finished.pop(name, None)
+            self.finished[name] = now()
+            self._schedule_expiry(coord)
+
+    # --- cancellation and retries -------------------------------------------------------------------------------------
+
+    def cancelled_children(self, name: str) -> list[str]:
+        """Return the children of a run whose cleanup is pending."""
+        return [each for each in self._children(name) if self.runs[each].is_cleaning_up] if name in self.runs else []
+
+    def _children(self, name: str) -> list[str]:
+        return [each for each in self.runs[name].children if each in self.runs and self.runs[each].parent == name]
+
+    def cancel(self, name: str, cleanup: bool, coord: Coordinator, reason: str = REQUESTED) -> bool:
+        """Cancel a run and its unfinished descendants. Without ``cleanup`` their functions do not run again."""
+        run = self.runs.get(name)
+        if run is None or self.state(name) in (DONE, CANCELLED) or (cleanup and self.shown_state(name) == CANCELLED):
+            return False
+        family = [name]
+        for member in family:  # grows meanwhile; parents come first, so they know before a child's end reaches them
+            family += [each for each in self._children(member) if self.runs[each].outcome is None and each != name]
+        for member in family:
+            self.runs[member].cancel = self.runs[member].cancel or (reason if member == name else BY_PARENT)
+            self.runs[member].resumes = False
+        for member in family:
+            run = self.runs[member]
+            can_clean_up = run.ticket.endswith(NOTIFIED) if run.ticket else run.steps or run.begun
+            if not cleanup or run.outcome is not None or not can_clean_up:
+                self.drop(member, coord)
+            elif run.ticket:
+                coord.tell(run.ticket, self.answer(run.ticket))
+            else:
+                self._wake_now(member, coord)
+        return True
+
+    def shown_state(self, name: str) -> str:
+        run = self.runs[name]
+        return CANCELLED if run.is_cleaning_up and not run.resumes else self.state(name)
+
+    def retry(self, names: Sequence[Any], items: str | None, coord: Coordinator) -> int:
+        pending = [name for name in names if self.is_in(name, [CANCELLED]) and self.runs[name].is_cleaning_up]
+        for name in pending:
+            self._try_again(name, coord, told=True)
+        return len(pending) + super().retry(names, items, coord)
+
+    def _try_again(self, name: str, coord: Coordinator, *, told: bool) -> None:
+        """Retry a run, with the children that made it fail and those that were cancelled with it."""
+        family = {name: None}
+        for member in (queue := [name]):  # grows meanwhile
+            run = self.runs[member]
+            if told or member != name or run.again[1]:
+                failed = [each for each in run.again_children if self.is_in(each, [FAILED])]
+                cancelled = [each for each in self._children(member) if self.runs[each].cancel == BY_PARENT]
+                queue += [each for each in dict.fromkeys(failed + cancelled) if each not in family]
+                family |= dict.fromkeys(failed + cancelled)
+        for member in reversed(family):
+            self._retry_one(member, coord, told=told)
+
+    def _retry_one(self, name: str, coord: Coordinator, *, told: bool) -> None:
+        """A cleanup that has begun runs to its end first: the history cannot be replayed without it."""
+        run = self.runs[name]
+        if run.is_cleaning_up:
+            run.resumes = bool(run.ticket or run.cancellations())
+            run.cancel = run.cancel if run.resumes else ""
+            return
+        run.resumes = bool(run.cancel and {*run.cancellations()} - {*run.again[0]})
+        run.cancel = run.cancel if run.resumes else ""
+        self.finished.pop(name, None)
+        self._start_timer(name, 0.0, coord)
+        super()._try_again(name, coord, told=told)
+
+    def rewind(self, name: str, entries: int, coord: Coordinator) -> bool:
+        run = self.runs.get(name)
+        if run is None or not (self._has_failed(name) or self.shown_state(name) == CANCELLED):
+            return False
+        if run.is_cleaning_up:
+            self.drop(name, coord)
+        self.forget(name, entries, coord)
+        self._try_again(name, coord, told=True)
+        return True
+
+    def send(self, name: str, message: bytes, coord: Coordinator) -> bool:
+        """A cancelled run accepts messages only for a cleanup that has begun."""
+        is_over = self.is_in(name, [CANCELLED]) and not self.runs[name].cancellations()
+        return not is_over and super().send(name, message, coord)
+
+    # --- listing and retention ----------------------------------------------------------------------------------------
+
+    def is_in(self, name: str, states: Collection[str]) -> bool:
+        return name in self.runs and self.shown_state(name) in states
+
+    def page(self, prefix: str, states: Sequence[str], after: str, limit: int) -> dict[str, dict[str, Any]]:
+        names = [name for name in self.runs if name > after and name.startswith(prefix)]
+        if states:
+            names = [name for name in names if self.shown_state(name) in states]
+        return {name: self.status(name) for name in heapq.nsmallest(limit, names)}
+
+    def status(self, name: str) -> dict[str, Any]:
+        run = self.runs[name]
+        return super().status(name) | {
+            "parent": run.parent,
+            "cancelled_by": run.cancel,
+            "cleaning_up": run.is_cleaning_up,
+        }
+
+    def forget(self, name: str, steps: int | None, coord: Coordinator) -> bool:
+        if steps is None and self.is_in(name, [CANCELLED]):
+            self.drop(name, coord)
+        if not super().forget(name, steps, coord):
+            return False
+        if steps is None:
+            self.finished.pop(name, None)
+        return True
+
+    def retain(self, seconds: float | None, coord: Coordinator) -> None:
+        ended = [(run.since, name) for name, run in self.runs.items() if run.outcome is not None]
+        self.retention = seconds
+        self.finished = {} if seconds is None else {name: self.finished.get(name, at) for at, name in sorted(ended)}
+        cancel(self.retention_timer)
+        self.retention_timer = 0
+        self._schedule_expiry(coord)
+
+    def _schedule_expiry(self, coord: Coordinator) -> None:
+        if self.retention is not None and self.finished and not self.retention_timer:
+            due = next(iter(self.finished.values())) + self.retention
+            self.retention_timer = after(max(0.0, due - now()) + 0.001, coord.runs_expired)
+
+    def expire(self, coord: Coordinator) -> None:
+        """Forget the runs whose retention period is over. A child stays while its parent may still read its result."""
+        self.retention_timer = 0
+        for name, at in [*islice(self.finished.items(), EXPIRE_AT_ONCE)]:
+            if self.retention is None or at + self.retention > now():
+                break
+            parent = self.runs.get(self.runs[name].parent)
+            if parent is not None and name in parent.children:
+                del self.finished[name]
+                self.finished[name] = now()
+            else:
+                self.forget(name, None, coord)
+        self._schedule_expiry(coord)
+
+    @property
+    def is_idle(self) -> bool:
+        return super().is_idle and self.retention is None
+
+    def summary(self) -> dict[str, Any]:
+        return super().summary() | ({} if self.retention is None else {"retention": self.retention})
+
+    def check(self) -> None:
+        super().check()
+        for name, run in self.runs.items():
+            assert not run.cancel or self.state(name) not in (DONE, FAILED), "2: it can only end as cancelled"
+            assert not run.resumes or run.is_cleaning_up, "2: only a cleanup delays a retry"
+            assert {*run.modules} <= self.modules.keys(), "1: its modules are stored"
+        ended = {name for name, run in self.runs.items() if run.outcome is not None}
+        assert self.finished.keys() == (set() if self.retention is None else ended), "3: finished runs expire"

@@ -1,0 +1,215 @@
+"""Runs a generated workflow as plain Python and as a durable run under faults, and compares the two."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import pickle
+import random
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import CancelledError
+from functools import cache
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft.client.waiting import in_thread
+from rayraft.coordination.replay import execution, remote, worker
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.machine.coordination.runs import RUNS
+from tests.coordination.differential import plain
+from tests.coordination.differential.programs import Generator
+from tests.coordination.differential.world import PATIENCE, Effect, world
+from tests.coordination.support import Solo, Thread, solo
+
+LIBRARY = Path(__file__).with_name("library.py")
+MODULE = "users_workflows"
+# How a run is executed: by workers that crash before and after each entry, or at random; or by its own program.
+MODES = "every point", "at random", "in the program"
+RUN_TIMEOUT = 1e5
+
+
+@cache
+def _compiled(is_plain: bool) -> Any:
+    text = LIBRARY.read_text()
+    return compile(text.replace("import rayraft\n", "\n") if is_plain else text, str(LIBRARY), "exec")
+
+
+def load(source: str, *, is_plain: bool = False) -> Any:
+    """Import the user's module anew, as each start of a program does, and return its workflow."""
+    remote._load_function.cache_clear()  # it belongs to other processes, which import their own
+    module = sys.modules[MODULE] = ModuleType(MODULE)
+    vars(module).update(__file__=str(LIBRARY), rayraft=plain)
+    exec(_compiled(is_plain), vars(module))
+    exec(compile(source, "<workflow>", "exec"), vars(module))
+    return module.workflow
+
+
+def outcome_of(call: Any) -> Any:
+    try:
+        return "returns", call()
+    except (CancelledError, asyncio.CancelledError):
+        return "cancelled", None
+    except Exception as error:
+        return "raises", type(error).__name__, str(error)
+
+
+def run_plainly(program: Generator) -> tuple[Any, list[Effect], list[str]]:
+    sink: list[str] = []
+    world.reset(plain.this_step)
+    world.actions = {"sink": sink.append} | dict.fromkeys(("posted", "cancel", "expire"), lambda: None)
+    workflow = load(program.source, is_plain=True)
+
+    def call(*args: Any) -> Any:
+        try:
+            found = workflow(*args)
+            return asyncio.run(found) if inspect.iscoroutine(found) else found
+        except plain.Continue as again:
+            arguments = again.args
+        return call(*arguments)
+
+    outcome = outcome_of(call)
+    plain.join()
+    return outcome, world.effects, sink
+
+
+class Faults:
+    """Crashes executions at the entries of their history, and notes which steps had completed before each one."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self.completed: dict[str, str] = {}  # by execution: the calls that were recorded as completed when it began
+        self.crashes = 0
+        self._chance, self._random, self._calls, self._struck = 0.0, random.Random(), list[str](), set[Any]()
+        write, init = execution.TakenRun.write, execution.TakenRun.__init__
+
+        def crashing_write(run: Any, entry: Any) -> Any:
+            place = run.name, entry.key, entry.call
+            if place not in self._struck and self._random.random() < self._chance:
+                self._struck.add(place)
+                return self._crash(run)
+            written = yield from write(run, entry)
+            if written is not None and entry.well:
+                self._calls.append(entry.call)
+            if written is not None and self._random.random() < self._chance:
+                self._crash(run)
+                return None
+            return written
+
+        def noting_init(run: Any, *args: Any) -> None:
+            init(run, *args)
+            self.completed[run.fence] = " ".join(self._calls)
+
+        patch.setattr(execution.TakenRun, "write", crashing_write)
+        patch.setattr(execution.TakenRun, "__init__", noting_init)
+
+    def reset(self, seed: int, chance: float) -> None:
+        self._chance, self._random, self._calls, self._struck = chance, random.Random(seed), [], set()
+        self.completed = {}
+
+    def _crash(self, run: Any) -> None:
+        self.crashes += 1
+        run.abandon()
+
+
+async def launch(call: remote.RemoteCall, this: Any) -> Any:
+    """Perform a remote step from its pickles, as a Ray task does."""
+    about = this, call.function, call.arguments, call.externals, None
+    return call.outcome(*await in_thread(lambda: remote.perform(*about)))
+
+
+@contextlib.contextmanager
+def harness() -> Iterator[Harness]:
+    with pytest.MonkeyPatch.context() as patch, solo() as group:
+        patch.setattr(workshop, "has_cluster", lambda: True)
+        patch.setattr(workshop, "launch", launch, raising=False)
+        patch.setattr(workshop, "ensure_workers", lambda *_: "")
+        patch.setattr(workshop, "restore_workers", lambda _: None)
+        patch.setattr(execution, "PATIENCE", 0.0)
+        patch.setattr(execution, "STEPS_A_SECOND", 1e9)
+        try:
+            yield Harness(group, Faults(patch))
+        finally:
+            world.open_all()
+            sys.modules.pop(MODULE, None)
+
+
+class Harness:
+    def __init__(self, group: Solo, faults: Faults) -> None:
+        self.group, self.faults, self.coord = group, faults, group.connect()
+
+    def check(self, seed: int, modes: tuple[str, ...] = MODES) -> None:
+        program = Generator(seed)
+        expected, effects, sink = run_plainly(program)
+        for mode in modes:
+            about = f"seed {seed}, {mode}:\n{program.source}"
+            self.faults.reset(seed, 1.0 if mode == "every point" else 0.15)
+            found = Thread(lambda mode=mode: self._run(program, mode, seed)).result()
+            assert found == (expected, Counter(sink)), about
+            assert not world.disagreements, about
+            self._compare_effects(effects, program, about)
+
+    def _run(self, program: Generator, mode: str, seed: int) -> Any:
+        coord, is_started = self.coord, mode != "in the program"
+        world.open_all()
+        world.reset(rayraft.this_step)
+        world.coordinator = coord
+        for name, _ in rayraft.Flows(coord).list():
+            coord.cancel_run(name, False)
+            coord.forget_run(name)
+        coord.begin_run("sink", b"code", time.time(), 9e7)
+
+        def send() -> None:
+            while world.outbox:
+                coord.send_to_run("main", pickle.dumps(world.outbox.pop(0)))
+
+        world.actions = {
+            "posted": (lambda: None) if is_started else send,
+            "cancel": lambda: coord.cancel_run("main", True),
+            "expire": lambda: self.group.pass_time(2 * RUN_TIMEOUT),
+        }
+
+        def new_flow() -> rayraft.Flow:
+            return rayraft.Flow(coord, "main", load(program.source)).options(timeout=RUN_TIMEOUT)
+
+        def finish(flow: rayraft.Flow) -> Any:
+            restart, deadline = random.Random(seed).randrange(6), time.monotonic() + PATIENCE
+            while is_started and coord.run_outcome("main")[0] is None:
+                assert time.monotonic() < deadline, flow.status()
+                if (run := worker.serve(coord, 0.05)) is not None:
+                    with contextlib.suppress(rayraft.FlowStopped):
+                        worker.work(run)
+                send()
+                if (restart := restart - 1) == 0 and coord.run_outcome("main")[0] is None:
+                    new_flow().start()
+            return outcome_of(flow.result)
+
+        outcome = finish(new_flow().start() if is_started else new_flow())
+        if program.ending.startswith("fail"):
+            assert finish(new_flow().start() if is_started else new_flow()) == outcome, "a restart fails alike"
+            assert rayraft.Flow(coord, "main").retry()
+            assert finish(rayraft.Flow(coord, "main")) == outcome, "and so does a retry"
+        mail = self.group.do(lambda: [*self.group.object._places[RUNS].runs["sink"].mail])
+        self.group.do(self.group.object.check)
+        return outcome, Counter(map(pickle.loads, mail))
+
+    def _compare_effects(self, expected: list[Effect], program: Generator, about: str) -> None:
+        """They are those of the plain run. Only a step that was in flight at a crash is repeated, and it knows that."""
+        effects = [*world.effects]
+        found, wanted = ({each[:2] for each in side if "optional" not in each.label} for side in (effects, expected))
+        assert found == wanted, about
+        for label in {each.label for each in effects}:
+            executions = [each for each in effects if each.label == label]
+            assert len({each.execution for each in executions}) == len(executions), f"{label} twice; {about}"
+            for each in executions:
+                assert f"({label!r}" not in self.faults.completed[each.execution], f"{label} had completed; {about}"
+            is_retried = program.ending.startswith("fail")
+            assert is_retried or [each.attempt for each in executions].count(1) <= 1, (
+                f"{label} is no first attempt; {about}"
+            )

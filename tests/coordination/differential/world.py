@@ -1,0 +1,71 @@
+"""What lies outside of a generated workflow: its side effects, its messages, and the steps that are held back."""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+PATIENCE = 20.0
+
+
+class Effect(NamedTuple):
+    label: str
+    value: str
+    attempt: int
+    execution: str
+
+
+class World:
+    """There is one, and workflows refer to it by name wherever they are pickled to."""
+
+    def reset(self, this_step: Callable[[], Any]) -> None:
+        self.this_step = this_step
+        self.effects: list[Effect] = []
+        self.outbox: list[str] = []
+        self.disagreements: list[Any] = []
+        self.coordinator: Any = None
+        self.actions: dict[str, Callable[[], Any]] = {}
+        self._posted: set[str] = set()
+        self._failures: dict[str, int] = defaultdict(int)
+        self._seen: dict[str, Any] = {}
+        self._gates: dict[str, threading.Event] = {}
+
+    def __reduce__(self) -> str:
+        return "world"
+
+    def effect(self, label: str, value: Any = None) -> None:
+        this = self.this_step()
+        self.effects.append(Effect(label, repr(value), this.attempt, this.fence))
+
+    def fails(self, label: str, times: int) -> bool:
+        self._failures[label] += 1
+        return self._failures[label] <= times
+
+    def post(self, message: str) -> None:
+        if message not in self._posted:
+            self._posted.add(message)
+            self.outbox.append(message)
+            self.actions["posted"]()
+
+    def gate(self, label: str) -> threading.Event:
+        return self._gates.setdefault(label, threading.Event())
+
+    def open_all(self) -> None:
+        for gate in [*self._gates.values()]:
+            gate.set()
+
+    def agree(self, label: str, value: Any) -> None:
+        """Note the outcome of a real race. Any is right, but each replay must see the same one."""
+        if self._seen.setdefault(label, value) != value:
+            self.disagreements.append((label, self._seen[label], value))
+
+    @staticmethod
+    def jitter() -> float:
+        """Return a pause that differs between executions. No result may depend on it."""
+        return 0.0001 + random.random() / 1000
+
+
+world = World()
