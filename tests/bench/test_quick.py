@@ -20,7 +20,7 @@ from rayraft.lab.bench.suite import run
 def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> Report:
     sizes = Plan(records=64, seconds=0.2, sequential=20, callers=4, batch=20, outstanding=64, kills=1, processes=(1, 2))
     plan = quick(replace(sizes, snapshot_keys=64, recovery_commands=100, memory_commands=80, disks=Disks(tmp_path)))
-    plan = replace(plan, value_sizes=(1 << 10,), group_sizes=(1, 3), offered=(0.5, 1.1))
+    plan = replace(plan, value_sizes=(1 << 10,), group_sizes=(1, 3), offered=(0.5, 1.1), runs=5)
     console = Console(file=file or io.StringIO(), width=120)
     report = run(plan, sections, console)
     console.print(summary(report))

@@ -32,6 +32,7 @@ from rayraft.lab.bench.sections.memory import Sample, of_samples
 from rayraft.lab.bench.sections.processes import Crowd, by_processes
 from rayraft.lab.bench.sections.spread import CALLERS, PART, Scale, by_machines, keys_of_callers, of_move
 from rayraft.lab.bench.sections.throughput import Throughput, by_nodes, by_workload
+from rayraft.lab.bench.sections.workflows import of_rounds
 from rayraft.lab.bench.witness import Verification
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.machine.routes import shard_of
@@ -116,6 +117,7 @@ def everything(speed: float) -> dict[str, Results]:
         "memory": of_samples(256, 10, [Sample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]),
         "peers": of_entrants(256, entrants, versions, {"Other": "is absent"}, commands=["etcd --name m0"]),
         "coordination": replace(locks, rows=[*locks.rows, *of_steps([0.001], [0.001], [0.05], 0.5, 1.5)]),
+        "workflows": of_rounds(500, {"rayraft": [0.001], "DBOS": [0.002]}, {"rayraft": [400], "DBOS": [100]}, "DBOS 3"),
     }
 
 
@@ -342,6 +344,8 @@ def test_an_aim_without_its_peer_says_so(report: Report) -> None:
     times = of_times(one, one, None, "kazoo is not installed", one, [0.02], 1.0, 1.0, 1.0, 1.0, pair, pair)
     report.repeats = [{"coordination": times}]
     assert judgement(report, "lock and unlock / kazoo's on ZooKeeper") == "kazoo is not installed"
+    report.repeats = [{"workflows": of_rounds(500, {"rayraft": [1.0]}, {"rayraft": [1.0]}, "DBOS is not installed")}]
+    assert judgement(report, "runs/s / DBOS's") == "DBOS is not installed"
 
 
 def test_the_words_of_the_floors_are_explained_where_they_are_printed(report: Report) -> None:

@@ -24,7 +24,7 @@ from rayraft.lab.bench.report import Report
 # share a group.
 QUICK_SECTIONS: Final = (
     "sequential", "single", "callers", "coroutines", "peers", "nodes", "reads", "sizes", "snapshots", "recovery",
-    "memory", "coordination",
+    "memory", "coordination", "workflows",
 )  # fmt: skip
 AIM: Final = "aim: what rayraft shall reach; a / b is the ratio of two figures of this run"  # printed below the table
 
@@ -94,9 +94,9 @@ class Aim:
         return min((figures[name].median for name in self.figure.split(", ") if name in figures), default=None)
 
     def why_not_measured(self, report: Report) -> str:
-        locks, peers = (report.sections.get(name) for name in ("coordination", "peers"))
-        if locks is not None and self.peer == "ZooKeeper":
-            return str(locks.details["peer"])
+        section, peers = (report.sections.get(name) for name in (self.figure.partition(".")[0], "peers"))
+        if section is not None and self.peer in ("ZooKeeper", "DBOS"):
+            return str(section.details["peer"])
         return f"{self.peer} is not installed" if peers is not None and self.peer in peers.details["left_out"] else ""
 
     def judge(self, measured: float, report: Report) -> str:
@@ -151,6 +151,10 @@ AIMS: Final = (
         "coordination.step_after_kill.p50"),
     Aim("the same where Ray has to start a worker", le, 2, SECONDS, "coordination.step_after_restart"),
     Aim("a run of 10,000 steps is started again, until the next step", le, 1, SECONDS, "coordination.again"),
+    Aim("no-op workflow step, p50 / DBOS's", le, 0.6, TIMES, "workflows.of_dbos.step_p50",
+        (LINKS, _at_least(600, "commands", "sequential")), "DBOS"),
+    Aim("started runs of 3 steps, runs/s / DBOS's", ge, 3, TIMES, "workflows.of_dbos.rate",
+        (LINKS, _exactly("500 runs", "runs", 500)), "DBOS"),
 )  # fmt: skip
 
 

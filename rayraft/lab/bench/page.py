@@ -57,6 +57,8 @@ COMPARED: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "puts a second of one thread that does not wait": {"pipe": "single.of_pipe"},
     "puts a second in batches": {"etcd": "peers.best_batch.etcd.ours", "pipe": "packed.of_pipe"},
+    "workflow step, p50": {"DBOS": "workflows.of_dbos.step_p50"},
+    "workflow runs/s": {"DBOS": "workflows.of_dbos.rate"},
 }
 
 

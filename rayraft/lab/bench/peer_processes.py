@@ -57,13 +57,18 @@ class Member:
                 each.bind((address, 0))
             return [f"{address}:{each.getsockname()[1]}" for each in sockets]
 
-    def start(self, command: list[str], log: Path) -> str:
-        """Start the member at the priority of a node, and return its command line. Its stderr goes to ``log``."""
+    def start(
+        self, command: list[str], log: Path, *, as_client: bool = False, env: dict[str, str] | None = None
+    ) -> str:
+        """Start the member, and return its command line. Its stderr goes to ``log``.
+
+        It has the priority of a node, or ``as_client`` that of this process.
+        """
         log.parent.mkdir(parents=True, exist_ok=True)
-        words = ["nice", "-n", str(niceness() - os.nice(0)), *command]
+        words = command if as_client else ["nice", "-n", str(niceness() - os.nice(0)), *command]
         with open(log, "w") as file:
             pipe = subprocess.PIPE
-            self._process = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=file, text=True)
+            self._process = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=file, text=True, env=env)
         return shlex.join(words)
 
     def ask(self, question: dict[str, Any]) -> Any:

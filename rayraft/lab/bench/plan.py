@@ -89,7 +89,9 @@ class Plan:
     batch: int = option(2_000, "Puts in a batch, where the caller packs them.", least=1)
     in_flight: int = option(8, "Batches under way at once.", least=1)
     seed: int = option(0, "Seed of the random keys and values.")
-    sequential: int = option(1_000, "commands of each kind.", least=20, name="commands", section="sequential, reads")
+    sequential: int = option(
+        1_000, "commands of each kind, or steps.", least=20, name="commands", section="sequential, reads, workflows"
+    )
     callers: int = option(64, "threads or coroutines.", least=1, section="links, callers, coroutines, peers")
     offered: tuple[float, ...] = option(
         (0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 1.0, 1.1),
@@ -119,6 +121,7 @@ class Plan:
     )
     kills: int = option(10, "how often the leader is killed.", least=1, section="kills")
     memory_commands: int = option(1_000_000, "commands in all.", least=8, section="memory")
+    runs: int = option(500, "runs started in each round.", least=1, section="workflows")
     group_pipes: bool = True  # whether section `nodes` measures the pipe, too
     read_kinds: tuple[str, ...] = ("linearizable", "lease", "follower", "stale")
     snapshots: int = 5

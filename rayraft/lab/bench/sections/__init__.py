@@ -20,6 +20,7 @@ from rayraft.lab.bench.sections.memory import idle, memory, writes
 from rayraft.lab.bench.sections.processes import processes
 from rayraft.lab.bench.sections.spread import reshard, shards
 from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes, workload
+from rayraft.lab.bench.sections.workflows import workflows
 
 Measure: TypeAlias = Callable[[Plan, Stage], Results]
 
@@ -27,7 +28,7 @@ SECTIONS: Final[dict[str, Measure]] = {
     measure.__name__: measure
     for measure in (
         sequential, anatomy, links, packed, single, callers, coroutines, offered, processes, sizes, nodes, shards,
-        reshard, idle, reads, workload, writes, snapshots, recovery, kills, memory, peers, coordination,
+        reshard, idle, reads, workload, writes, snapshots, recovery, kills, memory, peers, coordination, workflows,
     )
 }  # fmt: skip
 

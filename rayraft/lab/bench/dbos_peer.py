@@ -1,0 +1,119 @@
+"""The peer of section `workflows`: DBOS in a process of its own, on a temporary Postgres on this machine."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import os
+import pwd
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from rayraft.errors import RayraftError
+from rayraft.lab.bench.figures import niceness
+from rayraft.lab.bench.peer_processes import LOOPBACK, START_SECONDS, Member, NotInstalled, when_up
+from rayraft.lab.bench.peers import SOURCES
+
+DEBIAN_POSTGRES: Final = Path("/usr/lib/postgresql")  # Debian keeps the server's binaries off the PATH
+BINARIES: Final = ("initdb", "postgres", "pg_isready")
+ROLE: Final = "bench"
+
+
+class Engine(NamedTuple):
+    """A running workflow engine. Both loads take a count."""
+
+    version: str
+    steps: Callable[[int], list[float]]  # the clock before the first step of one workflow, and after each
+    runs: Callable[[int], tuple[float, list[int]]]  # the elapsed seconds, and the result of each started run
+
+
+@contextlib.contextmanager
+def dbos(directory: Path) -> Iterator[Engine]:
+    """Start Postgres and a DBOS application in ``directory``, which must be empty. Raises NotInstalled."""
+    if importlib.util.find_spec("dbos") is None:
+        raise NotInstalled("DBOS is not installed (pip install 'rayraft[peers]'; it also needs Debian's postgresql)")
+    application, log = Member(), directory / "dbos" / "stderr.log"
+
+    def ask(**question: Any) -> Any:
+        try:
+            return application.ask(question)
+        except (OSError, ValueError):
+            raise RayraftError(f"DBOS failed: {log.read_text().strip()[-500:]}") from None
+
+    with contextlib.ExitStack() as stack:
+        application.start([sys.executable, str(SOURCES / "dbos_load.py")], log, as_client=True, env=_environment())
+        stack.callback(application.end, log.parent)
+        url, server = stack.enter_context(postgres(directory))
+        ask(url=url)
+        yield Engine(
+            f"DBOS {version('dbos')} on {server}",
+            lambda count: ask(load="steps", count=count),
+            lambda count: tuple(ask(load="runs", count=count)),
+        )
+
+
+def _environment() -> dict[str, str]:
+    """Return the environment without the variables that could point DBOS or libpq at another server."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("DBOS", "PG", "OTEL_"))}
+
+
+def postgres_binaries() -> Path:
+    """Return the directory of the server on the PATH, or else of Debian's newest. Raises NotInstalled."""
+    candidates = sorted(DEBIAN_POSTGRES.glob("[0-9]*/bin"), key=lambda path: float(path.parent.name), reverse=True)
+    if on_path := shutil.which("postgres"):
+        candidates.insert(0, Path(on_path).resolve().parent)
+    for directory in candidates:
+        if all((directory / name).is_file() for name in BINARIES):
+            return directory
+    raise NotInstalled("Postgres is not installed (Debian: postgresql)")
+
+
+def _hand_over(*paths: Path) -> dict[str, Any]:
+    """Postgres refuses to run as root: give ``paths`` to an unprivileged user, and return `Popen`'s options for it."""
+    if os.geteuid():
+        return {}
+    for name in ("postgres", "nobody"):
+        with contextlib.suppress(KeyError):
+            user = pwd.getpwnam(name)
+            for path in paths:
+                os.chown(path, user.pw_uid, user.pw_gid)
+            return {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+    raise NotInstalled("Postgres does not run as root, and there is no user postgres or nobody")
+
+
+@contextlib.contextmanager
+def postgres(directory: Path) -> Iterator[tuple[str, str]]:
+    """Start a new Postgres with its default durability. Give a database URL and the version. Raises NotInstalled."""
+    binaries, directory = postgres_binaries(), directory.resolve()
+    # With trust authentication, every local user could run programs as the server's user.
+    data, password_file, password = directory / "postgres", directory / "password", secrets.token_hex(16)
+    password_file.write_text(password)
+    with open(directory / "postgres.log", "w") as log:
+        options = {"env": _environment(), "cwd": "/", **_hand_over(password_file, directory)}
+        run = partial(subprocess.run, capture_output=True, text=True, timeout=START_SECONDS, **options)
+        login = (f"--username={ROLE}", f"--pwfile={password_file}", "--auth=scram-sha-256")
+        created = run([binaries / "initdb", "-D", data, *login, "--encoding=UTF8", "--no-locale"])
+        if created.returncode:
+            hint = "; its user must be able to reach --data-dir" if "user" in options else ""
+            raise NotInstalled(f"Postgres cannot create a database ({created.stderr.strip()[-500:]}){hint}")
+        [address] = Member().free_addresses(LOOPBACK, 1)
+        listen, priority = ["-h", LOOPBACK, "-p", address.rpartition(":")[2]], niceness()
+        command = [str(binaries / "postgres"), "-D", str(data), *listen, "-c", "unix_socket_directories="]
+        server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **options)
+    try:
+        with contextlib.suppress(OSError):  # set from here: the server's user may not raise its own priority
+            os.setpriority(os.PRIO_PROCESS, server.pid, priority)
+        when_up("Postgres", lambda: run([binaries / "pg_isready", *listen, "-U", ROLE]).returncode == 0)
+        about = run([binaries / "postgres", "--version"]).stdout.split()[2]
+        yield f"postgresql://{ROLE}:{password}@{address}/dbos?sslmode=disable&gssencmode=disable", f"Postgres {about}"
+    finally:
+        server.send_signal(signal.SIGQUIT)  # immediate shutdown; SIGKILL would leak backends and shared memory
+        server.wait()

@@ -1,0 +1,66 @@
+"""A DBOS application and its load generator; `rayraft bench` runs it and sends it JSON lines on stdin.
+
+The first line has the URL of the database, whose password must not show in the command line.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from typing import Any, Final
+
+from dbos import DBOS
+
+CONNECTIONS: Final = 20  # DBOS's default
+
+
+@DBOS.step()  # type: ignore[untyped-decorator]
+def echo(number: int) -> int:
+    return number
+
+
+@DBOS.workflow()  # type: ignore[untyped-decorator]
+def timed_steps(count: int) -> list[float]:
+    times = [time.perf_counter()]
+    for number in range(count):
+        echo(number)
+        times.append(time.perf_counter())
+    return times
+
+
+@DBOS.workflow()  # type: ignore[untyped-decorator]
+def three_steps(number: int) -> Any:
+    return echo(echo(echo(number)))
+
+
+def started_runs(count: int) -> tuple[float, list[int]]:
+    """Return the elapsed seconds and the results. These handles wait on futures, so no polling interval counts."""
+    begin = time.perf_counter()
+    handles = [DBOS.start_workflow(three_steps, number) for number in range(count)]
+    results = [handle.get_result() for handle in handles]
+    return time.perf_counter() - begin, results
+
+
+def main() -> None:
+    DBOS(
+        config={
+            "name": "rayraft-bench",
+            "system_database_url": json.loads(sys.stdin.readline())["url"],
+            "sys_db_pool_size": CONNECTIONS,
+            "max_executor_threads": CONNECTIONS,  # more would only queue for a connection and the GIL
+            "db_engine_kwargs": {"pool_pre_ping": False},  # saves a round trip per transaction
+            "enable_otlp": False,
+            "log_level": "WARNING",
+        }
+    )
+    DBOS.launch()
+    print(json.dumps(True), flush=True)
+    loads = {"steps": timed_steps, "runs": started_runs}
+    for asked in map(json.loads, sys.stdin):
+        print(json.dumps(loads[asked["load"]](asked["count"])), flush=True)
+    DBOS.destroy()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,118 @@
+"""Section `workflows`: step latency and throughput of durable workflows, in alternating rounds with DBOS."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+from statistics import median
+from typing import Final
+
+from rayraft import Coordinator, Flow, step
+from rayraft.client.handle import Handle
+from rayraft.errors import RayraftError
+from rayraft.lab.bench.dbos_peer import Engine, dbos
+from rayraft.lab.bench.figures import Figure, cost, rate, seconds, share
+from rayraft.lab.bench.loops import WARM_UP
+from rayraft.lab.bench.peer_processes import MEMBERS, NotInstalled
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.results import Results, Row
+from rayraft.lab.bench.stats import clock
+
+OURS, PEER = "rayraft", "DBOS"
+STEP_ROUNDS: Final = 10
+RUN_ROUNDS: Final = 3
+WARM_UP_RUNS: Final = 100
+RATIO: Final = f"{OURS} / {PEER}"
+
+
+@step
+def echo(number: int) -> int:
+    return number
+
+
+def timed_steps(count: int) -> list[float]:
+    times = [clock()]
+    for number in range(count):
+        echo(number)
+        times.append(clock())
+    return times
+
+
+def three_steps(number: int) -> int:
+    return int(echo(echo(echo(number))))
+
+
+def _steps(coord: Handle, count: int) -> list[float]:
+    return list(Flow(coord, f"steps/{secrets.token_hex(8)}", timed_steps, count).result())
+
+
+def _runs(coord: Handle, count: int) -> tuple[float, list[int]]:
+    prefix, begin = f"runs/{secrets.token_hex(8)}", clock()
+    runs = [Flow(coord, f"{prefix}/{number}", three_steps, number).start() for number in range(count)]
+    results = [run.result() for run in runs]
+    return clock() - begin, results
+
+
+def workflows(plan: Plan, stage: Stage) -> Results:
+    """Step latency and throughput of workflows, next to DBOS on Postgres.
+
+    rayraft has three replicas that sync to disk, whatever the plan says.
+    """
+    plan = replace(plan, nodes=MEMBERS).with_settings(fsync=True)
+    with plan.start(stage, Coordinator) as coord, plan.disks.directory() as directory, contextlib.ExitStack() as stack:
+        engines = {OURS: Engine("this", partial(_steps, coord), partial(_runs, coord))}
+        try:
+            engines[PEER] = stack.enter_context(stage.starting("Starting Postgres and DBOS", dbos(directory)))
+            peer = engines[PEER].version
+        except NotInstalled as missing:
+            peer = str(missing)
+        p50s, rates = ({name: list[float]() for name in engines} for _ in range(2))
+        for _ in stage.track("Steps of one workflow, in alternating rounds", range(STEP_ROUNDS)):
+            for name, engine in engines.items():
+                times = engine.steps(WARM_UP + plan.sequential // STEP_ROUNDS)[WARM_UP:]
+                p50s[name].append(median(later - earlier for earlier, later in pairwise(times)))
+        # The first round is discarded: one worker can finish a warm-up while the other is still starting.
+        for number in stage.track(f"{plan.runs:,} started runs, in alternating rounds", range(1 + RUN_ROUNDS)):
+            for name, engine in engines.items():
+                throughput(name, engine, min(plan.runs, WARM_UP_RUNS))  # idle workers may have exited
+                measured = throughput(name, engine, plan.runs)
+                if number:
+                    rates[name].append(measured)
+    return of_rounds(plan.runs, p50s, rates, peer)
+
+
+def throughput(name: str, engine: Engine, count: int) -> float:
+    """Return the runs/s of ``count`` started runs. Raises RayraftError if a result is wrong."""
+    elapsed, results = engine.runs(count)
+    if results != list(range(count)):
+        raise RayraftError(f"{name} returned wrong results for {count:,} started runs")
+    return count / elapsed
+
+
+def of_rounds(
+    runs: int, p50s: Mapping[str, Sequence[float]], rates: Mapping[str, Sequence[float]], peer: str
+) -> Results:
+    """Return the results for the step latencies and runs/s of each round, by system.
+
+    ``peer`` has the versions of DBOS and Postgres, or why they were not measured.
+    """
+    rows = []
+    for title, key, rounds, figure, ratio in (
+        ("no-op step, p50", "step_p50", p50s, seconds, cost),
+        (f"{runs:,} started runs of 3 steps, runs/s", "rate", rates, rate, share),
+    ):
+        cells: dict[str, Figure | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}
+        if PEER in rounds:
+            ratios = (ours / theirs for ours, theirs in zip(rounds[OURS], rounds[PEER], strict=True))
+            cells[RATIO] = ratio(f"of_dbos.{key}", median(ratios))
+        else:
+            cells[PEER] = "not measured"
+        rows.append(Row(title, cells))
+    notes = [peer, f"{RATIO}: the median of the per-round ratios"] if PEER in rates else [peer]
+    details = {"runs": runs, "p50s": p50s, "rates": rates, "peer": peer}
+    return Results("Workflows: rayraft with 3 replicas, DBOS with one Postgres", rows, notes, details=details)

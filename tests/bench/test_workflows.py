@@ -1,0 +1,111 @@
+"""Section `workflows` runs with and without DBOS. This says nothing about speed."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from rich.console import Console
+
+from rayraft.errors import RayraftError
+from rayraft.lab.bench import dbos_peer
+from rayraft.lab.bench.dbos_peer import BINARIES, Engine, dbos, postgres, postgres_binaries
+from rayraft.lab.bench.peer_processes import NotInstalled
+from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.results import Results
+from rayraft.lab.bench.sections import Plan
+from rayraft.lab.bench.sections.workflows import of_rounds, throughput, workflows
+from rayraft.lab.bench.session import Disks
+from tests.bench.test_sections import named, text
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    """Skip without DBOS or Postgres. Give a directory that Postgres's user can reach, unlike `tmp_path`."""
+    pytest.importorskip("dbos")
+    try:
+        postgres_binaries()
+    except NotInstalled as why:
+        pytest.skip(str(why))
+    with tempfile.TemporaryDirectory() as path:
+        os.chmod(path, 0o711)
+        yield Path(path)
+
+
+def measure(directory: Path) -> Results:
+    results = workflows(Plan(sequential=20, runs=5, disks=Disks(directory)), Stage(Console(file=io.StringIO())))
+    assert not list(directory.iterdir())
+    return results
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_both_systems_are_measured(directory: Path, ray_cluster: None) -> None:
+    results = measure(directory)
+    systems = ("rayraft", "DBOS", "of_dbos")
+    assert named(results).keys() == {f"{system}.{key}" for system in systems for key in ("step_p50", "rate")}
+    assert "on Postgres" in results.notes[0]
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_without_dbos_rayraft_is_measured_alone(
+    ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "dbos", None)
+    results = measure(tmp_path)
+    assert named(results).keys() == {"rayraft.step_p50", "rayraft.rate"}
+    assert "rayraft[peers]" in text(results.table())
+
+
+@pytest.mark.long
+def test_postgres_is_durable_and_local_and_is_stopped(directory: Path) -> None:
+    import psycopg
+
+    wanted = {"fsync": "on", "synchronous_commit": "on", "listen_addresses": "127.0.0.1", "unix_socket_directories": ""}
+    with postgres(directory) as (url, _):
+        pid = int((directory / "postgres" / "postmaster.pid").read_text().split()[0])
+        with psycopg.connect(url, dbname="postgres") as connection:
+            assert {name: next(connection.execute(f"SHOW {name}"))[0] for name in wanted} == wanted
+        with pytest.raises(psycopg.OperationalError, match="password"):
+            psycopg.connect(url, dbname="postgres", password="wrong")
+    assert not Path(f"/proc/{pid}").exists()
+
+
+@pytest.mark.long
+def test_dbos_ignores_the_users_configuration(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Either variable would make it fail."""
+    monkeypatch.setenv("DBOS__CLOUD", "true")
+    monkeypatch.setenv("PGOPTIONS", "-c no_such_setting=1")
+    with dbos(directory) as engine:
+        assert engine.runs(3)[1] == [0, 1, 2]
+
+
+def test_the_newest_complete_postgres_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(dbos_peer, "DEBIAN_POSTGRES", tmp_path)
+    with pytest.raises(NotInstalled, match="Debian: postgresql"):
+        postgres_binaries()
+    for version, names in {"9.6": BINARIES, "15": BINARIES, "17": ["pg_isready"]}.items():
+        (tmp_path / version / "bin").mkdir(parents=True)
+        for name in names:
+            (tmp_path / version / "bin" / name).touch()
+    assert postgres_binaries() == tmp_path / "15" / "bin"
+
+
+def test_a_ratio_is_the_median_of_the_per_round_ratios() -> None:
+    rounds = {"rayraft": [1.0, 2.0, 9.0], "DBOS": [4.0, 1.0, 3.0]}
+    found = named(of_rounds(500, rounds, rounds, "DBOS 3"))
+    assert (found["rayraft.rate"], found["DBOS.rate"], found["of_dbos.rate"]) == (2.0, 3.0, 2.0)
+
+
+def test_a_wrong_result_ends_the_measurement() -> None:
+    engine = Engine("", lambda count: [], lambda count: (0.5, [0, 1]))
+    assert throughput("DBOS", engine, 2) == 4
+    with pytest.raises(RayraftError, match="DBOS returned wrong results"):
+        throughput("DBOS", engine, 3)
