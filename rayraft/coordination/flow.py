@@ -26,7 +26,7 @@ from rayraft.coordination.outcomes import Outcome, files_of, fitting, remove_fil
 from rayraft.coordination.pauses import seconds_until
 from rayraft.coordination.replay.children import ChildResult, child_result, recorded, send_from_run
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.code import CODELESS, Call, Code, pack_code
+from rayraft.coordination.replay.code import CODELESS, Call, PackedCode, pack_code
 from rayraft.coordination.replay.execution import TakenRun
 from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.replay.results import StepResult
@@ -100,7 +100,7 @@ class Flow(Structure):
     kind = "flow"
     # Pickles of earlier versions lack these.
     _timeout, _is_detached, _is_started = 0.0, False, False
-    _code: tuple[Code, bytes] | None = None  # as it was submitted, with the signature of the arguments
+    _code: tuple[PackedCode, bytes] | None = None  # as it was submitted, with the signature of the arguments
 
     def __init__(
         self, coordinator: Handle, name: str, function: Callable[..., Any] | None = None, /, *args: Any, **kwargs: Any
@@ -207,7 +207,7 @@ class Flow(Structure):
                         f"the run {self.name!r} is not done within {limits.timeout_s:g} s, it is {status['state']}"
                     )
 
-    def _work(self, run: TakenRun, code: Code, limits: Limits) -> Steps[Outcome | None]:
+    def _work(self, run: TakenRun, code: PackedCode, limits: Limits) -> Steps[Outcome | None]:
         """Execute the run here. With a time limit that happens in another thread, which goes on afterwards."""
         working = partial(work, run, self._function, code.classes.copy() if self._function else None)
         try:
@@ -268,7 +268,7 @@ class Flow(Structure):
         self._is_fresh, self._is_started = False, True
         return self
 
-    def _start(self, code: Code, signature: bytes, delay: float, parent: TakenRun | None) -> Steps[None]:
+    def _start(self, code: PackedCode, signature: bytes, delay: float, parent: TakenRun | None) -> Steps[None]:
         group, modules = self._coordinator, code.modules.digest if has_lifecycle(self._coordinator) else ""
         ensure_workers = Either(lambda: workshop.ensure_workers(group, *filter(None, [modules])))
         pools = _pools.setdefault(group, {})
@@ -288,10 +288,10 @@ class Flow(Structure):
         elif not has_workers:
             yield ensure_workers
 
-    def _pack(self, parent: TakenRun | None, *, must: bool) -> tuple[Code, bytes]:
+    def _pack(self, parent: TakenRun | None, *, must: bool) -> tuple[PackedCode, bytes]:
         """Return the function with its arguments and what it uses of the user's modules, and the arguments' hash."""
         if self._function is None:
-            return Code(b"", Classes()), b""
+            return PackedCode(b"", Classes()), b""
         function = self._function[0]
         name = getattr(function, "__qualname__", None) or repr(function)
         try:
@@ -304,12 +304,18 @@ class Flow(Structure):
                 raise BadCall(
                     f"Ray's workers cannot get {name}: {error}. Make what cannot be sent in a step"
                 ) from error
-            code = Code(CODELESS, Classes() if parent is None else parent.classes.copy())
+            code = PackedCode(CODELESS, Classes() if parent is None else parent.classes.copy())
         self._code = code, signature_of(self._function)
         return self._code
 
     def _submit(
-        self, send: Callable[..., Steps[Any]], code: Code, signature: bytes, parent: TakenRun | None, *, keep: bool
+        self,
+        send: Callable[..., Steps[Any]],
+        code: PackedCode,
+        signature: bytes,
+        parent: TakenRun | None,
+        *,
+        keep: bool,
     ) -> Steps[Any]:
         """Call ``send(code, submission)`` until the coordinator takes it. Code with other arguments is left out."""
         group, data = self._coordinator, code.data

@@ -26,7 +26,7 @@ class Stop(BaseException):
         self.then = then
 
 
-class Cancelled(asyncio.CancelledError):
+class RunCancelled(asyncio.CancelledError):
     """Raised in a workflow function when its run is cancelled or times out."""
 
 

@@ -12,8 +12,8 @@ from typing import Any
 from rayraft.client.waiting import Both, Either, Steps
 from rayraft.coordination.journal import Branch
 from rayraft.coordination.outcomes import pack_error
-from rayraft.coordination.replay.execution import WAIT, Claim, Pause
-from rayraft.coordination.replay.history import Entry
+from rayraft.coordination.replay.execution import WAIT, Claim, Suspension
+from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.coordination.steps import scope_of
 from rayraft.errors import BadCall
@@ -75,7 +75,7 @@ def sleep(
         loop = run.loops.get(asyncio.get_running_loop())
         return asyncio.sleep(until - time.time()) if loop is None else loop.sleep_until(key, until)
 
-    run.pauses[key] = Pause(until)
+    run.pauses[key] = Suspension(until)
     try:
         yield Either(lambda: run.wait(branch, lambda: time.time() >= until, key, until), in_loop)
     finally:
@@ -99,7 +99,7 @@ def receive(timeout: float | timedelta | datetime | None = None) -> Steps[Any]:
     inbox, result = run.inbox, RecordedResult(claim)
     if claim.entry is None:
         run.start(claim.key, WAIT, _receive(claim, until, timeout))
-    run.pauses[claim.key] = Pause(until, listens=True)
+    run.pauses[claim.key] = Suspension(until, listens=True)
     try:
         return (yield result)
     except BaseException:
@@ -112,7 +112,7 @@ def receive(timeout: float | timedelta | datetime | None = None) -> Steps[Any]:
         del run.pauses[claim.key]
 
 
-async def _receive(claim: Claim, until: float | None, timeout: object) -> Entry | None:
+async def _receive(claim: Claim, until: float | None, timeout: object) -> HistoryEntry | None:
     if await claim.branch.run.inbox.receive(claim.outcome(True, b""), until):
         return None
     limit = f"within {timeout:g} s" if isinstance(timeout, (int, float)) else f"in time ({timeout})"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import sys
 import traceback
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
@@ -260,7 +261,7 @@ class Tasks(Structure, Generic[OneTask]):
         """Return what was set aside because it has failed too often, then what rests because it has failed."""
         self._need("failed()")
         yield from self._summary()
-        found = yield Calling(self._coordinator.failed, self._place)
+        found = yield Calling(self._coordinator.failed, self._place, sys.maxsize)
         return [Failure(*each) for each in found.get(self._place, ())]
 
     @both

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.coordination.flows import Flows
+from rayraft.machine.coordination.flows import Scheduling
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.feed import decode_value
@@ -253,16 +253,16 @@ def test_runs_do_what_the_model_says() -> None:
 
 
 def a_run_of_the_dead_is_forgotten(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Flows, "_offer", lambda self, name, desk: None)
+    patch.setattr(Scheduling, "_offer", lambda self, name, desk: None)
 
 
 def the_dead_add_steps(patch: pytest.MonkeyPatch) -> None:
-    record = Flows.record
-    patch.setattr(Flows, "record", lambda self, ticket, *step: record(self, next(iter(self.taken), ticket), *step))
+    record = Scheduling.record
+    patch.setattr(Scheduling, "record", lambda self, ticket, *step: record(self, next(iter(self.taken), ticket), *step))
 
 
 def a_sleeper_is_not_woken(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Flows, "wake", lambda self, desk: [*self._rested()])
+    patch.setattr(Scheduling, "wake", lambda self, desk: [*self._rested()])
 
 
 @pytest.mark.parametrize("plant", [a_run_of_the_dead_is_forgotten, the_dead_add_steps, a_sleeper_is_not_woken])

@@ -24,10 +24,10 @@ from rayraft.coordination.outcomes import (
     spill,
     traceback_of,
 )
-from rayraft.coordination.replay.changes import Patch, Unreplayable, Watch
+from rayraft.coordination.replay.changes import ArgumentWatch, Patch, Unreplayable
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.execution import EFFECT, STEP, Claim
-from rayraft.coordination.replay.history import CONCURRENT, SAW_CANCEL, WATCHED, Entry
+from rayraft.coordination.replay.history import CONCURRENT, SAW_CANCEL, WATCHED, HistoryEntry
 from rayraft.coordination.replay.remote import RemoteCall, attempt_here, launch, timed_out
 from rayraft.coordination.replay.results import RecordedResult, StepResult, load_outcome, turn_of
 from rayraft.coordination.replay.runtime import workshop
@@ -71,7 +71,9 @@ def _attempts(
             yield Either(partial(pause, delay), partial(asyncio.sleep, delay))
 
 
-def entry_for(claim: Claim, outcome: Outcome, spill_dir: str | None = None, outer: Any = None) -> tuple[Entry, Outcome]:
+def entry_for(
+    claim: Claim, outcome: Outcome, spill_dir: str | None = None, outer: Any = None
+) -> tuple[HistoryEntry, Outcome]:
     """Return the entry of an outcome. If a result cannot be stored, the outcome becomes an error that says so."""
     run = claim.branch.run
     if outcome.error is None:
@@ -101,7 +103,7 @@ class InPlace:
     ) -> None:
         self._step, self._claim, self._run = step, claim, claim.branch.run
         self._args, self._kwargs = args, kwargs
-        self._watch: Watch | None = None
+        self._watch: ArgumentWatch | None = None
         self._outcome: Outcome | None = None
         self._outer = sys.exc_info()[1]
         self._flags = 0
@@ -118,9 +120,9 @@ class InPlace:
         if claim.entry is None or claim.entry.flags & WATCHED:
             inputs = [*self._args, *self._kwargs.values(), *self._run.inputs.captured_by(self._step)]
             if not PLAIN.issuperset(map(type, inputs)):
-                self._watch = Watch(claim.covered, inputs, snapshots=claim.entry is None)
+                self._watch = ArgumentWatch(claim.covered, inputs, snapshots=claim.entry is None)
 
-    def _entry(self, outcome: Outcome) -> Entry:
+    def _entry(self, outcome: Outcome) -> HistoryEntry:
         """Return the entry of a live outcome, with the step's changes to its arguments."""
         watch, self._outcome = self._watch, outcome
         patches: list[Patch] | str = watch.changes() if watch is not None else []
@@ -137,7 +139,7 @@ class InPlace:
         remove_files(files_of([entry.data]))
         return self._entry_with(watch, self._outcome, patches)
 
-    def _entry_with(self, watch: Watch, outcome: Outcome, patches: list[Patch] | str) -> Entry:
+    def _entry_with(self, watch: ArgumentWatch, outcome: Outcome, patches: list[Patch] | str) -> HistoryEntry:
         claim, run, well = self._claim, self._run, outcome.error is None
         result = outcome.value if well else entry_for(claim, outcome, None, self._outer)[0].data
         patches = patches if isinstance(patches, str) else watch.storable(run.classes, patches)
@@ -159,10 +161,10 @@ class InPlace:
             run.failures.note(outcome.error, branch, claim.key, *causes)
         return outcome
 
-    def _replay(self, entry: Entry, data: bytes) -> Any:
+    def _replay(self, entry: HistoryEntry, data: bytes) -> Any:
         run = self._run
         try:
-            found = (self._watch or Watch([], [], snapshots=False)).replay(
+            found = (self._watch or ArgumentWatch([], [], snapshots=False)).replay(
                 run.classes, data, concurrent=bool(entry.flags & CONCURRENT)
             )
         except Unreplayable as error:
@@ -322,7 +324,7 @@ def call_remotely(step: StepFunction[Any, Any], claim: Claim, args: Any, kwargs:
     return result
 
 
-async def _remote_entry(call: RemoteCall, claim: Claim, result: RecordedResult, is_held: bool) -> Entry:
+async def _remote_entry(call: RemoteCall, claim: Claim, result: RecordedResult, is_held: bool) -> HistoryEntry:
     if is_held:  # until the cancellation ends it
         await asyncio.Future()
     ready = await _with_results(call)

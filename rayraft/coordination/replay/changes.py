@@ -39,7 +39,7 @@ class Unreplayable(Exception):
     """A step's changes to its arguments cannot be repeated."""
 
 
-class Watch:
+class ArgumentWatch:
     """The mutable objects that a step can reach through its inputs, and their content before it runs.
 
     Containers and instances of the user's classes are followed. Other objects are compared as a whole, and ignored if
@@ -144,7 +144,7 @@ class Watch:
 class _AliasPickler(ClassPickler):
     """Writes the objects that the step was given as paths."""
 
-    def __init__(self, classes: Classes, watch: Watch) -> None:
+    def __init__(self, classes: Classes, watch: ArgumentWatch) -> None:
         super().__init__(classes, portable=False)
         self.has_aliases = False
         self._watch = watch

@@ -14,7 +14,7 @@ from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, pack_error
 from rayraft.coordination.replay.calls import entry_for
 from rayraft.coordination.replay.execution import EFFECT, WAIT, Claim
-from rayraft.coordination.replay.history import Entry
+from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.errors import BadCall
 from rayraft.machine.arguments import pickled
@@ -38,7 +38,7 @@ def recorded(flow: Flow, method: str, operation: Callable[[], Steps[Any]], *, ha
         return (yield from operation())
     claim = _claim(scope, flow, method, has_effect=has_effect)
 
-    async def perform(steps: Steps[Any]) -> Entry:
+    async def perform(steps: Steps[Any]) -> HistoryEntry:
         try:
             outcome = Outcome(await wait_async(steps))
         except Exception as error:
@@ -54,7 +54,7 @@ def send_from_run(scope: Branch, flow: Flow, message: bytes, refusal: BadCall) -
     """Send a message exactly once: the same command records it."""
     run, claim = scope.run, _claim(scope, flow, "send")
 
-    def write(entry: Entry) -> Steps[Entry | None]:
+    def write(entry: HistoryEntry) -> Steps[HistoryEntry | None]:
         about = flow.name, message, entry.key, entry.call, entry.mark, entry.data
         sent = yield from run.send(run.coordinator.send_from_run, *about)
         if sent is None:
@@ -91,7 +91,7 @@ class ChildResult(RecordedResult):
         except BadCall as error:
             return Outcome(error=error)
 
-    def _entry_for(self, outcome: Outcome) -> Entry:
+    def _entry_for(self, outcome: Outcome) -> HistoryEntry:
         entry, outcome = entry_for(self._claim, outcome)
         self.outcome = outcome if self._flow._function is not None and not self._flow._is_started else None
         return entry
@@ -107,7 +107,7 @@ class ChildResult(RecordedResult):
     def start(self) -> ChildResult:
         """Wait for the child in the background."""
 
-        async def finish() -> Entry:
+        async def finish() -> HistoryEntry:
             if self._is_cascade(outcome := await wait_async(self._finishing())):
                 await self.run.root_cancelled
             return self._entry_for(outcome)

@@ -33,7 +33,7 @@ class Modules(NamedTuple):
         return _overlay(self.sources)
 
 
-class Code(NamedTuple):
+class PackedCode(NamedTuple):
     data: bytes
     classes: Classes
     modules: Modules = Modules()
@@ -52,7 +52,7 @@ def modules_digest(data: bytes) -> str:
     return data[-len(_TRAILER) - _DIGEST : -len(_TRAILER)].decode() if data.endswith(_TRAILER) else ""
 
 
-def pack_code(call: Call, parent: Classes | None = None) -> Code:
+def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
     """Pickle a call with what it uses of the user's modules, which other machines may lack or have in another version.
 
     ``parent`` has the classes of the run that makes the call.
@@ -65,14 +65,14 @@ def pack_code(call: Call, parent: Classes | None = None) -> Code:
         return _pack(call, [name for name in own if name.partition(".")[0] == package], parent)
 
 
-def _pack(call: Call, copied: Collection[str], parent: Classes | None) -> Code:
+def _pack(call: Call, copied: Collection[str], parent: Classes | None) -> PackedCode:
     with by_value(copied):
         data = (pickler := _CodePickler((), parent)).dumps(call)
         modules = _modules_for(frozenset(pickler.imports))
         if modules.digest:
             data = (pickler := _CodePickler(modules.overlay().sources, parent)).dumps(call)
             data += modules.digest.encode() + _TRAILER
-    return Code(data, pickler.classes, modules)
+    return PackedCode(data, pickler.classes, modules)
 
 
 class _CodePickler(ClassPickler):

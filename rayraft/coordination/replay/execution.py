@@ -20,12 +20,12 @@ from rayraft.client.uptime import uptime
 from rayraft.client.waiting import Arrival, Calling, Steps, task_or_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import NEVER, Holding
-from rayraft.coordination.journal import SCOPE, Branch, Cancelled, Stop
+from rayraft.coordination.journal import SCOPE, Branch, RunCancelled, Stop
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.failures import DEADLINE, Failures, is_cleaning_up
-from rayraft.coordination.replay.history import REUSED, Entry, History
+from rayraft.coordination.replay.history import REUSED, History, HistoryEntry
 from rayraft.coordination.replay.identity import CallHash, FirstCallKeys, Inputs, call_hash, call_text
 from rayraft.coordination.replay.inbox import Inbox
 from rayraft.coordination.replay.runtime import workshop
@@ -50,11 +50,11 @@ class Claim(NamedTuple):
     call: str
     hash: bytes
     covered: list[Any]  # the arguments whose content the hash verifies
-    entry: Entry | None  # its outcome, if it had one when it was made
+    entry: HistoryEntry | None  # its outcome, if it had one when it was made
     attempt: int  # how often it may have started, this time included: nothing is stored before a step
 
-    def outcome(self, well: bool, data: bytes, flags: int = 0) -> Entry:
-        return Entry(self.key, self.call, self.hash, well, data, flags)
+    def outcome(self, well: bool, data: bytes, flags: int = 0) -> HistoryEntry:
+        return HistoryEntry(self.key, self.call, self.hash, well, data, flags)
 
 
 @dataclass(slots=True)
@@ -62,13 +62,13 @@ class Operation:
     """Work in the background loop that ends in an entry."""
 
     kind: str
-    task: asyncio.Task[Entry | None] | None = None
+    task: asyncio.Task[HistoryEntry | None] | None = None
 
     def cancel(self) -> None:
         workshop.call_soon(lambda: self.task is not None and self.task.cancel())
 
 
-class Pause(NamedTuple):
+class Suspension(NamedTuple):
     """A wait that needs no process: for a time of day, for a message, or for whichever comes first."""
 
     until: float | None
@@ -98,7 +98,7 @@ class TakenRun(Holding):
         self.free_slot: Callable[[], None] = lambda: None
         self.await_children: Callable[[], None] = lambda: None  # until the cleanup of each cancelled one has ended
         self.open: dict[str, Operation] = {}
-        self.pauses: dict[str, Pause] = {}
+        self.pauses: dict[str, Suspension] = {}
         self.deadlines: dict[str, float] = {}  # of asyncio's timers, as times of day
         self.unasked: dict[Any, None] = {}  # each `StepResult` that nobody has waited for
         self._inbox: Inbox | None = None
@@ -125,10 +125,10 @@ class TakenRun(Holding):
 
     def load(self) -> bytes:
         """Fetch the history unless that is done, and return the stored code."""
-        stored: list[Entry] = []
+        stored: list[HistoryEntry] = []
         while self.code is None:
             code, _, _, count, steps = take_steps(self.call(self.coordinator.run, self.name, len(stored)))
-            stored += [Entry.load(*each) for each in steps]
+            stored += [HistoryEntry.load(*each) for each in steps]
             if len(stored) >= count:
                 self.history, self.code = History(stored), code
                 self.failures = Failures(self.history)
@@ -215,7 +215,7 @@ class TakenRun(Holding):
 
         return self.stopped(then())
 
-    def misfit(self, entry: Entry, problem: str) -> Stop:
+    def misfit(self, entry: HistoryEntry, problem: str) -> Stop:
         """Halt because the function does not match an entry of its history."""
         number = [key for key, each in self.history.entries.items() if each.is_step].index(entry.key) + 1
         return self.halt(
@@ -296,7 +296,7 @@ class TakenRun(Holding):
             raise self.halt(f"{why}. If that may run as well, call run.retry() again", [spare.key])
         return claim
 
-    def decision(self, branch: Branch) -> tuple[str, Entry | None]:
+    def decision(self, branch: Branch) -> tuple[str, HistoryEntry | None]:
         """Return the key of a branch's next decision, and its entry if it has one."""
         key = branch.next_decision()
         branch.claimed(key)
@@ -330,24 +330,28 @@ class TakenRun(Holding):
             self.lose()
         return answer
 
-    def record(self, entry: Entry) -> Entry:
+    def record(self, entry: HistoryEntry) -> HistoryEntry:
         """Commit an entry, however long that takes, and return it with its sequence number. Raise `Stop`."""
         take_steps(self._commit(entry := self.history.number(entry), None))
         self.check()
         return entry
 
-    def record_soon(self, entry: Entry, write: Callable[[Entry], Steps[Entry | None]] | None = None) -> None:
+    def record_soon(
+        self, entry: HistoryEntry, write: Callable[[HistoryEntry], Steps[HistoryEntry | None]] | None = None
+    ) -> None:
         """Commit an entry in the background, or have ``write`` commit it or another one in its place."""
         workshop.begin(wait_async(self._commit(self.history.number(entry), write)))
 
-    def write(self, entry: Entry) -> Steps[Entry | None]:
+    def write(self, entry: HistoryEntry) -> Steps[HistoryEntry | None]:
         about = entry.key, entry.call, entry.mark, entry.well, entry.data
         answer = yield from self.send(self.coordinator.record_step, *about)
         if isinstance(answer, str):  # the news may come later, and no step may start meanwhile
             self._note_cancellation(answer)
         return entry if answer else None
 
-    def _commit(self, entry: Entry, write: Callable[[Entry], Steps[Entry | None]] | None) -> Steps[None]:
+    def _commit(
+        self, entry: HistoryEntry, write: Callable[[HistoryEntry], Steps[HistoryEntry | None]] | None
+    ) -> Steps[None]:
         written = None
         try:
             written = yield from (write or self.write)(entry)
@@ -359,7 +363,7 @@ class TakenRun(Holding):
             self.history.settle(written or entry, committed=written is not None)
 
     def start(
-        self, key: str, kind: str, work: Coroutine[Any, Any, Entry | None], cancelled: Entry | None = None
+        self, key: str, kind: str, work: Coroutine[Any, Any, HistoryEntry | None], cancelled: HistoryEntry | None = None
     ) -> None:
         """Record what a coroutine returns in the background, or ``cancelled`` if the run's cancellation ends it."""
         with self.history.lock:
@@ -371,7 +375,7 @@ class TakenRun(Holding):
             if self.is_over:
                 operation.task.cancel()
 
-        def end(task: asyncio.Task[Entry | None]) -> None:
+        def end(task: asyncio.Task[HistoryEntry | None]) -> None:
             error = None if task.cancelled() else task.exception()
             if error is not None and not isinstance(error, Stop):
                 self.crashed(error)
@@ -421,7 +425,7 @@ class TakenRun(Holding):
             position = "" if operation is not None and operation.kind == EFFECT else key
             if self.wait(branch, is_ready, position, None if timeout is None else time.time() + timeout):
                 return False
-            self.record(Entry(key, f"timeout({timeout:g})"))
+            self.record(HistoryEntry(key, f"timeout({timeout:g})"))
         self.failures.note(error, branch, key)
         return True
 
@@ -456,10 +460,10 @@ class TakenRun(Holding):
             return max(patience, 0.01)
         return idle_since + patience - time.monotonic() if pause.listens else 0.0
 
-    def _pause(self) -> Pause:
+    def _pause(self) -> Suspension:
         pauses = [*self.pauses.values()]
         times = [*self.deadlines.values(), *(each.until for each in pauses if each.until is not None)]
-        return Pause(min(times, default=None), any(each.listens for each in pauses))
+        return Suspension(min(times, default=None), any(each.listens for each in pauses))
 
     def suspend(self) -> Stop:
         """Return what to raise so that the run needs no process until its next pause ends."""
@@ -470,7 +474,7 @@ class TakenRun(Holding):
             is_due = self.history.last_seq != last_seq or (pause.listens and (yield from self.inbox.has_unread()))
             for key, due in deadlines.items():
                 if key + DEADLINE not in self.history.entries:
-                    entry = Entry(key + DEADLINE, "deadline", data=repr(due).encode())
+                    entry = HistoryEntry(key + DEADLINE, "deadline", data=repr(due).encode())
                     yield from self._commit(self.history.number(entry), None)
             until = 0.0 if is_due else pause.until
             yield from self.send(self.coordinator.pause_run, until, pause.listens, time.time(), *extra)
@@ -495,10 +499,10 @@ class TakenRun(Holding):
             return False
         entry = self.history.entries.get(CANCELLATION + branch.path)
         if entry is None and is_live:
-            entry = self.record(Entry(CANCELLATION + branch.path, "cancel", data=position.encode()))
+            entry = self.record(HistoryEntry(CANCELLATION + branch.path, "cancel", data=position.encode()))
         return entry is not None and entry.data == position.encode()
 
-    def cancellation(self, branch: Branch) -> Cancelled:
+    def cancellation(self, branch: Branch) -> RunCancelled:
         """Return what to raise in a branch. For the function itself, its remote steps and its children end first."""
         branch.is_cancelled = True
         self.history.unclaimed.pop(CANCELLATION + branch.path, None)
@@ -508,7 +512,7 @@ class TakenRun(Holding):
             self.await_children()
             self.wait(branch, lambda: self.open.keys().isdisjoint(steps) and self.history.is_settled)
         verb = "has timed out" if self.cancel_reason == TIMED_OUT else "was cancelled"
-        self.cancellations.append(error := Cancelled(f"the run {self.name!r} {verb}"))
+        self.cancellations.append(error := RunCancelled(f"the run {self.name!r} {verb}"))
         return error
 
 

@@ -11,7 +11,7 @@ from types import CodeType, FrameType
 from typing import Final, NamedTuple
 
 from rayraft.coordination.journal import Branch, ticks
-from rayraft.coordination.replay.history import MESSAGE, REUSED, SPARE, Entry, History
+from rayraft.coordination.replay.history import MESSAGE, REUSED, SPARE, History, HistoryEntry
 from rayraft.machine.coordination.runs import CANCELLATION
 
 DEADLINE: Final = "@"  # appended to the key of a timer or timeout, for the entry that says when it is due
@@ -29,7 +29,7 @@ class Setback(NamedTuple):
 
 class RetryPlan(NamedTuple):
     dropped: dict[str, None]  # the keys to remove from the history
-    spares: list[Entry]  # copies of the completed steps among them
+    spares: list[HistoryEntry]  # copies of the completed steps among them
     compensation: str  # the first completed step that ran because of the failure, so that only an operator may retry
 
 
@@ -44,7 +44,7 @@ class Failures:
         self._history = history
         self._setbacks: dict[object, Setback] = {}
         self._harmless: set[str] = set()  # steps that would have run without the error too, and calls that only read
-        self._spares: dict[bytes, list[Entry]] = {}  # unused ones, by hash
+        self._spares: dict[bytes, list[HistoryEntry]] = {}  # unused ones, by hash
         entries = history.entries
         used = Counter(entry.hash for entry in entries.values() if entry.flags & REUSED and entry.is_step)
         for spare in [entry for key, entry in entries.items() if key.startswith(SPARE)]:
@@ -63,10 +63,10 @@ class Failures:
         if self._setbacks and (not has_effect or _handles_in_finally()):
             self._harmless.add(key)
 
-    def take_spare(self, digest: bytes) -> Entry | None:
+    def take_spare(self, digest: bytes) -> HistoryEntry | None:
         return spares.pop(0) if (spares := self._spares.get(digest)) else None
 
-    def repeated_compensation(self, key: str, name: str) -> Entry | None:
+    def repeated_compensation(self, key: str, name: str) -> HistoryEntry | None:
         """Return the spare of this very call in an ``except`` block, if it was made with other arguments."""
         if not self._spares or sys.exc_info()[1] is None or key in self._harmless:
             return None
@@ -105,12 +105,12 @@ class Failures:
         return RetryPlan(dict.fromkeys(dropped), [each for each in spares if each.key not in entries], compensation)
 
 
-def _has_effect(entry: Entry) -> bool:
+def _has_effect(entry: HistoryEntry) -> bool:
     is_deadline = entry.call.startswith(("sleep(", "receive(")) and entry.call != "receive()"
     return entry.well and entry.is_step and not entry.flags & MESSAGE and not is_deadline
 
 
-def _origin(spare: Entry) -> tuple[int, str]:
+def _origin(spare: HistoryEntry) -> tuple[int, str]:
     seq, _, key = spare.key.removeprefix(SPARE).partition(":")
     return int(seq), key
 

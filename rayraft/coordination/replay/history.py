@@ -23,7 +23,7 @@ NO_HASH: Final = bytes(8)
 _MARK: Final = struct.Struct(">8sBQ")  # the hash of the call, the flags and the sequence number
 
 
-class Entry(NamedTuple):
+class HistoryEntry(NamedTuple):
     """The outcome of a step, or a decision such as a timeout."""
 
     key: str
@@ -35,7 +35,7 @@ class Entry(NamedTuple):
     seq: int = 0  # the order in which the function sees entries; 0 if the entry has no place in it
 
     @classmethod
-    def load(cls, key: str, step: Step) -> Entry:
+    def load(cls, key: str, step: Step) -> HistoryEntry:
         call, mark, well, data, _ = step
         if len(mark) != _MARK.size:  # a message or arguments, or a step with a bare hash
             return cls(key, call, mark, well, data, FIRST_CALL_KEYS if mark else 0)
@@ -58,7 +58,7 @@ class History:
     2. Sequence numbers grow, and each one that is assigned and not yet committed is in flight.
     """
 
-    def __init__(self, stored: Iterable[Entry] = ()) -> None:
+    def __init__(self, stored: Iterable[HistoryEntry] = ()) -> None:
         self.entries = {entry.key: entry for entry in stored}
         self.has_first_call_keys = any(entry.flags & FIRST_CALL_KEYS for entry in self.entries.values())
         self.last_seq = self.last_loaded = max((entry.seq for entry in self.entries.values()), default=0)
@@ -67,7 +67,7 @@ class History:
         self._order = sorted(((self.entries[key].seq, key) for key in self.unclaimed), reverse=True)
         self.version = 0  # grows whenever something happens that a waiter may care about
         self.lock = threading.Condition()
-        self.listeners: list[Callable[[Entry | None], None]] = []  # called with the lock held
+        self.listeners: list[Callable[[HistoryEntry | None], None]] = []  # called with the lock held
         self._in_flight: dict[int, None] = {}
         self._arrivals: dict[str, Arrival] = {}
 
@@ -78,15 +78,15 @@ class History:
                 self._order.pop()
             return self._order[-1][0] if self._order else 0
 
-    def number(self, entry: Entry) -> Entry:
+    def number(self, entry: HistoryEntry) -> HistoryEntry:
         """Return the entry with the next sequence number. `settle` must follow."""
         with self.lock:
             self.last_seq += 1
             self._in_flight[self.last_seq] = None
             flags = entry.flags | (FIRST_CALL_KEYS if self.has_first_call_keys else 0)
-            return Entry(*entry[:5], flags, self.last_seq)
+            return HistoryEntry(*entry[:5], flags, self.last_seq)
 
-    def settle(self, entry: Entry, *, committed: bool) -> None:
+    def settle(self, entry: HistoryEntry, *, committed: bool) -> None:
         with self.lock:
             del self._in_flight[entry.seq]
             if committed:
@@ -104,7 +104,7 @@ class History:
     def is_settled(self) -> bool:
         return not self._in_flight
 
-    def notify(self, entry: Entry | None = None) -> None:
+    def notify(self, entry: HistoryEntry | None = None) -> None:
         with self.lock:
             self.version += 1
             self.lock.notify_all()

@@ -137,7 +137,7 @@ class Inputs:
 
     @contextmanager
     def watching(self, watch: Any) -> Generator[None]:
-        """Let a `Watch` know those of the steps that run at the same time."""
+        """Let a `ArgumentWatch` know those of the steps that run at the same time."""
         if watch is not None:
             self._watches[watch] = None
             for other in [*self._watches]:

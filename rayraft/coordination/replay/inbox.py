@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from rayraft.client.waiting import Steps, wait_async
 from rayraft.coordination.mailbox import request
-from rayraft.coordination.replay.history import MESSAGE, Entry
+from rayraft.coordination.replay.history import MESSAGE, HistoryEntry
 from rayraft.errors import CommandTimeout, LockLost
 from rayraft.machine.coordination.runs import MAIL, RUNS
 
@@ -37,7 +37,7 @@ class Inbox:
         self._withdrawn: set[str] = set()
         self._lock, self._turn = threading.Lock(), asyncio.Lock()
 
-    async def receive(self, receiver: Entry, until: float | None) -> bool:
+    async def receive(self, receiver: HistoryEntry, until: float | None) -> bool:
         """Record the next message for a receiver. Return False if there is none before the time of day ``until``."""
         if until is None or not self._turn.locked():
             await self._turn.acquire()
@@ -55,7 +55,7 @@ class Inbox:
         finally:
             self._turn.release()
 
-    def _give(self, receiver: Entry) -> bool:
+    def _give(self, receiver: HistoryEntry) -> bool:
         with self._lock:
             if receiver.key in self._withdrawn:
                 return True

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.coordination.journal import SCOPE, Branch, Stop
 from rayraft.coordination.replay.failures import DEADLINE
-from rayraft.coordination.replay.history import Entry
+from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.machine.coordination.runs import CANCELLATION
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._waiting: dict[str, list[_Waiter]] = {}
         self._futures: dict[asyncio.Future[Any], str] = {}
         self._due: list[tuple[int, int, _Waiter]] = []
-        self._arrived: deque[Entry] = deque()
+        self._arrived: deque[HistoryEntry] = deque()
         self._gated: deque[Callable[[], None]] = deque()
         self._settling: deque[Callable[[], None]] = deque()
         self._busy = self._is_pumping = self._is_aborted = self._skips_gaps = False
@@ -173,7 +173,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             if not job.cancelled():
                 job.exception()  # asyncio would log it if the job was abandoned
             if entry is None and not future.done() and run.stop is None:
-                run.record_soon(Entry(key, "thread"))
+                run.record_soon(HistoryEntry(key, "thread"))
             self._wake()
 
         def deliver() -> None:
@@ -239,7 +239,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             if (left := until - time.time()) > 0:  # in parts, because the clock may be set meanwhile
                 handle = self._real_timer(min(left, 60.0), arm)
             else:
-                self._run.record_soon(Entry(key, "timer"))
+                self._run.record_soon(HistoryEntry(key, "timer"))
 
         def disarm() -> None:
             self._waiting.pop(key, None)
@@ -298,7 +298,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             self._is_pumping = True
             super().call_soon(self._pump, context=self._own)
 
-    def _on_change(self, entry: Entry | None) -> None:
+    def _on_change(self, entry: HistoryEntry | None) -> None:
         """Called in any thread."""
         if entry is not None:
             self._arrived.append(entry)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from rayraft.client.waiting import Arrival
 from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, unspill
-from rayraft.coordination.replay.history import MESSAGE, Entry
+from rayraft.coordination.replay.history import MESSAGE, HistoryEntry
 from rayraft.coordination.replay.runtime import workshop
 from rayraft.coordination.structure import seconds
 from rayraft.errors import BadCall, Unreadable
@@ -116,7 +116,7 @@ class RecordedResult(StepResult):
         entry = self._entry()
         return Outcome(None, None if entry.well else load_outcome(self.run, entry).error, entry.data)
 
-    def _entry(self) -> Entry:
+    def _entry(self) -> HistoryEntry:
         if not self.is_recorded():
             raise self.run.stopped()
         return self.run.history.entries[self.key]
@@ -140,7 +140,7 @@ def turn_of(run: TakenRun, key: str, *, ordered: bool = True) -> Any:
     return loop.expect(key) if loop is not None and ordered else run.history.arrival(key)
 
 
-def load_outcome(run: TakenRun, entry: Entry, loads: Callable[[bytes], Any] | None = None) -> Outcome:
+def load_outcome(run: TakenRun, entry: HistoryEntry, loads: Callable[[bytes], Any] | None = None) -> Outcome:
     """Return a recorded outcome. Raise `Stop` if it cannot be read: no ``except`` may take that for its error."""
     data = run.inbox.messages[entry.data.decode()] if entry.flags & MESSAGE else entry.data
     try:
@@ -196,7 +196,7 @@ def _as_recorded(branch: Branch, results: Sequence[RecordedResult]) -> Generator
     for at, each in enumerate(results):
         positions.setdefault(each.key, []).append(at)
 
-    def note(entry: Entry | None) -> None:
+    def note(entry: HistoryEntry | None) -> None:
         if entry is not None:
             for at in positions.pop(entry.key, ()):
                 heapq.heappush(finished, (entry.seq, at))

@@ -12,7 +12,7 @@ from typing import Any
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import Steps, task_or_thread
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.journal import SCOPE, Cancelled, Stop
+from rayraft.coordination.journal import SCOPE, RunCancelled, Stop
 from rayraft.coordination.mailbox import FREE_SLOT, Mailbox, request
 from rayraft.coordination.outcomes import (
     Outcome,
@@ -155,7 +155,7 @@ def _join_steps(run: TakenRun, outcome: Outcome) -> Outcome:
         skipped = (entry for key in run.history.unclaimed if (entry := run.history.entries[key]).is_step and entry.well)
         if not (run.cancel_reason or run.history.has_first_call_keys) and (first := next(skipped, None)):
             raise run.misfit(first, "returns without calling it")
-    with suppress(Cancelled):
+    with suppress(RunCancelled):
         run.cancel_at(run.root, "end")
         run.wait(run.root, lambda: not run.has_open_steps, "end")
     return outcome

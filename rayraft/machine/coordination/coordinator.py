@@ -460,14 +460,14 @@ class Coordinator:
 
     @command
     def open_pool(self, pool: str, clock: float, replaces: Sequence[str] = ()) -> int:
-        """Open a worker pool unless it is open, and return its generation. See `Flows.open_pool`."""
+        """Open a worker pool unless it is open, and return its generation. See `Scheduling.open_pool`."""
         if pool == SHARED_POOL:
             raise ValueError("the key of a worker pool is a non-empty string: use rayraft.Flow(...).start()")
         return self._settled(self._flows(clock).open_pool(pool, replaces, self))
 
     @command
     def serve_pool(self, name: str, ticket: str, pool: str, clock: float, generation: int) -> list[Any] | bool | None:
-        """Take the next run of a pool, or wait for one. See `Flows.serve`."""
+        """Take the next run of a pool, or wait for one. See `Scheduling.serve`."""
         self._register(ticket, name)
         answer = self._flows(clock).serve(ticket, pool, generation, self)
         if answer is False:
@@ -476,7 +476,7 @@ class Coordinator:
 
     @command
     def close_pool(self, pool: str, generation: int, idle_s: float = 0.0, if_empty: bool = False) -> bool:
-        """Close an idle pool. Return whether the actors of this generation may exit. See `Flows.close_pool`."""
+        """Close an idle pool. Return whether the actors of this generation may exit. See `Scheduling.close_pool`."""
         return self._settled(self._flows().close_pool(pool, generation, idle_s, if_empty, self))
 
     @command
@@ -514,7 +514,7 @@ class Coordinator:
         again: bool = False,
         submission: Sequence[Any] = (),
     ) -> list[Any] | bool | str | None:
-        """Work on a run, or wait for its end. See `Flows.ask`, and `begin_run` for ``submission``."""
+        """Work on a run, or wait for its end. See `Scheduling.ask`, and `begin_run` for ``submission``."""
         flows = self._flows(clock)
         if refusal := flows.refusal(run, code, details := Submission(*submission), keep=False):
             return self._settled(refusal)

@@ -22,7 +22,7 @@ FAR: Final = 9e8  # seconds: for ever
 DRIFT: Final = 1.0  # seconds by which the end of a rest may be off before it is set right
 
 
-class Flows(Pooling):
+class Scheduling(Pooling):
     """The runs of a coordinator, by name.
 
     1. A run is worked on under one ticket, waits for a worker that Ray keeps, is left to who asks for it, rests, or is
@@ -471,8 +471,8 @@ class Flows(Pooling):
         return astuple(replace(self, runs=runs, pools={key: astuple(pool) for key, pool in self.pools.items()}))
 
     @classmethod
-    def load(cls, values: tuple[Any, ...]) -> Flows:
-        made: Flows = super().load(values)
+    def load(cls, values: tuple[Any, ...]) -> Scheduling:
+        made: Scheduling = super().load(values)
         made.runs = {name: Run(*run) for name, run in made.runs.items()}  # type: ignore[misc]
         made.pools = {key: Pool(*pool) for key, pool in made.pools.items()}  # type: ignore[misc]
         return made

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rayraft.machine.coordination.flows import Flows
+from rayraft.machine.coordination.flows import Scheduling
 from rayraft.machine.coordination.runs import (
     ARGUMENTS,
     BY_PARENT,
@@ -42,8 +42,8 @@ class Submission(NamedTuple):
     sources: bytes = b""
 
 
-class Workflows(Flows, kw_only=True):
-    """Adds to `Flows` what relates runs to their arguments, to each other and to time.
+class Workflows(Scheduling, kw_only=True):
+    """Adds to `Scheduling` what relates runs to their arguments, to each other and to time.
 
     1. The arguments of a run that Ray keeps workers for never change, except by continue-as-new.
     2. A cancelled run stays schedulable until its cleanup ends, and can only end as cancelled.
@@ -117,10 +117,10 @@ class Workflows(Flows, kw_only=True):
 
     def acknowledgement(self, ticket: str, coord: Coordinator) -> bool | str:
         """Return True, or why the ticket's run was cancelled. A worker that cannot clean up loses the run instead."""
-        name = self.taken[ticket]
-        if self.runs[name].cancel and not ticket.endswith(NOTIFIED):
-            return not self.drop(name, coord)
-        return self.runs[name].cancel or True
+        reason = self.runs[self.taken[ticket]].cancel if ticket in self.taken else ""
+        if reason and not ticket.endswith(NOTIFIED):
+            return not self.drop(self.taken[ticket], coord)
+        return reason or True
 
     def suspend(self, ticket: str, until: float | None, listens: bool, knows_cancel: bool, coord: Coordinator) -> bool:
         """As `pause`. The run is rescheduled at once if it was cancelled meanwhile."""

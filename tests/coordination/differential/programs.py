@@ -95,7 +95,7 @@ ENDINGS = {
 PROLOGUE = "out, data, shop, batch, pending, steps = [], new_data(), Shop(2), [], [], 0"
 HEADER = """
 def passing(error):
-    if type(error).__name__ in ("Stop", "Cancelled", "CancelledError"):
+    if type(error).__name__ in ("Stop", "RunCancelled", "CancelledError"):
         raise error
     return error
 """
