@@ -375,6 +375,25 @@ def not_a_coordinator(found: object) -> str:
     )
 
 
+def request_many(
+    coordinator: Handle, command: str, count: int, *args: Any, make: Callable[[str, Any], Any], suffix: str = ""
+) -> list[Any]:
+    """Send a command that takes ``count`` new tickets, never waits, and answers for the first few. See `request`."""
+    mailbox = Mailbox.of(coordinator)
+    contenders = [mailbox.enter("", suffix) for _ in range(count)]
+    try:
+        answers = getattr(coordinator, command)([each.ticket for each in contenders], *args)
+        made = [make(each.ticket, answer) for each, answer in zip(contenders, answers, strict=False)]
+        for each in contenders:
+            each.is_settled = True
+            if each.latest is not _NOTHING:
+                mailbox._update(each.ticket, each.latest)
+        return made
+    finally:
+        for each in contenders:
+            each.end()
+
+
 def request(
     coordinator: Handle,
     command: str,

@@ -8,6 +8,7 @@ Programs and coordinators of earlier versions use one shared pool, whose workers
 from __future__ import annotations
 
 import contextlib
+import gc
 import logging
 import os
 import threading
@@ -24,7 +25,7 @@ from rayraft.coordination.mailbox import FREE_SLOT
 from rayraft.coordination.replay import code
 from rayraft.coordination.replay.execution import TakenRun
 from rayraft.coordination.replay.runtime import workshop
-from rayraft.coordination.replay.worker import has_lifecycle, serve, serve_pool, work
+from rayraft.coordination.replay.worker import has_lifecycle, serve, serve_pool, take_queued, work
 from rayraft.errors import BadConfiguration, CommandTimeout, LockLost, Overloaded, RayraftError, SessionExpired
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
@@ -41,6 +42,7 @@ from rayraft.ray.workflows.tasks import block, externalize, launch
 log = logging.getLogger("rayraft")
 
 AT_ONCE = 64  # runs that one worker has under way
+BATCH, LINGER_SECONDS = 32, 0.04  # under load, runs that start together share the commits of their steps
 SUSPECT = 4  # the attempt at a step from which a run gets a process of its own
 APART, ONE_MORE_SECONDS = 4, 10.0  # such processes of a worker, and until one more: they may wait for other runs
 ASK_SECONDS = 600.0  # after which a worker of the shared pool asks anew, and tells the group the time of day
@@ -62,6 +64,7 @@ class FlowWorker:
     _pool = SHARED_POOL
 
     def __init__(self, group: str) -> None:
+        gc.freeze()  # each run leaves cycles, and a collection need not visit Ray's modules for them
         self._group = group
         self._slots, self._processes = threading.Semaphore(AT_ONCE), threading.Semaphore(APART)
         self._next_apart = threading.Lock()
@@ -120,6 +123,22 @@ def _start_next_run(worker: FlowWorker, take: Callable[[], TakenRun | None]) -> 
     if run is None:
         return None
     worker._slots.acquire()
+    return _start(worker, run)
+
+
+def _start_queued_runs(worker: PoolWorker, coordinator: Handle) -> list[threading.Thread]:
+    """Take queued runs into the free slots, and return their threads."""
+    slots, runs = sum(worker._slots.acquire(blocking=False) for _ in range(BATCH)), []
+    try:
+        with contextlib.suppress(*GROUP_AWAY):
+            runs = take_queued(coordinator, slots, worker._pool, worker._generation) if slots else []
+    finally:
+        for _ in range(slots - len(runs)):
+            worker._slots.release()
+    return [_start(worker, run) for run in runs]
+
+
+def _start(worker: FlowWorker, run: TakenRun) -> threading.Thread:
     thread = threading.Thread(target=worker._work, args=(run,), name=f"run {run.name}", daemon=True)
     thread.start()
     return thread
@@ -147,8 +166,13 @@ class PoolWorker(FlowWorker):
         take = partial(serve_pool, coordinator, self._idle_s / 2, self._pool, self._generation)
         while has_pools(coordinator):
             self._threads = [thread for thread in self._threads if thread.is_alive()]
+            began = time.monotonic()
             if (thread := _start_next_run(self, take)) is not None:
                 self._threads.append(thread)
+                is_busy = time.monotonic() - began < LINGER_SECONDS and has_lifecycle(coordinator)
+                while is_busy and (threads := _start_queued_runs(self, coordinator)):
+                    self._threads = [*filter(threading.Thread.is_alive, self._threads), *threads]
+                    time.sleep(LINGER_SECONDS if len(threads) < BATCH else 0)
                 continue
             with contextlib.suppress(*GROUP_AWAY):
                 if self._close(coordinator):

@@ -7,10 +7,11 @@ import contextvars
 import sys
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from rayraft.client.uptime import uptime
 from rayraft.client.waiting import Awaited, Either, Steps, in_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from rayraft.coordination.steps import StepFunction
 
 DEATHS: Final = 3  # of a remote step's process, after which that counts as the step's error
+NOT_WATCHING: Final = nullcontext()
 
 
 def _attempts(
@@ -49,12 +51,16 @@ def _attempts(
     run, failures, deaths = claim.branch.run, 0, 0
     while True:
         run.check()
-        with run.in_progress(claim):
+        run.doing[claim.key] = claim.call, uptime()
+        try:
             outcome: Outcome = yield attempt(
                 ThisStep(run.name, claim.call, claim.attempt + failures + deaths, run.fence)
             )
-        error = outcome.error
-        if error is not None and run.is_crash(error) and outcome.data is None:
+        finally:
+            del run.doing[claim.key]
+        if (error := outcome.error) is None:
+            return outcome
+        if run.is_crash(error) and outcome.data is None:
             raise run.crashed(error)
         if not isinstance(error, Exception) or isinstance(error, (BadCall, NonRetryableError, *step.non_retryable)):
             return outcome
@@ -111,6 +117,9 @@ class InPlace:
     def _results(self) -> Iterable[StepResult]:
         return [each for each in (*self._args, *self._kwargs.values()) if isinstance(each, StepResult)]
 
+    def _has_plain_inputs(self) -> bool:
+        return self._step.owner is None and PLAIN.issuperset(map(type, self._args))
+
     def _prepare(self, values: dict[StepResult, Any]) -> None:
         """Put in the results of other steps, and begin to watch what the step can change."""
         if values:
@@ -135,7 +144,7 @@ class InPlace:
                 patches = patches and f"the changes cannot be stored ({error})"
         entry, self._outcome = entry_for(self._claim, outcome, self._step.spill_dir, self._outer)
         if watch is None or not patches:
-            return entry._replace(flags=self._flags)
+            return entry._replace(flags=self._flags) if self._flags else entry
         remove_files(files_of([entry.data]))
         return self._entry_with(watch, self._outcome, patches)
 
@@ -179,13 +188,14 @@ class InPlace:
 
     def call(self) -> Any:
         run, claim = self._run, self._claim
-        self._prepare({each: each.result() for each in self._results()})
+        if self._kwargs or self._step.is_local or not self._has_plain_inputs():
+            self._prepare({each: each.result() for each in self._results()})
         if run.cancel_reason:
             run.cancel_at(
                 claim.branch, claim.key, is_live=claim.entry is None and run.awaits_cancellation(claim.branch)
             )
         if claim.entry is None:
-            with run.inputs.watching(self._watch):
+            with NOT_WATCHING if self._watch is None else run.inputs.watching(self._watch):
                 outcome = take_steps(_attempts(self._step, claim, self._attempt, self._pause))
                 entry = self._entry(outcome)
             run.record(entry)

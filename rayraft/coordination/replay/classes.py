@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import io
+import pickle
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial, reduce
@@ -85,6 +86,8 @@ class Classes:
 
     def dumps(self, value: Any, *, portable: bool = False) -> bytes:
         """Pickle a value. Only a ``portable`` pickle can be read without the run's code."""
+        if type(value) in PLAIN:
+            return pickle.dumps(value, PROTOCOL)
         return ClassPickler(self, portable=portable).dumps(value)
 
     def loads(self, data: bytes, **hooks: Any) -> Any:

@@ -9,8 +9,7 @@ import threading
 import time
 import traceback
 from asyncio import _get_running_loop as running_loop
-from collections.abc import Callable, Coroutine, Generator
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -302,14 +301,6 @@ class TakenRun(Holding):
         branch.claimed(key)
         self.history.unclaimed.pop(key, None)
         return key, self.history.entries.get(key)
-
-    @contextmanager
-    def in_progress(self, claim: Claim) -> Generator[None]:
-        self.doing[claim.key] = claim.call, uptime()
-        try:
-            yield
-        finally:
-            del self.doing[claim.key]
 
     # --- recording ----------------------------------------------------------------------------------------------------
 

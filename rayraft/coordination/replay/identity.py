@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import marshal
 import sys
 import weakref
 from collections.abc import Callable, Generator
@@ -10,6 +11,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum
 from functools import cache
+from hashlib import blake2b
 from reprlib import Repr
 from types import FrameType, MemberDescriptorType, SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -35,9 +37,14 @@ class CallHash(NamedTuple):
 
 
 def call_text(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-    shown = [_text.repr(_shown(each)) for each in args]
-    shown += [f"{key}={_text.repr(_shown(value))}" for key, value in kwargs.items()]
+    shown = [*map(_short, args), *[f"{key}={_short(value)}" for key, value in kwargs.items()]]
     return f"{name}({', '.join(shown)})"
+
+
+def _short(value: Any) -> str:
+    if type(value) is int:
+        return repr(value) if value.bit_length() < 128 else f"<{value.bit_length()} bits>"
+    return repr(value) if type(value) is str and len(value) < 30 else _text.repr(_shown(value))
 
 
 def call_hash(
@@ -47,8 +54,8 @@ def call_hash(
 
     An argument that only this process can use, such as a connection, does not count.
     """
-    if not kwargs and PLAIN.issuperset(map(type, args)):
-        return CallHash(digest_of((name, args))[:HASH_BYTES], [])
+    if not kwargs and PLAIN.issuperset(map(type, args)):  # version 2 of marshal ignores which objects are shared
+        return CallHash(blake2b(marshal.dumps((name, args), 2), digest_size=HASH_BYTES).digest(), [])
 
     def stand_in(value: Any) -> Any:
         visit(value)
@@ -138,12 +145,11 @@ class Inputs:
     @contextmanager
     def watching(self, watch: Any) -> Generator[None]:
         """Let a `ArgumentWatch` know those of the steps that run at the same time."""
-        if watch is not None:
-            self._watches[watch] = None
-            for other in [*self._watches]:
-                if other is not watch:
-                    other.rivals.append(watch.nodes)
-                    watch.rivals.append(other.nodes)
+        self._watches[watch] = None
+        for other in [*self._watches]:
+            if other is not watch:
+                other.rivals.append(watch.nodes)
+                watch.rivals.append(other.nodes)
         try:
             yield
         finally:

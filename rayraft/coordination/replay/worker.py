@@ -13,7 +13,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import Steps, task_or_thread
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, RunCancelled, Stop
-from rayraft.coordination.mailbox import FREE_SLOT, Mailbox, request
+from rayraft.coordination.mailbox import FREE_SLOT, Mailbox, request, request_many
 from rayraft.coordination.outcomes import (
     Outcome,
     files_of,
@@ -71,6 +71,17 @@ def serve(group: Handle, limit: float | None, ticket: str = "") -> TakenRun | No
 def serve_pool(group: Handle, limit: float, pool: str, generation: int) -> TakenRun | None:
     """Return the next run of a worker pool, or None if there is none within ``limit`` seconds or the pool is closed."""
     return _taken_by_worker(join(group, pool, limit, generation, command="serve_pool"))
+
+
+def take_queued(group: Handle, count: int, pool: str, generation: int) -> list[TakenRun]:
+    """Return up to ``count`` runs that are queued in a worker pool, at the cost of one command."""
+
+    def make(ticket: str, answer: Any) -> TakenRun:
+        run = TakenRun(Mailbox.of(group), ticket, *answer)
+        run.is_kept = True
+        return run
+
+    return request_many(group, "take_runs", count, pool, generation, make=make, suffix=NOTIFIED)
 
 
 def _taken_by_worker(joining: Steps[Any]) -> TakenRun | None:

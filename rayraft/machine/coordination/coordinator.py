@@ -475,6 +475,16 @@ class Coordinator:
         return self._settled(answer)
 
     @command
+    def take_runs(self, tickets: Sequence[str], pool: str, generation: int) -> list[list[Any]]:
+        """Take up to half of a pool's queued runs, one per ticket, without waiting. Other workers get the rest."""
+        flows, answers = self._flows(), list[Any]()
+        queued = len(flows.pools[pool].line) if flows.is_current(pool, generation) else 0
+        for ticket in tickets[: (queued + 1) // 2]:
+            self._register(ticket, RUNS)
+            answers.append(flows.serve(ticket, pool, generation, self))
+        return self._settled(answers)
+
+    @command
     def close_pool(self, pool: str, generation: int, idle_s: float = 0.0, if_empty: bool = False) -> bool:
         """Close an idle pool. Return whether the actors of this generation may exit. See `Scheduling.close_pool`."""
         return self._settled(self._flows().close_pool(pool, generation, idle_s, if_empty, self))
