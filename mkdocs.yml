@@ -15,6 +15,7 @@ nav:
       - calls.md
       - coordination.md
       - flows.md
+      - flow-workers.md
       - upgrades.md
       - members.md
       - deploy.md

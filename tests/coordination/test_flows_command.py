@@ -93,3 +93,18 @@ def test_a_run_gets_a_message_or_is_cancelled(coord: rayraft.Handle, monkeypatch
 @pytest.mark.parametrize("order", ["steps", "retry", "cancel"])
 def test_an_unknown_run_is_said(coord: rayraft.Handle, order: str) -> None:
     assert flows(order, "coord", "nobody").exit_code == 2
+
+
+def test_a_list_says_what_it_leaves_out_and_shows_failures(coord: rayraft.Handle) -> None:
+    with pytest.raises(OSError, match="red"):
+        rayraft.Flow(coord, "payroll", nightly, "monday").result()
+    for number in range(5):
+        rayraft.Flow(coord, f"job {number}", load, "x").result()
+    shown = flows("list", "coord", "--limit", "3").output
+    assert "payroll" in shown
+    assert "3 more runs are not shown (3 done)" in shown
+    assert "add --after 'job 1'" in flows("list", "coord", "--state", "done", "--limit", "2").output
+    assert [*json.loads(flows("list", "coord", "--after", "job 3", "--json").output)] == ["job 4", "payroll"]
+    assert flows("list", "coord", "--state", "broken").exit_code != 0
+    assert flows("forget", "coord", "").output == "5 deleted\n"
+    assert [*json.loads(flows("list", "coord", "--limit", "0", "--json").output)] == ["payroll"]

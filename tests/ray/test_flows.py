@@ -7,10 +7,12 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy
 import pytest
 import ray
 
@@ -132,3 +134,108 @@ def test_a_program_goes_on_when_it_is_started_again(start_group: Start, tmp_path
     assert run("die").returncode == -signal.SIGKILL
     assert run().stdout.splitlines()[-1] == "abc"
     assert notes.read_text() == "abc"
+
+
+@rayraft.step
+def add_up(numbers: Any, more: int = 0) -> int:
+    return int(sum(ray.get(each) if isinstance(each, ray.ObjectRef) else each for each in numbers)) + more
+
+
+@rayraft.step
+def nest(number: int) -> int:
+    return sum(rayraft.wait([add_up.remote([number]), add_up.remote([1])]))
+
+
+@rayraft.step
+async def nest_later(number: int) -> Any:
+    return await add_up.remote([number])
+
+
+def test_remote_steps_behave_as_ray_tasks(start_group: Start) -> None:
+    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
+    cpus = int(ray.cluster_resources()["CPU"])
+
+    @rayraft.step(retries=2)
+    def leave() -> None:
+        sys.exit(rayraft.this_step().attempt)
+
+    @rayraft.step(timeout=0.2, retries=1)
+    def hang() -> None:
+        threading.Event().wait(PATIENCE)
+
+    def main() -> Any:
+        batch = numpy.ones(50_000)
+        captured = add_up.remote(batch)
+        batch[:] = 2
+        found = [captured.result(), add_up.remote([captured, ray.put(1)], more=ray.put(2)).result()]
+        found += [each.options(num_cpus=cpus).remote(5).result() for each in (nest, nest_later)]  # each has all CPUs
+        for failing in (leave, hang):
+            try:
+                failing.remote().result()
+            except (SystemExit, rayraft.StepTimeout) as error:
+                found.append(str(error)[:9])
+        return found
+
+    assert rayraft.Flow(coord, "main", main).result(PATIENCE) == [50_000, 50_003, 6, 5, "1", "attempt 2"]
+
+
+EDITED = """
+    import sys
+    import prices
+    import rayraft
+
+    @rayraft.step
+    def look_up():
+        import taxes
+
+        return prices.price(), taxes.RATE, prices.Kind.NET
+
+    def order():
+        rayraft.receive()
+        found = {look_up(), look_up.remote().result()}
+        return [(price, rate, kind is prices.Kind.NET) for price, rate, kind in found]
+
+    rayraft.Flow(rayraft.connect("coord"), sys.argv[1], order).start()
+"""
+PRICES = """
+    import enum, threading
+
+    lock = threading.Lock()
+    Kind = enum.Enum("Kind", "NET GROSS")
+
+    def price():
+        with lock:
+            return PRICE
+"""
+
+
+@pytest.mark.long
+def test_each_run_imports_its_own_version_of_a_module(start_group: Start, tmp_path: Path) -> None:
+    """One module cannot be pickled, and the other one is imported inside a step."""
+    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
+    (program := tmp_path / "program.py").write_text(textwrap.dedent(EDITED))
+    environment = {**os.environ, "RAY_ADDRESS": ray.get_runtime_context().gcs_address}
+    for version in (1, 20):
+        (tmp_path / "prices.py").write_text(textwrap.dedent(PRICES).replace("PRICE", str(version)))
+        (tmp_path / "taxes.py").write_text(f"RATE = {version}")
+        subprocess.run([sys.executable, program, str(version)], env=environment, check=True)
+    for version in (1, 20):
+        (run := rayraft.Flow(coord, str(version))).send("go")
+        assert run.result(PATIENCE) == [(version, version, True)]
+
+
+@pytest.mark.long
+def test_waiting_runs_starve_no_other_run(start_group: Start) -> None:
+    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
+
+    def poll() -> None:
+        while True:
+            rayraft.sleep(1)
+
+    def meet() -> int:
+        return rayraft.Barrier(coord, "all", 2 * AT_ONCE + 2).wait()
+
+    pollers = [rayraft.Flow(coord, f"poll {number}", poll).start() for number in range(2 * AT_ONCE + 2)]
+    parties = [rayraft.Flow(coord, f"meet {number}", meet).start() for number in range(2 * AT_ONCE + 2)]
+    assert sorted(run.result(PATIENCE) for run in parties) == [*range(2 * AT_ONCE + 2)]
+    assert all(run.terminate() for run in pollers)

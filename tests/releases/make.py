@@ -458,6 +458,25 @@ def runs() -> None:
     group.keep("runs of functions in each of their states, in a snapshot and in the log behind it")
 
 
+def workflows() -> None:
+    import orders as module
+
+    module.WRITING.touch()
+    group = Group("workflows", rayraft.Coordinator, nodes=1, settings=rayraft.Settings(snapshot_trailing=0))
+    calls = {"sequential": ("tea", 10), "concurrent": (), "failing": (), "note": ("done",)}
+    started = [rayraft.Flow(group.handle, name, getattr(module, name), *args).start() for name, args in calls.items()]
+    started[1].send("first")
+    while any(run["state"] in ("waiting", "working") and run["steps"] < 6 for run in group.handle.runs().values()):
+        time.sleep(0.5)
+    module.WRITING.unlink()
+    for actor in ray.util.list_named_actors(all_namespaces=True):  # their commands would follow the snapshot
+        if actor["name"].startswith("workflows:worker"):
+            ray.kill(ray.get_actor(actor["name"], namespace=actor["namespace"]), no_restart=True)
+    time.sleep(5)
+    group.snapshot()
+    group.keep("real workflow runs that wait, have failed or are done: see programs/orders")
+
+
 def worker_pools() -> None:
     code = cloudpickle.dumps((len, ("monday",), {}))
     group = Group("worker-pools", rayraft.Coordinator, nodes=1, settings=rayraft.Settings(snapshot_trailing=0))
@@ -529,6 +548,7 @@ GROUPS = (
     watched,
     coordination,
     runs,
+    workflows,
     worker_pools,
     spread,
     resharded,
@@ -541,7 +561,7 @@ def main(wanted: Iterable[str]) -> None:
     modules = WORK / "modules"
     modules.mkdir(parents=True)
     OUT.mkdir(exist_ok=True)
-    for program in ("ledger", "pictures", "offers", "board"):
+    for program in ("ledger", "pictures", "offers", "board", "orders"):
         shutil.copy(PROGRAMS / program / f"{program}.py", modules)
     os.environ["PYTHONPATH"] = str(modules)  # of Ray's workers
     sys.path.insert(0, str(modules))

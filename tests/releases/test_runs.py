@@ -7,9 +7,12 @@ import pickle
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import rayraft
 from rayraft.machine.coordination.runs import RUNS
 from tests.coordination.support import solo
+from tests.releases.support import samples
 
 
 @rayraft.step
@@ -34,3 +37,36 @@ def test_stored_steps_are_known_again(tmp_path: Path) -> None:
             assert coord.record_step("m/1/a#1", key, "load()", bytes.fromhex(mark), True, data)
         coord.leave("m/1/a#1")
         assert rayraft.Flow(coord, "main", main).result() == ("plain", "from a file")
+
+
+STORED = [each for each in samples() if each.id.endswith("/workflows")]
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+@pytest.mark.parametrize("upgrades", [False, True], ids=["stored coordinator", "upgraded"])
+@pytest.mark.parametrize("sample", STORED)
+def test_stored_runs_resume(sample: Any, upgrades: bool, start_group: Any, tmp_path: Path) -> None:
+    """`programs/orders` has their code. Each step says whether it ran before the group was stored, or after."""
+    coord = start_group(rayraft.Coordinator, "workflows", nodes=1, data_dir=sample.unpack(tmp_path))
+    if upgrades:
+        coord.cluster.upgrade(rayraft.Coordinator)
+        coord = rayraft.connect("workflows")
+    sequential, concurrent, failing, done = (
+        rayraft.Flow(coord, name) for name in ("sequential", "concurrent", "failing", "note")
+    )
+    sequential.send("approved")
+    concurrent.send("second")
+    assert done.result() == ("done", "before")
+    with pytest.raises(Exception, match="no money"):
+        failing.result()
+    assert failing.retry()
+    assert failing.result(120) == (("first", "before"), "charged")
+    first, second = ("tea", {"amount": 10}, "before"), (("inner", "before"), "before")
+    assert sequential.result(120) == (first, second, True, "no money", "approved", ("last", "after"))
+
+    def visit(number: int, when: str) -> Any:
+        return (number, f"item {number}", when), (number, when)
+
+    found = [visit(2, "before"), visit(1, "before"), ("thread", "before")]
+    assert concurrent.result(120) == (found, "first", "second", [visit(3, "after")])

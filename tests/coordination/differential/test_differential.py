@@ -1,0 +1,161 @@
+"""A workflow returns what the plain function returns, with the same side effects, wherever it crashes or is suspended.
+
+`RAYRAFT_WORKFLOW_SEEDS=FIRST:END` selects other workflows for the long test.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination import outcomes
+from rayraft.coordination.journal import Branch
+from rayraft.coordination.replay import calls, children, loop, remote
+from rayraft.coordination.replay.changes import ArgumentWatch
+from rayraft.coordination.replay.classes import Classes
+from rayraft.coordination.replay.execution import TakenRun
+from rayraft.coordination.replay.failures import Failures
+from tests.coordination.differential.programs import Generator
+from tests.coordination.differential.runner import MODES, harness
+
+FIRST, END = map(int, os.environ.get("RAYRAFT_WORKFLOW_SEEDS", "0:10000").split(":"))
+CHUNK = 250
+
+
+def check(seeds: range) -> None:
+    with harness() as workflows:
+        for seed in seeds:
+            workflows.check(seed, (MODES[0], MODES[1 + seed % 2]))
+
+
+def test_generated_workflows() -> None:
+    check(range(40))
+
+
+@pytest.mark.long
+def test_more_generated_workflows() -> None:
+    check(range(40, 400))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("first", range(FIRST, END, CHUNK))
+def test_ten_thousand_generated_workflows(first: int) -> None:
+    check(range(first, min(first + CHUNK, END)))
+
+
+# --- the test can fail ------------------------------------------------------------------------------------------------
+
+
+def arguments_are_captured_late(patch: pytest.MonkeyPatch) -> str:
+    capture, launch = remote.RemoteCall.capture, calls.launch
+    given: dict[int, Any] = {}
+
+    def noting(*about: Any) -> Any:
+        call = capture(*about)
+        given[id(call.arguments)] = call, about
+        return call
+
+    async def late(call: Any, this: Any) -> Any:
+        return await launch(call if call.externals else capture(*given[id(call.arguments)][1]), this)
+
+    patch.setattr(remote.RemoteCall, "capture", noting)
+    patch.setattr(calls, "launch", late)
+    return "batch.append(1)"
+
+
+def classes_exist_twice(patch: pytest.MonkeyPatch) -> str:
+    patch.setattr(Classes, "find", lambda *_: None)
+    return "Verdict.GOOD"
+
+
+def changes_are_lost(patch: pytest.MonkeyPatch) -> str:
+    patch.setattr(ArgumentWatch, "changes", lambda self: [])
+    return "change("
+
+
+def causes_are_lost(patch: pytest.MonkeyPatch) -> str:
+    patch.setattr(
+        calls, "pack_error", lambda error, dumps=outcomes.pickled, _=None: outcomes._pack_one(error, dumps, 1 << 20)
+    )
+    return "describe("
+
+
+def completed_steps_are_repeated_on_retry(patch: pytest.MonkeyPatch) -> str:
+    patch.setattr(Failures, "take_spare", lambda *_: None)
+    patch.setattr(Failures, "repeated_compensation", lambda *_: None)
+    return "refund"
+
+
+def tasks_are_known_by_their_first_step(patch: pytest.MonkeyPatch) -> str:
+    def branch_of(self: Any, task: Any) -> Branch:
+        return self._branch
+
+    patch.setattr(loop.ReplayLoop, "branch_of", branch_of)
+    patch.setattr(loop.ReplayLoop, "call_at", loop.asyncio.SelectorEventLoop.call_at)
+    return "visit("
+
+
+def timeouts_are_not_recorded(patch: pytest.MonkeyPatch) -> str:
+    record = TakenRun.record
+    patch.setattr(
+        TakenRun, "record", lambda run, entry: entry if entry.call.startswith("timeout") else record(run, entry)
+    )
+    return "slow.result(timeout"
+
+
+def races_are_not_replayed(patch: pytest.MonkeyPatch) -> str:
+    load = loop.HistoryEntry.load
+    patch.setattr(loop.HistoryEntry, "load", lambda *stored: load(*stored)._replace(seq=0))
+    return "world.agree"
+
+
+def messages_are_sent_again(patch: pytest.MonkeyPatch) -> str:
+    def send(scope: Any, flow: Any, message: bytes, refusal: Any) -> Any:
+        yield from ()
+        flow._coordinator.send_to_run(flow.name, message)
+
+    patch.setattr("rayraft.coordination.flow.send_from_run", send)
+    return ".send("
+
+
+def failed_children_are_retried(patch: pytest.MonkeyPatch) -> str:
+    def here(self: Any, timeout: Any) -> Any:
+        return take_steps(self._flow._finish(children.Limits(None, 30), None))
+
+    patch.setattr(children.ChildResult, "here", here)
+    return "0).result()\n    except Declined"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "plant",
+    [
+        arguments_are_captured_late,
+        classes_exist_twice,
+        changes_are_lost,
+        causes_are_lost,
+        completed_steps_are_repeated_on_retry,
+        tasks_are_known_by_their_first_step,
+        timeouts_are_not_recorded,
+        races_are_not_replayed,
+        messages_are_sent_again,
+        failed_children_are_retried,
+    ],
+)
+def test_a_planted_bug_is_found(plant: Callable[..., str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each plant returns a piece of the workflows that it can affect. The others are skipped to save time."""
+    affected = plant(monkeypatch)
+    seeds = [seed for seed in range(1000) if affected in Generator(seed).source]
+
+    def search() -> None:
+        with harness() as workflows:
+            for seed in seeds:
+                workflows.check(seed, MODES[:1])
+
+    with pytest.raises(AssertionError, match=r"seed \d+"):
+        search()

@@ -1,0 +1,484 @@
+"""Submitting, cancelling, timing out, listing and expiring workflow runs, and their children and schedules."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from concurrent.futures import CancelledError
+from datetime import datetime, timedelta, timezone
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import rayraft
+from rayraft import Flow, Flows, Schedule, receive, step
+from rayraft.client.handle import Handle
+from rayraft.coordination.mailbox import FREE_SLOT
+from rayraft.coordination.replay import execution, worker
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.schedules import Scheduler
+from rayraft.errors import BadCall, BadConfiguration
+from tests.coordination.support import PATIENCE, Processes, Solo, Thread, until
+from tests.coordination.test_flows import anew, do, do_async, kept, log, serve  # noqa: F401
+
+
+@pytest.fixture
+def coord(processes: Processes, kept: None, monkeypatch: pytest.MonkeyPatch) -> Handle:  # noqa: F811
+    monkeypatch.setattr(execution, "PATIENCE", 0.0)
+    monkeypatch.setattr(workshop, "restore_workers", lambda _: None)
+    return processes.new()[1]
+
+
+def flow(name: str, *call: Any) -> Flow:
+    """Return a run of the coordinator of the current workflow: handles of this group cannot be pickled."""
+    return Flow(execution.current_branch().run.coordinator, name, *call)
+
+
+def drain(coord: Handle) -> None:
+    """Execute runs side by side until none waits for a worker."""
+    threads: list[Thread] = []
+    while (
+        (run := worker.serve(coord, 0.02))
+        or any(each.is_alive() for each in threads)
+        or Flows(coord).counts().get("waiting")
+    ):
+        if run:
+            threads.append(Thread(lambda run=run: worker.work(run)))
+
+
+def payment(amount: int) -> Any:
+    do("ask")
+    return do(amount) if receive() else 1 / 0
+
+
+# --- submission -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_earlier", [False, True], ids=["", "earlier coordinator"])
+@pytest.mark.parametrize("again", [Flow.start, Flow.result], ids=["start", "result"])
+def test_a_started_run_keeps_its_arguments(
+    group: Solo, coord: Handle, again: Any, is_earlier: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    group.commands -= {"cancel_run"} if is_earlier else set()
+    run = Flow(coord, "pay", payment, 10).start()
+    serve(coord)
+    with contextlib.suppress(TimeoutError):
+        getattr(Flow(coord, "pay", payment, 9000), again.__name__)(0)
+    assert "exists with other arguments" in caplog.text
+    run.send(True)
+    serve(coord)
+    assert run.result() == 10
+
+
+def test_a_failed_run_refuses_other_arguments(coord: Handle) -> None:
+    run = Flow(coord, "pay", payment, 10).start()
+    run.send(False)
+    serve(coord)
+    with pytest.raises(BadCall, match="other arguments"):
+        Flow(coord, "pay", payment, 9000).start()
+    assert run.status()["state"] == "failed"
+
+
+def test_the_self_of_a_workflow_is_an_argument(coord: Handle) -> None:
+    class Payment:
+        def __init__(self, amount: int) -> None:
+            self.amount = amount
+
+        def run(self) -> int:
+            return self.amount
+
+    run = Flow(coord, "pay", Payment(10).run).start()
+    Flow(coord, "pay", Payment(9000).run).start()
+    serve(coord)
+    assert run.result() == 10
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"timeout_s": 1}, "did you mean timeout="),
+        ({"timeout": -1}, "timeout= is a number"),
+        ({"max_attempts": 0}, "integer from 1"),
+        ({"retries": 1, "max_attempts": 3}, "not both"),
+        ({"non_retryable": "ValueError"}, "exception classes"),
+        ({"backoff_rate": 0.5}, "from 1"),
+    ],
+)
+def test_a_wrong_option_is_refused(options: dict[str, Any], message: str) -> None:
+    for use in (lambda: step(**options), lambda: do.options(**options)):
+        with pytest.raises(BadCall, match=message):
+            use()
+
+
+def test_an_earlier_coordinator_names_what_it_lacks(group: Solo, coord: Handle) -> None:
+    group.commands -= {"cancel_run"}
+    for use in (lambda: Flow(coord, "x").options(timeout=1), lambda: Flows(coord).set_retention(60)):
+        with pytest.raises(BadConfiguration, match="upgrade"):
+            use()
+    run = Flow(coord, "pay", payment, 10).start()
+    assert run.cancel()
+    assert [name for name, _ in Flows(coord).list(state="cancelled")] == ["pay"]
+
+
+# --- retries ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_compensated_failure_is_retried_only_on_request(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:
+    stock: list[int] = []
+    ship = step(lambda: stock.pop())
+
+    def order() -> Any:
+        do("charge")
+        try:
+            return ship()
+        except IndexError:
+            do("refund")
+            raise
+
+    with pytest.raises(IndexError):
+        Flow(coord, "order", order).result()
+    assert "ran do('refund') after its step failed" in caplog.text
+    stock.append(7)
+    with pytest.raises(IndexError):
+        Flow(coord, "order", order).result()
+    assert Flow(coord, "order").retry()
+    assert Flow(coord, "order", order).result() == 7
+    assert log == ["charge", "refund"]
+
+
+def test_a_compensation_with_other_arguments_is_not_repeated_silently(coord: Handle) -> None:
+    reasons = ["second", "first"]
+
+    @step
+    def ship() -> None:
+        raise LookupError(reasons.pop())
+
+    def order() -> None:
+        try:
+            ship()
+        except LookupError as error:
+            do(f"refund: {error}")
+            raise
+
+    with pytest.raises(LookupError):
+        Flow(coord, "order", order).result()
+    Flow(coord, "order").retry()
+    with pytest.raises(rayraft.FlowStopped, match="already handled"):
+        Flow(coord, "order", order).result()
+    assert log == ["refund: first"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_timeout_that_failed_the_run_is_retried(coord: Handle, is_async: bool) -> None:
+    limits, finish = [PATIENCE, 0.001], threading.Event()
+
+    @step
+    def slow() -> bool:
+        return finish.wait(PATIENCE)
+
+    def main() -> Any:
+        try:
+            return slow.remote().result(limits[-1])
+        finally:
+            finish.set()
+
+    async def in_a_loop() -> Any:
+        try:
+            return await asyncio.wait_for(slow.remote(), limits[-1])
+        finally:
+            finish.set()
+
+    with pytest.raises((TimeoutError, asyncio.TimeoutError)):
+        Flow(coord, "main", in_a_loop if is_async else main).result()
+    limits.pop()
+    assert Flow(coord, "main", in_a_loop if is_async else main).result() is True
+
+
+@pytest.mark.parametrize("how", ["in place", "async", "remote"])
+def test_each_attempt_has_the_timeout(coord: Handle, how: str) -> None:
+    never = threading.Event()
+
+    def hang() -> None:
+        never.wait(PATIENCE)
+
+    async def hang_later() -> None:
+        await asyncio.sleep(PATIENCE)
+
+    slow = step(timeout=0.01, max_attempts=2, interval_seconds=0.001)(hang_later if how == "async" else hang)
+    with pytest.raises(rayraft.StepTimeout, match="attempt 2 of"):
+        Flow(coord, "main", lambda: slow.remote().result() if how == "remote" else slow()).result()
+    never.set()
+
+
+def test_a_non_retryable_error_ends_the_retries(coord: Handle) -> None:
+    @step(retries=5)
+    def refuse() -> None:
+        raise rayraft.NonRetryableError(log.do("tried"))
+
+    with pytest.raises(rayraft.NonRetryableError):
+        Flow(coord, "main", refuse).result()
+    assert log == ["tried"]
+
+
+# --- cancellation and children ----------------------------------------------------------------------------------------
+
+
+def member(name: str, children: int) -> Any:
+    try:
+        runs = [
+            flow(f"{name}/{number}", member, f"{name}/{number}", children - 1).start() for number in range(children)
+        ]
+        do(f"{name} waits")
+        return receive(), rayraft.wait(runs)
+    finally:
+        do(f"{name} cleans up")
+
+
+def test_cancellation_cascades_and_children_clean_up_first(coord: Handle) -> None:
+    run = Flow(coord, "a", member, "a", 2).start()
+    drain(coord)
+    log.clear()
+    assert run.cancel()
+    assert (run.status()["state"], run.status()["cleaning_up"]) == ("cancelled", True)
+    assert not run.cancel()
+    drain(coord)
+    with pytest.raises(CancelledError):
+        run.result()
+    assert Flows(coord).counts() == {"cancelled": 5}
+    assert log.index("a/0/0 cleans up") < log.index("a/0 cleans up") < log.index("a cleans up")
+    assert len(log.take()) == 5
+
+    assert run.retry()
+    for name, _ in Flows(coord).list():
+        Flow(coord, name).send(name)
+    drain(coord)
+    assert run.result()[0] == "a"
+    assert not log, "no completed step is repeated"
+
+
+def test_terminate_skips_the_cleanup_and_spares_detached_children(coord: Handle) -> None:
+    def parent() -> None:
+        flow("free", member, "free", 0).options(detached=True).start()
+        member("a", 1)
+
+    run = Flow(coord, "a", parent).start()
+    drain(coord)
+    log.clear()
+    assert run.terminate()
+    drain(coord)
+    assert {name: run["state"] for name, run in Flows(coord).list()} == {
+        "a": "cancelled",
+        "a/0": "cancelled",
+        "free": "resting",
+    }
+    assert not log
+
+
+def test_a_run_is_retried_or_forgotten_while_its_cleanup_is_pending(coord: Handle) -> None:
+    retried, forgotten = (Flow(coord, name, member, name, 0).start() for name in "ab")
+    drain(coord)
+    assert retried.cancel() and retried.retry()  # noqa: PT018
+    assert forgotten.cancel() and forgotten.forget()  # noqa: PT018
+    retried.send("go")
+    drain(coord)
+    assert retried.result() == ("go", [])
+
+
+def test_a_finally_block_that_has_begun_is_not_interrupted(coord: Handle) -> None:
+    cancel = step(lambda: Flow(coord, "main").cancel())
+
+    def main() -> None:
+        try:
+            cancel()
+        finally:
+            do("released")
+        do("too late")
+
+    with pytest.raises(CancelledError):
+        Flow(coord, "main", main).result()
+    assert log == ["released"]
+
+
+def test_a_cancelled_run_frees_its_slot_while_its_step_hangs(coord: Handle) -> None:
+    freed = threading.Event()
+    hang = step(lambda: log.do("hangs") and freed.wait(PATIENCE))
+    works = Thread(
+        lambda: (
+            FREE_SLOT.set(freed.set),
+            Flow(coord, "other", lambda: None).result(),
+            freed.clear(),
+            Flow(coord, "main", hang).result(),
+        )
+    )
+    until(lambda: log)
+    assert not freed.is_set()
+    Flow(coord, "main").cancel()
+    with pytest.raises(CancelledError):
+        works.result()
+    assert freed.is_set()
+
+
+def test_retrying_a_parent_retries_the_child_that_failed_it(coord: Handle) -> None:
+    run = Flow(coord, "parent", lambda: flow("child", payment, 10).start().result()).start()
+    works = Thread(lambda: serve(coord))
+    until(lambda: Flow(coord, "child").status()["state"] == "waiting")
+    Flow(coord, "child").send(False)
+    serve(coord)
+    works.result()
+    with pytest.raises(ZeroDivisionError):
+        run.result()
+    assert run.retry()
+    assert Flow(coord, "child").status()["state"] == "waiting"
+
+
+def test_a_run_times_out_while_it_is_suspended(group: Solo, coord: Handle) -> None:
+    run = Flow(coord, "a", member, "a", 0).options(timeout=timedelta(hours=1)).start()
+    serve(coord)
+    group.pass_time(3601)
+    serve(coord)
+    with pytest.raises(rayraft.FlowTimeout):
+        run.result()
+    assert log == ["a waits", "a cleans up"]
+
+
+def test_an_asyncio_timeout_expires_while_the_run_is_suspended(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> Any:
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(receive.remote(), 3600)
+        return await do_async("no answer")
+
+    run = Flow(coord, "main", main).start()
+    serve(coord)
+    assert run.status()["until"] == pytest.approx(time.time() + 3600, abs=600)
+    clock = time.time
+    monkeypatch.setattr("time.time", lambda: clock() + 3601)
+    serve(coord)
+    assert run.result() == "no answer"
+
+
+def test_continue_as_new_keeps_unread_messages_and_no_history(coord: Handle) -> None:
+    def add(total: int) -> int:
+        if (number := receive()) is not None:
+            rayraft.continue_as_new(total + do(number))
+        return total
+
+    run = Flow(coord, "sum", add, 0).start()
+    for number in range(5):
+        run.send(number)
+    drain(coord)
+    assert run.status()["steps"] == 0
+    Flow(coord, "sum", add, 0).start().send(None)
+    drain(coord)
+    assert run.result() == 10
+
+
+# --- listing and retention --------------------------------------------------------------------------------------------
+
+
+def test_runs_are_listed_in_pages_and_forgotten_in_bulk(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayraft.coordination.flows.PAGE", 2)
+    for number in (4, 0, 3, 1, 2, 5):
+        with contextlib.suppress(ZeroDivisionError):
+            Flow(coord, f"job/{number}", lambda number: 1 / (do(number) % 3), number).result()
+    Flow(coord, "other", payment, 1).start()
+    runs = Flows(coord)
+    assert [name for name, _ in runs.list("job/", state="done")] == ["job/1", "job/2", "job/4", "job/5"]
+    assert [name for name, _ in runs.list(after="job/2", limit=3)] == ["job/3", "job/4", "job/5"]
+    assert runs.forget(older_than=timedelta(days=1)) == 0
+    assert runs.forget("job/") == 4
+    assert runs.forget(state=["failed", "cancelled"]) == 2
+    assert runs.counts() == {"waiting": 1}
+    with pytest.raises(BadCall, match="done, failed, cancelled"):
+        runs.forget(state="waiting")
+
+
+def test_finished_runs_expire_but_not_a_child_that_may_be_needed(group: Solo, coord: Handle) -> None:
+    runs = Flows(coord)
+    Flow(coord, "old", len, "x").result()
+    runs.set_retention(timedelta(hours=1))
+    parent = Flow(
+        coord, "parent", lambda: (child := flow("child", len, "abc").start(), receive(), child.result())[2]
+    ).start()
+    drain(coord)
+    group.pass_time(3601)
+    until(lambda: [name for name, _ in runs.list()] == ["child", "parent"])
+    parent.send("go")
+    drain(coord)
+    assert (parent.result(), runs.retention()) == (3, 3600)
+    group.pass_time(3601)
+    until(lambda: not runs.counts())
+
+
+# --- schedules --------------------------------------------------------------------------------------------------------
+
+
+def scheduler(cron: str, missed: str, zone: str = "UTC") -> Scheduler:
+    pytest.importorskip("cronsim")
+    return Scheduler("name", cron, zone, missed, "allow", None, (len, (), {}))
+
+
+@settings(derandomize=True, max_examples=40, deadline=None)
+@given(st.lists(st.floats(0, 40_000), min_size=1, max_size=8), st.sampled_from(["all", "latest", "skip"]))
+def test_each_tick_is_due_once_whenever_the_scheduler_wakes(gaps: list[float], missed: str) -> None:
+    plan, last, started, expected = scheduler("*/5 * * * *", missed), 1.8e9, [], []
+    for gap in gaps:
+        now = last + gap
+        passed = [float(tick) for tick in range(int(last) // 300 * 300 + 300, int(now) + 1, 300)]
+        expected += {"all": passed, "latest": passed[-1:], "skip": [tick for tick in passed if tick > now - 60]}[missed]
+        while last < now:
+            ticks, last, upcoming = plan.due(last, now)
+            started += [tick.timestamp() for tick in ticks]
+            assert upcoming.timestamp() == int(last) // 300 * 300 + 300
+    assert started == expected
+
+
+@pytest.mark.parametrize(("day", "expected"), [((2026, 3, 28), "03:00"), ((2026, 10, 24), "02:30")])
+def test_a_daily_tick_comes_once_when_the_clocks_change(day: tuple[int, int, int], expected: str) -> None:
+    noon = datetime(*day, 12, tzinfo=timezone.utc).timestamp()
+    ticks, *_ = scheduler("30 2 * * *", "all", "Europe/Berlin").due(noon, noon + 86400)
+    assert [f"{tick:%H:%M}" for tick in ticks] == [expected]
+
+
+def test_a_schedule_starts_runs_and_is_updated(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("cronsim")
+    clock, start, ahead = time.time, time.time(), [0.0]
+    monkeypatch.setattr("time.time", lambda: clock() - start + 1_800_000_060 + ahead[0])  # 08:01 UTC
+
+    def report(tick: datetime, topic: str) -> Any:
+        return do(f"{topic} {tick:%H:%M}")
+
+    schedule = Schedule(coord, "report", "0 * * * *", report, "sales").start(timezone="Asia/Tokyo", missed="all")
+    drain(coord)
+    assert f"{schedule.next_run():%H:%M}" == "09:00"
+    ahead[0] += 2 * 3600
+    serve(coord)
+    drain(coord)
+    assert sorted(log.take()) == ["sales 18:00", "sales 19:00"]
+    Schedule(coord, "report", "30 * * * *", report, "costs").start()
+    drain(coord)
+    ahead[0] += 3 * 3600
+    serve(coord)
+    drain(coord)
+    assert log == ["costs 12:30"]
+    assert [name[-9:] for name, _ in Flows(coord).list("report/")] == ["09:00:00Z", "10:00:00Z", "12:30:00Z"]
+    assert Schedule(coord, "report").delete()
+    assert schedule.next_run() is None
+
+
+@pytest.mark.parametrize(
+    ("cron", "options", "message"),
+    [
+        ("61 * * * *", {}, "not a cron"),
+        ("* * * * *", {"timezone": "Mars"}, "IANA"),
+        ("* * * * *", {"missed": "x"}, "skip"),
+    ],
+)
+def test_a_wrong_schedule_is_refused(coord: Handle, cron: str, options: dict[str, Any], message: str) -> None:
+    pytest.importorskip("cronsim")
+    with pytest.raises(BadCall, match=message):
+        Schedule(coord, "report", cron, len).start(**options)
+    assert not Flows(coord).counts()

@@ -1,0 +1,131 @@
+"""Replay of values that the generated workflows lack: arrays, library objects, generators and receivers."""
+
+from __future__ import annotations
+
+import collections
+import random
+import threading
+from typing import Any
+
+import numpy as np
+import pytest
+
+from rayraft import Flow, FlowStopped, step
+from rayraft.coordination.replay.failures import is_cleaning_up
+from tests.coordination.support import Processes
+from tests.coordination.test_flows import anew, crash, do, log  # noqa: F401
+
+
+def replayed(processes: Processes, main: Any) -> Any:
+    """Return what a function returns on replay."""
+    _, coord = processes.new()
+    crash(Flow(coord, "main", lambda: (main(), do("end"))[0]), before="end")
+    return Flow(coord, "main", lambda: (main(), do("end"))[0]).result()
+
+
+class Slotted:
+    __slots__ = ("count",)
+
+    def __init__(self) -> None:
+        self.count = 0
+
+
+@pytest.mark.parametrize(
+    ("make", "change", "show"),
+    [
+        (lambda: np.zeros(3), lambda array: array.fill(2) or None, list),
+        (lambda: np.ma.masked_array([1.0, 2.0], mask=[0, 1]), lambda array: float(array.sum()), str),
+        (lambda: random.Random(1), lambda dice: dice.random(), lambda dice: dice.random()),
+        (lambda: collections.deque([1, 2], maxlen=2), lambda queue: queue.append(3), list),
+        (lambda: collections.Counter("ab"), lambda counter: counter.update("bc"), dict),
+        (lambda: collections.OrderedDict(a=1, b=2), lambda pairs: pairs.move_to_end("a"), list),
+        (Slotted, lambda slotted: setattr(slotted, "count", 5), lambda slotted: slotted.count),
+        (lambda: iter([1, 2, 3]), next, list),
+        (lambda: (number for number in range(3)), sum, list),
+    ],
+)
+def test_a_change_to_an_argument_is_replayed(processes: Processes, make: Any, change: Any, show: Any) -> None:
+    changing = step(lambda value: (log.do("changed"), change(value))[1])
+
+    def main(changing: Any = changing) -> Any:
+        return changing(value := make()), show(value)
+
+    assert replayed(processes, main) == main(change)
+    assert log == ["changed", "end"]
+
+
+def test_a_change_that_cannot_be_replayed_stops_the_run(processes: Processes) -> None:
+    def main() -> Any:
+        numbers = (number for number in range(3))
+        return step(lambda numbers: next(numbers))(numbers), next(numbers)
+
+    with pytest.raises(FlowStopped, match="part of a generator"):
+        replayed(processes, main)
+
+
+def test_a_step_freezes_a_variable_that_differs_on_replay(processes: Processes) -> None:
+    versions = [["later"], ["first"]]
+
+    def main() -> Any:
+        files = versions.pop()
+        return step(lambda: files)()
+
+    assert replayed(processes, main) == ["first"]
+
+
+class Client:
+    def __init__(self, account: int) -> None:
+        self.account, self.connection, self.lock = account, None, threading.Lock()
+
+    @step
+    def balance(self) -> int:
+        self.connection = self.connection or threading.Lock()
+        return log.do(self.account)  # type: ignore[no-any-return]
+
+
+def test_self_counts_by_its_data_and_not_by_its_connections(processes: Processes) -> None:
+    assert replayed(processes, lambda: [(client := Client(1)).balance(), client.balance()]) == [1, 1]
+    assert log == [1, 1, "end"]
+
+
+def test_another_self_stops_the_run(processes: Processes) -> None:
+    accounts = [2, 1]
+    with pytest.raises(FlowStopped, match="on an object with other attributes"):
+        replayed(processes, lambda: Client(accounts.pop()).balance())
+
+
+def test_a_replay_that_skips_a_completed_step_stops_the_run(processes: Processes) -> None:
+    _, coord = processes.new()
+    crash(Flow(coord, "main", lambda: do("charge") + do("end")), before="end")
+    with pytest.raises(FlowStopped, match=r"was do\('charge'\), and now its function returns without"):
+        Flow(coord, "main", lambda: "free").result()
+
+
+def test_no_step_runs_after_ctrl_c(processes: Processes) -> None:
+    def main() -> None:
+        try:
+            do("work")
+        finally:
+            do("clean up")
+
+    _, coord = processes.new()
+    crash(Flow(coord, "main", main), before="work")
+    Flow(coord, "main", main).result()
+    assert log == ["work", "clean up"]
+
+
+def test_a_finally_block_is_told_from_a_loop_and_from_what_follows_it() -> None:
+    def call_here() -> list[bool]:
+        def main() -> list[bool]:
+            found = []
+            while found.append(is_cleaning_up(None)) or len(found) < 2:
+                pass
+            try:
+                found.append(is_cleaning_up(None))
+            finally:
+                found.append(is_cleaning_up(None))
+            return [*found, is_cleaning_up(None)]
+
+        return main()
+
+    assert call_here() == [False, False, False, True, False]
