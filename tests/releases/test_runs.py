@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import pickle
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +49,8 @@ STORED = [each for each in samples() if each.id.endswith("/workflows")]
 @pytest.mark.parametrize("sample", STORED)
 def test_stored_runs_resume(sample: Any, upgrades: bool, start_group: Any, tmp_path: Path) -> None:
     """`programs/orders` has their code. Each step says whether it ran before the group was stored, or after."""
+    if sample.found["python"] != [*sys.version_info[:2]]:
+        pytest.skip("its runs are stored as bytecode of another Python")
     coord = start_group(rayraft.Coordinator, "workflows", nodes=1, data_dir=sample.unpack(tmp_path))
     if upgrades:
         coord.cluster.upgrade(rayraft.Coordinator)
