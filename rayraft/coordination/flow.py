@@ -47,6 +47,7 @@ from rayraft.machine.coordination.runs import (
     INTERNAL,
     NO_MODULES,
     RUNS,
+    STALE,
     TIMED_OUT,
     UNSIGNED,
     Step,
@@ -176,36 +177,35 @@ class Flow(Structure):
         if self._is_started and (outcome := (yield from self._outcome(must_exist=False))) is not None:
             return outcome
         code, signature = (self._code if self._is_started or parent else None) or self._pack(parent, must=False)
-        cleanup = None
+        cleanup: Limits | None = None  # once the run is known to be cancelled
+
+        def send(data: bytes, *submission: Any) -> Steps[Any]:
+            awaits_cleanup = [cleanup is not None or parent is not None] if submission else []
+            wait, again = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
+            return join(self._coordinator, self.name, wait, data, True, again, *submission, *awaits_cleanup)
+
         while True:
-            wait = min(limits.seconds_left if limits.seconds_left is not None else sys.maxsize, CLEANUP_SECONDS)
-
-            def send(data: bytes, *submission: Any, wait: float = wait) -> Steps[Any]:
-                return join(self._coordinator, self.name, wait, data, True, self._is_fresh and bool(data), *submission)
-
             try:
                 run = yield from self._submit(send, code, signature, parent, keep=False)
             except LockLost:  # the answer was missed
                 continue
             self._is_fresh, outcome = False, None
-            if run is False:
-                outcome = yield from self._outcome()
-            elif run is not None:
-                outcome = yield from self._work(run, code, limits)
+            if run == CANCELLED:
+                left = limits.seconds_left
+                cleanup = Limits(CLEANUP_SECONDS if left is None else min(left, CLEANUP_SECONDS), limits.answer_s)
+                continue
+            if run is not None:
+                outcome = yield from (self._outcome() if run is False else self._work(run, code, limits))
             if outcome is not None:
                 return outcome
-            if run is None or limits.seconds_left == 0:
-                code, status = code._replace(data=code.data if run else b""), (yield from self._status())
-                if status.get("cleaning_up") and status["state"] == CANCELLED:
-                    cleanup = cleanup or time.monotonic()
-                    if limits.seconds_left == 0 or time.monotonic() - cleanup >= CLEANUP_SECONDS / 2:
-                        return Outcome(
-                            error=self._cancelled(status["cancelled_by"], ", and its cleanup is not finished")
-                        )
+            if run is None or (run is not False and limits.seconds_left == 0):
+                status, cleanup = (yield from self._status()), None
+                if status["state"] == CANCELLED and parent is None:
+                    more = ", and its cleanup is not finished" if status.get("cleaning_up") else ""
+                    return Outcome(error=self._cancelled(status.get("cancelled_by", ""), more))
                 if limits.seconds_left == 0:
-                    raise TimeoutError(
-                        f"the run {self.name!r} is not done within {limits.timeout_s:g} s, it is {status['state']}"
-                    )
+                    late = f"the run {self.name!r} is not done within {limits.timeout_s:g} s"
+                    raise TimeoutError(f"{late}, it is {status['state']}")
 
     def _work(self, run: TakenRun, code: PackedCode, limits: Limits) -> Steps[Outcome | None]:
         """Execute the run here. With a time limit that happens in another thread, which goes on afterwards."""
@@ -332,6 +332,9 @@ class Flow(Structure):
                 yield from self._report_conflict()
                 data = b""
             answer = yield from send(data, *([[*submission]] if has_lifecycle(group) else []))
+            if answer == STALE and parent is not None:
+                parent.lose()
+                raise parent.stopped()
             if answer not in (NO_MODULES, UNSIGNED, CONFLICT):
                 return answer
 

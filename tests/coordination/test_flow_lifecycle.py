@@ -10,6 +10,7 @@ from concurrent.futures import CancelledError
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
+import cloudpickle
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -320,6 +321,26 @@ def test_a_cancelled_run_frees_its_slot_while_its_step_hangs(coord: Handle) -> N
     with pytest.raises(CancelledError):
         works.result()
     assert freed.is_set()
+
+
+def test_result_does_not_wait_for_ever_for_a_cleanup(
+    group: Solo, coord: Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayraft.coordination.flow.CLEANUP_SECONDS", 0.01)
+    run = Flow(coord, "a", member, "a", 0).start()
+    serve(coord)
+    waits = Thread(run.result)
+    until(lambda: group.do(lambda: group.object._places["flow/runs"].asking))
+    run.cancel()
+    for result in (waits.result, run.result):
+        with pytest.raises(CancelledError, match="cleanup is not finished"):
+            result()
+
+
+def test_a_workflow_that_has_lost_its_run_begins_no_child(coord: Handle) -> None:
+    code = cloudpickle.dumps((len, ("abc",), {}))
+    assert coord.begin_run("child", code, time.time(), 0.0, "", [b"", False, 0.0, "m/1/a#1+"]) == "stale"
+    assert not Flows(coord).counts()
 
 
 def test_retrying_a_parent_retries_the_child_that_failed_it(coord: Handle) -> None:

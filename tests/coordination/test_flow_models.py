@@ -245,6 +245,93 @@ class Model(RuleBasedStateMachine):
         return any(asked == (name, True) for asked in coordinator._places[RUNS].asking.values())
 
 
+class Lifecycle(RuleBasedStateMachine):
+    """Any order of the commands for children, cancellation, timeouts and retention keeps the invariants."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        MOMENT.time, MOMENT.founded = 1_000, 0
+        self.machine, self.last, self.retention = ObjectMachine(Coordinator), 0, None
+
+    teardown, clock = Model.teardown, Model.clock
+
+    @property
+    def tickets(self) -> list[str]:
+        coordinator: Any = self.machine._object
+        return [*getattr(coordinator._places.get(RUNS), "taken", ())]
+
+    def states(self) -> dict[str, str]:
+        return {name: each["state"] for name, each in ask(self.machine, "list_runs", "", (), "", 100).items()}
+
+    @rule(data=st.data(), name=st.sampled_from("abcd"), timeout=st.sampled_from([0.0, 5.0]), detached=st.booleans())
+    def submit(self, data: st.DataObject, name: str, timeout: float, detached: bool) -> None:
+        parent = data.draw(st.sampled_from(["", *self.tickets]))
+        run(self.machine, "begin_run", name, b"code", self.clock, 0.0, "", [b"same", False, timeout, parent, detached])
+
+    @rule(suffix=st.sampled_from(["+", "+", ""]))
+    def serve(self, suffix: str) -> None:
+        self.last += 1
+        run(self.machine, "join_run", RUNS, f"m/1/a#{self.last}{suffix}", "", self.clock)
+
+    @precondition(lambda self: self.tickets)
+    @rule(data=st.data(), how=st.sampled_from(["step", "cancel", "done", "failed", "pause", "continue", "fail"]))
+    def work(self, data: st.DataObject, how: str) -> None:
+        ticket = data.draw(st.sampled_from(self.tickets))
+        command = {
+            "step": ("record_step", f":{self.last}", "call()", b"mark", True, b""),
+            "cancel": ("record_step", "~cancel", "cancel", b"mark", True, b""),
+            "done": ("end_run", True, b""),
+            "failed": ("end_run", False, b"error", "it broke", [], True, [*"abcd"]),
+            "pause": ("pause_run", None, True, self.clock, True),
+            "continue": ("continue_run", b"arguments", []),
+            "fail": ("fail", "it died"),
+        }[how]
+        run(self.machine, command[0], ticket, *command[1:])
+
+    @rule(name=st.sampled_from("abcd"), cleanup=st.booleans())
+    def cancel(self, name: str, cleanup: bool) -> None:
+        before = ask(self.machine, "runs")
+        if run(self.machine, "cancel_run", name, cleanup):
+            assert self.states()[name] == "cancelled"
+            for child in ask(self.machine, "cancelled_children", name):
+                assert before[child]["parent"] == name
+
+    @rule(name=st.sampled_from("abcd"), how=st.sampled_from(["retry", "rewind", "forget"]))
+    def operate(self, name: str, how: str) -> None:
+        before = self.machine.digest()
+        command = {"retry": ("retry", RUNS, [name]), "rewind": ("rewind_run", name, 0), "forget": ("forget_run", name)}
+        if not run(self.machine, *command[how]):
+            assert self.machine.digest() == before, "a refusal changes nothing"
+        elif how != "forget":
+            assert self.states()[name] not in ("failed", "cancelled")
+
+    @rule(seconds=st.sampled_from([None, 2.0]))
+    def retain(self, seconds: Any) -> None:
+        run(self.machine, "retain_runs", seconds)
+        self.retention = seconds
+
+    @rule()
+    def pass_time(self) -> None:
+        done = {
+            name for name, each in ask(self.machine, "runs").items() if each["state"] == "done" and not each["parent"]
+        }
+        assert MOMENT.time is not None
+        MOMENT.time += 8000
+        while due := self.machine.services.timers.due(MOMENT.time):
+            self.machine.apply(pack([encode_call(LATER, (number,), {}) for number in due]))
+        assert done & self.states().keys() == (done if self.retention is None else set())
+
+    @invariant()
+    def holds(self) -> None:
+        coordinator: Any = self.machine._object
+        coordinator.check()
+        assert restored(Coordinator, saved(self.machine)).digest() == self.machine.digest()
+
+
+def test_the_lifecycle_keeps_its_invariants() -> None:
+    run_machine(Lifecycle, examples=60, steps=50)
+
+
 def test_runs_do_what_the_model_says() -> None:
     run_machine(Model, examples=30, steps=50)
 

@@ -229,5 +229,5 @@ def _await_children(run: TakenRun) -> None:
         while joined is not False:
             run.check()
             with suppress(LockLost, FlowStopped):
-                if joined := take_steps(join(group, child, 1.0)):
+                if isinstance(joined := take_steps(join(group, child, 5.0)), TakenRun):
                     work(joined)

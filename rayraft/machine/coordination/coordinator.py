@@ -13,7 +13,7 @@ from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.registry import KINDS, Places
 from rayraft.machine.coordination.retries import Retrying
-from rayraft.machine.coordination.runs import RUNS, TIMED_OUT
+from rayraft.machine.coordination.runs import CANCELLED, RUNS, TIMED_OUT
 from rayraft.machine.coordination.workflows import Submission, Workflows
 from rayraft.machine.marks import command, query
 from rayraft.machine.moment import after, after_end, cancel, emit, now
@@ -523,16 +523,21 @@ class Coordinator:
         works: bool = True,
         again: bool = False,
         submission: Sequence[Any] = (),
+        awaits_cleanup: bool = True,
     ) -> list[Any] | bool | str | None:
-        """Work on a run, or wait for its end. See `Scheduling.ask`, and `begin_run` for ``submission``."""
+        """Work on a run, or wait for its end. See `Scheduling.ask`, and `begin_run` for ``submission``.
+
+        The answer is `CANCELLED` when the run is cancelled meanwhile, and without ``awaits_cleanup`` also if it was.
+        """
         flows = self._flows(clock)
         if refusal := flows.refusal(run, code, details := Submission(*submission), keep=False):
             return self._settled(refusal)
         self._register(ticket, name)
         if run:
             again &= flows.submit(run, code, False, 0.0, SHARED_POOL, details, self)
-        answer = flows.ask(ticket, run, works, again, self)
-        if answer is False:
+        is_cancelled = not awaits_cleanup and flows.is_in(run, [CANCELLED]) and flows.runs[run].is_cleaning_up
+        answer = CANCELLED if is_cancelled else flows.ask(ticket, run, works, again, self)
+        if answer is False or is_cancelled:
             self.end(ticket)
         return self._settled(answer)
 

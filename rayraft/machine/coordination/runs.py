@@ -19,6 +19,7 @@ INTERNAL, CANCELLATION, ARGUMENTS, MAIL = "~", "~cancel", "~arguments", "~messag
 REQUESTED, TIMED_OUT, BY_PARENT = "requested", "timeout", "parent"  # why a run was cancelled
 # Why a submission changes nothing: the run has other arguments, the caller must compare them, or must send its modules.
 CONFLICT, UNSIGNED, NO_MODULES = "conflict", "unsigned", "no modules"
+STALE: Final = "stale"  # the same, because the workflow that makes it has lost its own run
 NOTIFIED: Final = "+"  # ends the tickets of workers that understand `Workflows.answer`
 
 

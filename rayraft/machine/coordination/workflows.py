@@ -19,6 +19,7 @@ from rayraft.machine.coordination.runs import (
     NO_MODULES,
     NOTIFIED,
     REQUESTED,
+    STALE,
     UNSIGNED,
 )
 from rayraft.machine.moment import after, cancel, now
@@ -58,7 +59,9 @@ class Workflows(Scheduling, kw_only=True):
     # --- submission ---------------------------------------------------------------------------------------------------
 
     def refusal(self, name: str, code: bytes, submission: Submission, *, keep: bool) -> str:
-        """Return `CONFLICT`, `UNSIGNED` or `NO_MODULES` if this submission must change nothing."""
+        """Return `CONFLICT`, `UNSIGNED`, `NO_MODULES` or `STALE` if this submission must change nothing."""
+        if submission.submitter and submission.submitter not in self.taken:
+            return STALE
         run = self.runs.get(name)
         if run is not None and code and submission.signature and (keep or run.kept or run.ticket or not run.code):
             if run.signature and run.signature != submission.signature:
@@ -78,7 +81,8 @@ class Workflows(Scheduling, kw_only=True):
         submitter = self.taken.get(submission.submitter, "")
         is_first = not submitter or name not in self.runs[submitter].children
         is_new = name not in self.runs
-        if not self.plan(name, code, keep, delay, coord, pool, is_first):
+        was_left_out = not code and not keep and submission.signature  # which must not bring back former code
+        if was_left_out or not self.plan(name, code, keep, delay, coord, pool, is_first):
             return is_first
         run = self.runs[name]
         if submitter:
@@ -226,6 +230,13 @@ class Workflows(Scheduling, kw_only=True):
                 coord.tell(run.ticket, self.answer(run.ticket))
             else:
                 self._wake_now(member, coord)
+        members = {*family}
+        for ticket in [
+            each for each, (asked, _) in self.asking.items() if asked in members and each.endswith(NOTIFIED)
+        ]:
+            del self.asking[ticket]  # its caller waits only so long for a cleanup
+            coord.tell(ticket, CANCELLED)
+            coord.end(ticket)
         return True
 
     def shown_state(self, name: str) -> str:
