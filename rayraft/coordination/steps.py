@@ -130,9 +130,8 @@ class StepFunction(Generic[Arguments, Value]):
             run.classes.learn(self.function)
         if owner is not None:
             run.classes.learn(owner)
-        return run.claim(
-            scope, self.name, args, kwargs, receiver="" if owner is None else run.inputs.receiver(owner, caller)
-        )
+        receiver = "" if owner is None else run.inputs.receiver(owner, caller)
+        return run.claim(scope, self.name, args, kwargs, function=self.is_local and self.function, receiver=receiver)
 
 
 def scope_of(name: str) -> Branch | ThisStep:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextvars
 import random
 import threading
 from typing import Any
@@ -12,7 +13,7 @@ import pytest
 
 from rayraft import Flow, FlowStopped, step
 from rayraft.coordination.replay.failures import is_cleaning_up
-from tests.coordination.support import Processes
+from tests.coordination.support import Processes, Thread
 from tests.coordination.test_flows import anew, crash, do, log  # noqa: F401
 
 
@@ -129,3 +130,29 @@ def test_a_finally_block_is_told_from_a_loop_and_from_what_follows_it() -> None:
         return main()
 
     assert call_here() == [False, False, False, True, False]
+
+
+def in_threads(*calls: Any) -> list[Any]:
+    """Make each call in a thread of its own, one after the other."""
+    return [Thread(lambda call=call, run=contextvars.copy_context().run: run(call)).result() for call in calls]
+
+
+def test_threads_are_told_apart_by_what_their_steps_can_see(processes: Processes) -> None:
+    orders = [(2, 1), (1, 2)]
+
+    def main() -> Any:
+        order = orders.pop()
+        calls = [(lambda client: step(lambda: client.account))(Client(number)) for number in order]
+        return dict(zip(order, in_threads(*calls), strict=True))
+
+    assert replayed(processes, main) == {1: 1, 2: 2}
+
+
+def test_a_thread_whose_first_call_has_changed_repeats_nothing(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayraft.coordination.replay.execution.THREAD_SECONDS", 0.01)
+    cookies = ["later", "first"]
+    with pytest.raises(FlowStopped, match="begins a thread"):
+        replayed(processes, lambda: in_threads(lambda: do(cookies.pop())))
+    assert log == ["first"]

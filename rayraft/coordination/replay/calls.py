@@ -222,7 +222,7 @@ class InPlace:
     async def call_later(self) -> Any:
         """Run the step in a task of its own, and take its outcome from the history, also after a cancellation."""
         run, claim, scope = self._run, self._claim, SCOPE.get()
-        branch = run.branch(scope, claim.hash) if isinstance(scope, Branch) else claim.branch
+        branch = run.branch(scope, lambda: claim.hash) if isinstance(scope, Branch) else claim.branch
         self._prepare({each: await each for each in self._results()})
         loop, body = run.loops.get(asyncio.get_running_loop()), _Body(self)
         if claim.entry is None:

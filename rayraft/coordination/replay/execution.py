@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import sys
 import threading
@@ -25,7 +26,7 @@ from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.failures import DEADLINE, Failures, is_cleaning_up
 from rayraft.coordination.replay.history import REUSED, History, HistoryEntry
-from rayraft.coordination.replay.identity import CallHash, FirstCallKeys, Inputs, call_hash, call_text
+from rayraft.coordination.replay.identity import CallHash, FirstCallKeys, Inputs, call_hash, call_text, thread_hash
 from rayraft.coordination.replay.inbox import Inbox
 from rayraft.coordination.replay.runtime import workshop
 from rayraft.errors import ClientClosed, CommandTimeout, FlowStopped, Overloaded, SessionExpired
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
 PATIENCE = 1.0  # seconds that a run waits in its thread before it is suspended; more if it has a long history:
 STEPS_A_SECOND: Final = 100  # all of it is replayed on resumption
 POLL_SECONDS: Final = 60.0  # between two readings of the clock, which may be set meanwhile
+THREAD: Final = "thread-"  # begins the name of a branch that is named after its first call
+THREAD_SECONDS = 5.0  # for the next recorded thread to make its first call on replay
 # The kinds of background operations. A run ends after its steps and effects; cancellation interrupts only its steps.
 STEP, EFFECT, WAIT = "step", "effect", "wait"
 
@@ -227,7 +230,7 @@ class TakenRun(Holding):
 
     # --- claims -------------------------------------------------------------------------------------------------------
 
-    def branch(self, scope: Branch, first_call: bytes = b"") -> Branch:
+    def branch(self, scope: Branch, first_call: Callable[[], bytes] = bytes) -> Branch:
         """Return the branch of the current task or thread, whose context has ``scope``."""
         owner = task_or_thread()
         if scope.owner is None and scope is self.root:
@@ -239,9 +242,10 @@ class TakenRun(Holding):
         if (job := self.jobs.get(threading.get_ident())) is not None and running_loop() is None:
             return job
         # Nothing tells where a thread of the user's was created, so it is named after its first call.
+        name = first_call()
         with self.history.lock:
-            count = scope.namesakes[first_call] = scope.namesakes.get(first_call, 0) + 1
-            branch = Branch(self, owner, scope, f"{first_call.hex()}.{count}")
+            count = scope.namesakes[name] = scope.namesakes.get(name, 0) + 1
+            branch = Branch(self, owner, scope, f"{THREAD}{name.hex()}.{count}")
         SCOPE.set(branch)
         self.threads.add(threading.current_thread())
         return branch
@@ -253,6 +257,7 @@ class TakenRun(Holding):
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         *,
+        function: Any = None,
         receiver: str = "",
         is_step: bool = True,
         has_effect: bool = True,
@@ -266,7 +271,7 @@ class TakenRun(Holding):
             raise self.crashed(handled)
         history, text = self.history, call_text(name, args, kwargs)
         hashed = call_hash(name + receiver, args, kwargs, self.classes.learn)
-        branch = self.branch(scope, hashed.hash)
+        branch = self.branch(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
         if not history.has_first_call_keys:
             key = branch.next_step()
         elif is_step:
@@ -279,10 +284,25 @@ class TakenRun(Holding):
             where = " on an object with other attributes" if receiver and entry.call == text else ""
             raise self.misfit(entry, f"calls {text}{where} there")
         history.unclaimed.pop(key, None)
+        if entry is None and branch is not scope and branch.owner is not None and history.unclaimed:
+            self._await_other_threads(scope, name, text)
         branch.claimed(key)
         self.failures.note_call(key, has_effect=has_effect)
         claim = Claim(branch, key, text, *hashed, entry, 1 if branch.is_new else self.begun)
         return claim if entry is not None else self._reuse(claim, name)
+
+    def _await_other_threads(self, parent: Branch, name: str, call: str) -> None:
+        """Halt if a thread that seems new may be a recorded one whose first call has changed."""
+        entries, first_steps = self.history.entries, re.compile(rf"{re.escape(parent.path)}/{THREAD}[^/]*:1")
+        keys = [key for key in [*self.history.unclaimed] if first_steps.fullmatch(key)]
+        keys, left, deadline = [key for key in keys if entries[key].call.startswith(f"{name}(")], 0, 0.0
+        while keys := [key for key in keys if key in self.history.unclaimed]:
+            if len(keys) != left:
+                left, deadline = len(keys), time.monotonic() + THREAD_SECONDS
+            if time.monotonic() > deadline:
+                raise self.misfit(entries[keys[0]], f"begins a thread with {call}, or with arguments that have changed")
+            time.sleep(0.002)
+            self.check()
 
     def _reuse(self, claim: Claim, name: str) -> Claim:
         """Give a new call the outcome that the same call had before the run was retried."""
@@ -512,7 +532,7 @@ def _raising(error: BaseException) -> Steps[None]:
     raise error
 
 
-def current_branch(first_call: bytes = b"") -> Branch | None:
+def current_branch() -> Branch | None:
     """Return the branch that executes here; None in a step or outside of runs."""
     scope = SCOPE.get()
-    return scope.run.branch(scope, first_call) if isinstance(scope, Branch) else None
+    return scope.run.branch(scope) if isinstance(scope, Branch) else None

@@ -13,7 +13,7 @@ from enum import Enum
 from functools import cache
 from hashlib import blake2b
 from reprlib import Repr
-from types import FrameType, MemberDescriptorType, SimpleNamespace
+from types import CellType, FrameType, MemberDescriptorType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 from rayraft.client.handle import Handle
@@ -71,6 +71,17 @@ def call_hash(
         except Exception:
             parts.append(None)
     return CallHash(digest_of((name, parts, [*kwargs]))[:HASH_BYTES], covered)
+
+
+def thread_hash(arguments: list[Any], function: Any) -> bytes:
+    """Return what else tells the first calls of two threads apart: variables, and the data beside a connection."""
+    digests = []
+    for value in (*arguments, *(getattr(function, "__closure__", None) or ())):
+        with suppress(Exception):
+            content = value.cell_contents if type(value) is CellType else value
+            if type(content) in PLAIN or has_own_attributes(type(content)):
+                digests.append(digest_of(content, receiver_state))
+    return digest_of(digests)[:HASH_BYTES]
 
 
 def stable(value: Any) -> Any:

@@ -80,9 +80,7 @@ class RecordedResult(StepResult):
 
     def _branch(self) -> Branch | None:
         scope = SCOPE.get()
-        return (
-            self.run.branch(scope, self.key.encode()) if isinstance(scope, Branch) and scope.run is self.run else None
-        )
+        return self.run.branch(scope, self.key.encode) if isinstance(scope, Branch) and scope.run is self.run else None
 
     def result(self, timeout: float | None = None) -> Any:
         self.note_asked()
