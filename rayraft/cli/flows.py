@@ -259,4 +259,4 @@ def forget(
     """Delete finished runs with their results. Starting one of their names again executes it again."""
     with ray_session(address, local=False):
         count = Flows(_connect(name)).forget(prefix, state=state or DONE, older_than=older_than * 86400)
-    typer.echo(f"{count:,} deleted")
+    typer.echo(f"{count:,} deleted" + ("" if count or state else ": without --state, only runs that are done count"))

@@ -12,6 +12,7 @@ from typing import Any, Final
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
 from rayraft.coordination.flow import Flow, require_lifecycle
+from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.outcomes import files_of, remove_files
 from rayraft.coordination.replay.worker import has_lifecycle
 from rayraft.errors import BadCall
@@ -36,7 +37,13 @@ class Flows:
 
     def __init__(self, coordinator: Handle) -> None:
         """Make no request yet. ``coordinator`` is the handle of a `rayraft.Coordinator`."""
-        self._coordinator = Flow(coordinator, "any")._coordinator
+        self._handle = Flow(coordinator, "any")._coordinator
+
+    @property
+    def _coordinator(self) -> Handle:
+        if isinstance(SCOPE.get(), Branch):
+            raise BadCall("a replay would see other runs than this execution does: use rayraft.Flows inside a step")
+        return self._handle
 
     def list(
         self, prefix: str = "", *, state: States = None, after: str = "", limit: int | None = None
@@ -74,7 +81,9 @@ class Flows:
         return dict(Counter(status["state"] for _, status in self.list(prefix)))
 
     def forget(self, prefix: str = "", *, state: States = DONE, older_than: float | timedelta = 0) -> int:
-        """Delete finished runs, and return how many. Their names can then be executed again.
+        """Delete the runs that are done, or in another final state, and return how many.
+
+        Their names can then be executed again.
 
         Args:
             prefix: Only runs whose names start with this.

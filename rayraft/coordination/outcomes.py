@@ -28,6 +28,7 @@ OVERHEAD: Final = 4096  # bytes of a command beside what a step has returned
 SPILL_BYTES: Final = 100 << 10  # from which a result goes to a file, where its step has a directory
 MAX_ERROR_BYTES: Final = 1 << 20
 SMALL_ERROR_BYTES: Final = 16 << 10  # for each further error of a chain or group that has exceeded that
+LOST_TYPE: Final = "rayraft_lost_type"  # an attribute of the substitute for an error that cannot be recreated
 _GROUPS: Final[tuple[Any, ...]] = tuple(filter(None, [getattr(builtins, "BaseExceptionGroup", None)]))  # from 3.11 on
 _FILE: Final = b"F"  # no pickle begins so; the SHA-256 of the file and its path follow
 _PATH: Final = len(_FILE) + hashlib.sha256().digest_size
@@ -168,29 +169,42 @@ def _pack_one(error: BaseException, dumps: Dumps, limit: int) -> bytes:
     Many error classes cannot be recreated from their ``args``, as pickle tries, or hold a connection or a whole
     document. Those are stored without what does not fit.
     """
-    with contextlib.suppress(Exception):
-        data = b"" if isinstance(error, _GROUPS) else dumps(error)
-        if 0 < len(data) <= limit and _looks_like(unpack(data), error):
-            return data
-    with contextlib.suppress(Exception):
-        small = partial(_small, dumps, limit // 16)
+    small, usable = partial(_small, dumps, limit // 16), []
+
+    def in_parts() -> bytes:
         attributes = {name: small(value) for name, value in vars(error).items()}
         if isinstance(error, _GROUPS):
             return dumps((type(error), error.message, attributes))
-        members = [each for base in type(error).__mro__ for each in vars(base).values()]
-        names = [each.__name__ for each in members if type(each) is MemberDescriptorType]
-        slots = {name: small(value) for name in names if (value := getattr(error, name, None)) is not None}
-        data = dumps(_Reduced(rebuild_error, type(error), tuple(map(small, error.args)), attributes, slots))
-        if len(data) <= MAX_ERROR_BYTES and isinstance(unpack(data), BaseException):
-            return data
-    return pickled(CommandFailed(traceback_of(error)))
+        slots = {name: small(value) for name, value in _slots(error).items()}
+        return dumps(_Reduced(rebuild_error, type(error), tuple(map(small, error.args)), attributes, slots))
+
+    for pack_it in (in_parts,) if isinstance(error, _GROUPS) else (partial(dumps, error), in_parts):
+        with contextlib.suppress(Exception):
+            if len(data := pack_it()) <= (MAX_ERROR_BYTES if pack_it is in_parts else limit):
+                if isinstance(error, _GROUPS) or _looks_like(copy := unpack(data), error):
+                    return data
+                usable += (
+                    [data] if isinstance(copy, BaseException) and type(copy).__name__ == type(error).__name__ else []
+                )
+    if usable:
+        return usable[-1]
+    substitute = CommandFailed(traceback_of(error))
+    vars(substitute)[LOST_TYPE] = type(error).__name__
+    return pickled(substitute)
+
+
+def _slots(error: BaseException) -> dict[str, Any]:
+    """Return the attributes of an error that are not in its ``__dict__``, such as ``errno``."""
+    members = [each for base in type(error).__mro__ for each in vars(base).values()]
+    names = [each.__name__ for each in members if type(each) is MemberDescriptorType]
+    return {name: value for name in names if name[:2] != "__" and (value := getattr(error, name, None)) is not None}
 
 
 def _looks_like(copy: Any, error: BaseException) -> bool:
-    same_shape = (
-        type(copy) is type(error) and len(copy.args) == len(error.args) and vars(copy).keys() == vars(error).keys()
-    )
-    return same_shape and not hasattr(error, "__slots__") and str(copy) == str(error)
+    def shape(each: Any) -> Any:
+        return type(each), str(each), len(each.args), vars(each).keys(), _slots(each).keys()
+
+    return bool(shape(copy) == shape(error))
 
 
 class _Reduced:

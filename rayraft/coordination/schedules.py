@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -14,6 +15,7 @@ from zoneinfo import ZoneInfo
 from rayraft.client.handle import Handle
 from rayraft.coordination.flow import Flow, continue_as_new, require_lifecycle
 from rayraft.coordination.pauses import receive
+from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import Call
 from rayraft.coordination.replay.execution import current_branch
 from rayraft.coordination.steps import step
@@ -25,6 +27,13 @@ MISSED: Final = "latest", "skip", "all"
 OVERLAP: Final = "allow", "skip"
 GRACE_SECONDS: Final = 60.0  # a tick that is later than this was missed
 CATCH_UP: Final = 100  # ticks that are started before the history is cleared
+MACROS: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+}
 UTC: Final = ZoneInfo("UTC")
 
 
@@ -51,7 +60,9 @@ class Scheduler:
         except Exception as error:
             raise BadCall(f'timezone is an IANA name such as "Europe/Berlin", not {self.timezone!r}') from error
         try:
-            ticks: Iterator[datetime] = CronSim(self.cron, datetime.fromtimestamp(start, zone), reverse=reverse)
+            ticks: Iterator[datetime] = CronSim(
+                MACROS.get(self.cron, self.cron), datetime.fromtimestamp(start, zone), reverse=reverse
+            )
         except (CronSimError, AttributeError) as error:
             raise BadCall(
                 f"{self.cron!r} is not a cron expression ({error}): write minute, hour, day, month and weekday, as in "
@@ -173,9 +184,11 @@ class Schedule:
         return self
 
     def next_run(self) -> datetime | None:
-        """Return the next tick in UTC; None if the schedule does not exist, or is starting a run just now."""
-        until = self._run.status().get("until")
-        return datetime.fromtimestamp(round(until), UTC) if until else None
+        """Return the next tick in UTC; None if the schedule does not exist or has none."""
+        if (stored := self._coordinator.run(self._run.name, sys.maxsize)) is None or stored[1] is not None:
+            return None
+        tick = next(Classes().load_code(stored[0])[0].ticks(time.time()), None)
+        return tick.astimezone(UTC) if tick is not None else None
 
     def delete(self) -> bool:
         """Delete the schedule. Its runs go on. Return False if it did not exist."""

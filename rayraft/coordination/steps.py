@@ -7,6 +7,7 @@ import functools
 import inspect
 import os
 import sys
+from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from difflib import get_close_matches
@@ -86,7 +87,7 @@ class StepFunction(Generic[Arguments, Value]):
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         """Execute the step in this thread, or return its recorded result."""
         claim = self._claim(args, kwargs, sys._getframe(1))
-        is_async = inspect.iscoroutinefunction(self.function)
+        is_async = inspect.iscoroutinefunction(self.function) or (running_loop() and _wraps_coroutine(self.function))
         found: Any
         if isinstance(claim, Claim):
             call = InPlace(self, claim, args, kwargs)
@@ -132,6 +133,10 @@ class StepFunction(Generic[Arguments, Value]):
             run.classes.learn(owner)
         receiver = "" if owner is None else run.inputs.receiver(owner, caller)
         return run.claim(scope, self.name, args, kwargs, function=self.is_local and self.function, receiver=receiver)
+
+
+def _wraps_coroutine(function: Callable[..., Any]) -> bool:
+    return hasattr(function, "__wrapped__") and inspect.iscoroutinefunction(inspect.unwrap(function))
 
 
 def scope_of(name: str) -> Branch | ThisStep:
@@ -262,7 +267,12 @@ def this_step() -> ThisStep:
 def _futures(function: str, given: list[Any]) -> list[StepResult]:
     for each in given:
         if not isinstance(each, StepResult) and not hasattr(each, "_future"):
-            raise BadCall(f"rayraft.{function} takes what step.remote(...) returns, or runs, not {each!r:.100}")
+            advice = (
+                ". To race a message or a sleep, write a coroutine and use asyncio.wait"
+                if inspect.iscoroutine(each)
+                else ""
+            )
+            raise BadCall(f"rayraft.{function} takes what step.remote(...) returns, or runs, not {each!r:.100}{advice}")
     futures = [each if isinstance(each, StepResult) else each._future() for each in given]
     for each in futures:
         each.note_asked()

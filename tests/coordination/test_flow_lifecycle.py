@@ -289,6 +289,26 @@ def test_a_run_is_retried_or_forgotten_while_its_cleanup_is_pending(coord: Handl
     assert retried.result() == ("go", [])
 
 
+def test_a_run_that_is_suspended_before_its_first_step_cleans_up(coord: Handle) -> None:
+    def main() -> None:
+        try:
+            receive()
+        finally:
+            do("clean up")
+
+    run = Flow(coord, "main", main).start()
+    serve(coord)
+    run.cancel()
+    serve(coord)
+    assert log == ["clean up"]
+
+
+def test_a_workflow_lists_runs_only_in_a_step(coord: Handle) -> None:
+    with pytest.raises(BadCall, match="inside a step"):
+        Flow(coord, "a", lambda: Flows(coord).counts()).result()
+    assert Flow(coord, "b", step(lambda: Flows(coord).counts())).result() == {"failed": 1, "working": 1}
+
+
 def test_a_finally_block_that_has_begun_is_not_interrupted(coord: Handle) -> None:
     cancel = step(lambda: Flow(coord, "main").cancel())
 
@@ -473,8 +493,8 @@ def test_a_schedule_starts_runs_and_is_updated(coord: Handle, monkeypatch: pytes
         return do(f"{topic} {tick:%H:%M}")
 
     schedule = Schedule(coord, "report", "0 * * * *", report, "sales").start(timezone="Asia/Tokyo", missed="all")
-    drain(coord)
     assert f"{schedule.next_run():%H:%M}" == "09:00"
+    drain(coord)
     ahead[0] += 2 * 3600
     serve(coord)
     drain(coord)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextvars
 import random
 import threading
+from functools import partial, wraps
 from typing import Any
 
 import numpy as np
+import pydantic
 import pytest
 
 from rayraft import Flow, FlowStopped, step
@@ -41,6 +44,7 @@ class Slotted:
         (lambda: collections.Counter("ab"), lambda counter: counter.update("bc"), dict),
         (lambda: collections.OrderedDict(a=1, b=2), lambda pairs: pairs.move_to_end("a"), list),
         (Slotted, lambda slotted: setattr(slotted, "count", 5), lambda slotted: slotted.count),
+        (lambda: np.random.default_rng(1), lambda dice: dice.random(), lambda dice: dice.random()),
         (lambda: iter([1, 2, 3]), next, list),
         (lambda: (number for number in range(3)), sum, list),
     ],
@@ -134,7 +138,7 @@ def test_a_finally_block_is_told_from_a_loop_and_from_what_follows_it() -> None:
 
 def in_threads(*calls: Any) -> list[Any]:
     """Make each call in a thread of its own, one after the other."""
-    return [Thread(lambda call=call, run=contextvars.copy_context().run: run(call)).result() for call in calls]
+    return [Thread(partial(contextvars.copy_context().run, call)).result() for call in calls]
 
 
 def test_threads_are_told_apart_by_what_their_steps_can_see(processes: Processes) -> None:
@@ -156,3 +160,93 @@ def test_a_thread_whose_first_call_has_changed_repeats_nothing(
     with pytest.raises(FlowStopped, match="begins a thread"):
         replayed(processes, lambda: in_threads(lambda: do(cookies.pop())))
     assert log == ["first"]
+
+
+def test_a_change_through_a_callback_is_replayed(processes: Processes) -> None:
+    crawl = step(lambda visit: visit(log.do(1)))
+
+    def main() -> Any:
+        one, other, third = [], [], {}
+        for callback in (lambda page: one.append(page), other.append, partial(third.setdefault, "page")):
+            crawl(callback)
+        return one, other, third
+
+    assert replayed(processes, main) == ([1], [1], {"page": 1})
+    assert log == [1, 1, 1, "end"]
+
+
+@pytest.mark.parametrize("fail", [lambda: pydantic.TypeAdapter(int).validate_python("x"), lambda: None.missing])
+def test_an_error_of_an_extension_keeps_its_class(processes: Processes, fail: Any) -> None:
+    failing = step(lambda: fail())
+
+    def main(failing: Any = failing) -> Any:
+        try:
+            failing()
+        except Exception as error:
+            return type(error).__name__, str(error), getattr(error, "name", None)
+        return None
+
+    assert replayed(processes, main) == main(fail)
+
+
+def test_an_error_that_cannot_be_recreated_stops_the_replay(processes: Processes) -> None:
+    class Unique(Exception):
+        lock = threading.Lock()
+
+    @step
+    def fail() -> None:
+        raise Unique
+
+    def main() -> None:
+        with pytest.raises(Unique):
+            fail()
+
+    with pytest.raises(FlowStopped, match="raised a Unique, which cannot be pickled"):
+        replayed(processes, main)
+
+
+def test_concurrent_steps_append_to_one_list(processes: Processes) -> None:
+    @step
+    async def add(results: list[int], number: int) -> None:
+        results.append(log.do(number))
+        await asyncio.sleep(0.001 * (6 - number))
+
+    async def main() -> list[int]:
+        results: list[int] = []
+
+        async def visit(number: int) -> None:
+            await asyncio.sleep(0.001 * number)
+            await add(results, number)
+
+        await asyncio.gather(*map(visit, range(6)))
+        return results
+
+    assert [*replayed(processes, lambda: asyncio.run(main())), "end"] == log
+
+
+def test_a_wrapped_async_step_sets_an_event(processes: Processes) -> None:
+    async def prepare(ready: asyncio.Event) -> int:
+        ready.set()
+        return 1
+
+    wrapped = step(wraps(prepare)(lambda ready: prepare(ready)))
+
+    async def main() -> Any:
+        return await asyncio.gather((ready := asyncio.Event()).wait(), wrapped(ready))
+
+    assert replayed(processes, lambda: asyncio.run(main())) == [True, 1]
+
+
+def test_a_cancel_scope_of_anyio_ends_a_step(processes: Processes) -> None:
+    anyio = pytest.importorskip("anyio")
+
+    @step
+    async def hang() -> None:
+        await asyncio.Future()
+
+    async def main() -> bool:
+        with anyio.move_on_after(0.01) as scope:
+            await hang()
+        return bool(scope.cancelled_caught)
+
+    assert replayed(processes, lambda: asyncio.run(main()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -16,6 +17,7 @@ from rayraft.client.waiting import Awaited, Either, Steps, in_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
 from rayraft.coordination.outcomes import (
+    LOST_TYPE,
     Outcome,
     files_of,
     fitting,
@@ -28,7 +30,7 @@ from rayraft.coordination.outcomes import (
 from rayraft.coordination.replay.changes import ArgumentWatch, Patch, Unreplayable
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.execution import EFFECT, STEP, Claim
-from rayraft.coordination.replay.history import CONCURRENT, SAW_CANCEL, WATCHED, HistoryEntry
+from rayraft.coordination.replay.history import CONCURRENT, SAW_CANCEL, UNCHECKED, WATCHED, HistoryEntry
 from rayraft.coordination.replay.remote import RemoteCall, attempt_here, launch, timed_out
 from rayraft.coordination.replay.results import RecordedResult, StepResult, load_outcome, turn_of
 from rayraft.coordination.replay.runtime import workshop
@@ -129,12 +131,14 @@ class InPlace:
         if claim.entry is None or claim.entry.flags & WATCHED:
             inputs = [*self._args, *self._kwargs.values(), *self._run.inputs.captured_by(self._step)]
             if not PLAIN.issuperset(map(type, inputs)):
-                self._watch = ArgumentWatch(claim.covered, inputs, snapshots=claim.entry is None)
+                outer = self._run.inputs.outer_cells
+                self._watch = ArgumentWatch(claim.covered, inputs, outer, snapshots=claim.entry is None)
 
     def _entry(self, outcome: Outcome) -> HistoryEntry:
         """Return the entry of a live outcome, with the step's changes to its arguments."""
         watch, self._outcome = self._watch, outcome
         patches: list[Patch] | str = watch.changes() if watch is not None else []
+        self._flags |= UNCHECKED if patches and watch is not None and watch.is_shared else 0
         if watch is not None and (patches or outcome.error is None):
             try:
                 return self._entry_with(watch, outcome, patches)
@@ -165,6 +169,9 @@ class InPlace:
         outcome = self._outcome or load_outcome(
             run, entry, partial(self._replay, entry) if entry.flags & WATCHED else None
         )
+        if self._outcome is None and (lost := getattr(outcome.error, LOST_TYPE, "")):
+            why = f"{claim.call} raised a {lost}, which cannot be pickled, so the run {run.name!r} cannot replay it"
+            raise run.halt(f"{why}. Raise another error in the step, then call run.retry()", [claim.key])
         branch.is_new |= claim.entry is None
         if outcome.error is not None:
             run.failures.note(outcome.error, branch, claim.key, *causes)
@@ -173,7 +180,7 @@ class InPlace:
     def _replay(self, entry: HistoryEntry, data: bytes) -> Any:
         run = self._run
         try:
-            found = (self._watch or ArgumentWatch([], [], snapshots=False)).replay(
+            found = (self._watch or ArgumentWatch([], [], set(), snapshots=False)).replay(
                 run.classes, data, concurrent=bool(entry.flags & CONCURRENT)
             )
         except Unreplayable as error:
@@ -227,20 +234,25 @@ class InPlace:
         loop, body = run.loops.get(asyncio.get_running_loop()), _Body(self)
         if claim.entry is None:
             self._flags |= CONCURRENT if loop is None or loop.has_other_tasks else 0
+            if self._watch is not None:
+                self._watch.is_shared = run.inputs.is_shared(self._watch)
             body.start() if loop is None else loop.when_live(body.start)
         cancelled, cause = None, ""
         awaits_cancel = loop is None and claim.entry is not None and claim.entry.flags & SAW_CANCEL
-        while True:
-            try:
-                await (asyncio.Future() if awaits_cancel and cancelled is None else turn_of(run, claim.key))
-                break
-            except asyncio.CancelledError as error:
-                cancelled, cause = error, cause or (loop.cause if loop is not None else "")
-                if claim.entry is None:
-                    body.cancel()
-            except Stop:
-                body.cancel()
-                raise
+        turn = asyncio.wrap_future(turn_of(run, claim.key))
+        with run.inputs.sharing(self._watch if claim.entry is None else None):
+            while not turn.done() or (awaits_cancel and cancelled is None):  # anyio cancels again and again
+                try:
+                    await (asyncio.Future() if turn.done() else asyncio.shield(turn))
+                except asyncio.CancelledError as error:
+                    cancelled, cause = error, cause or (loop.cause if loop is not None else "")
+                    if claim.entry is None:
+                        body.cancel()
+                except Stop:
+                    break
+        if turn.exception() is not None or claim.key not in run.history.entries:
+            body.cancel()
+            raise run.stopped()
         outcome = self._deliver(branch, *filter(None, [cause]))
         if cancelled is None:
             return outcome.get()
@@ -255,7 +267,8 @@ class InPlace:
         timer = timeout and asyncio.get_running_loop().call_later(timeout, lambda: expired.append(task.cancel()))
         before = SCOPE.set(this)
         try:
-            return Outcome(await self._step.function(*self._args, **self._kwargs))
+            found = self._step.function(*self._args, **self._kwargs)
+            return Outcome(await found if inspect.isawaitable(found) else found)
         except Stop:
             raise
         except BaseException as error:

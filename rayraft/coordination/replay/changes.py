@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import io
 import operator
@@ -14,6 +15,7 @@ from copy import deepcopy
 from datetime import date, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from pathlib import PurePath
 from types import BuiltinFunctionType, CellType, FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any, Final, TypeAlias
@@ -28,8 +30,9 @@ from rayraft.machine.digest import digest_of
 Path: TypeAlias = tuple[Any, ...]  # leads from the step's inputs to an object
 Patch: TypeAlias = tuple[Any, str, Any]  # the object, the kind of its content, and the change
 ITEMS, PAIRS, MEMBERS, ATTRIBUTES, CELL, GENERATOR, OPAQUE = "items", "pairs", "set", "vars", "cell", "gen", "opaque"
+EVENT = "event"
 _CONSTANT: Final = (
-    *(type, FunctionType, BuiltinFunctionType, MethodType, ModuleType, Enum, frozenset, range, complex),
+    *(type, ModuleType, Enum, frozenset, range, complex),
     *(date, time, timedelta, tzinfo, Decimal, UUID, PurePath),
 )
 _PATCHES: Final = "changes"  # separates the result from the patches, by identity
@@ -46,19 +49,30 @@ class ArgumentWatch:
     they cannot be pickled, as connections cannot.
     """
 
-    def __init__(self, covered: list[Any], others: list[Any], *, snapshots: bool) -> None:
+    def __init__(self, covered: list[Any], others: list[Any], outer_cells: set[int], *, snapshots: bool) -> None:
         """A replay verifies the content of the ``covered`` inputs. So only these may stand for a part of the result."""
         self.nodes: dict[int, tuple[Any, int, Any]] = {}  # by id: the object, its parent's id, and its place there
         self.rivals: list[dict[int, Any]] = []  # the nodes of steps that ran in other threads at the same time
+        self.is_shared = False  # another task's step may be changing them, so a patch has their whole content
+        self._outer_cells = outer_cells  # variables that outlive the run
+        self._callbacks: list[tuple[int, Any, Any]] = []  # what functions among the inputs can reach
         self._children: dict[tuple[int, Any], Any] = {}
         self._before: list[tuple[Any, str, Any]] = []
         self._walk([(0, at, value) for at, value in enumerate(covered)], snapshots)
         self._covered = {*self.nodes}
-        self._walk([(0, -1 - at, value) for at, value in enumerate(others)], snapshots)
+        self._callbacks += [(0, -1 - at, value) for at, value in enumerate(others)]
+        while self._callbacks:
+            pending, self._callbacks = self._callbacks, []
+            self._walk(pending, snapshots)
 
     def _walk(self, pending: list[tuple[int, Any, Any]], snapshots: bool) -> None:
         for parent, place, value in pending:  # grows meanwhile
-            if type(value) in PLAIN or isinstance(value, _CONSTANT) or _is_handle(value):
+            if type(value) in PLAIN or id(value) in self._outer_cells:
+                continue
+            if callable(value) and (reached := _reached_by(value)) is not None:
+                self._callbacks += [(parent, (place, at), each) for at, each in enumerate(reached)]
+                continue
+            if isinstance(value, _CONSTANT) or _is_handle(value):
                 continue
             self._children[parent, place] = value
             if id(value) in self.nodes:
@@ -80,7 +94,9 @@ class ArgumentWatch:
     # --- the first execution ------------------------------------------------------------------------------------------
 
     def changes(self) -> list[Patch]:
-        found = ((value, kind, _difference(value, kind, before)) for value, kind, before in self._before)
+        found = (
+            (value, kind, _difference(value, kind, before, self.is_shared)) for value, kind, before in self._before
+        )
         return [patch for patch in found if patch[2] is not None]
 
     def dumps(self, classes: Classes, result: Any, patches: list[Patch] | str) -> tuple[bytes, bool]:
@@ -164,6 +180,17 @@ def _places(parent: int, values: Iterable[Any], pairs: Iterable[tuple[Any, Any]]
         yield from ((parent, place, value) for place, value in pairs if type(value) not in PLAIN)
 
 
+def _reached_by(callback: Any) -> list[Any] | None:
+    """Return what a function can change without being given it; None for other callables."""
+    if isinstance(callback, (MethodType, BuiltinFunctionType)):
+        return [callback.__self__]
+    if isinstance(callback, partial):
+        return [callback.func, *callback.args, *callback.keywords.values()]
+    if isinstance(callback, FunctionType):
+        return [*(callback.__closure__ or ())] if "<locals>" in callback.__qualname__ else []
+    return None
+
+
 def _is_handle(value: Any) -> bool:
     return isinstance(value, workshop.references) or type(value).__module__.startswith("rayraft.")
 
@@ -175,6 +202,8 @@ def _kinds(value: Any) -> list[str]:
         return [ITEMS if cls is list else PAIRS]
     if cls is CellType or cls is GeneratorType:
         return [CELL if cls is CellType else GENERATOR]
+    if cls is asyncio.Event:
+        return [EVENT]
     kinds = [ATTRIBUTES] if has_own_attributes(cls) else []
     if isinstance(value, (list, deque)):
         return [*kinds, ITEMS]
@@ -200,6 +229,8 @@ def _content(value: Any, kind: str) -> Any:
         return {*value}
     if kind == ATTRIBUTES:
         return attributes_of(value)
+    if kind == EVENT:
+        return value.is_set()
     if kind == GENERATOR:
         return inspect.getgeneratorstate(value)
     try:
@@ -212,7 +243,7 @@ def _content(value: Any, kind: str) -> Any:
         return {} if kind == CELL else None
 
 
-def _difference(value: Any, kind: str, before: Any) -> Any:
+def _difference(value: Any, kind: str, before: Any, whole: bool) -> Any:
     """Return what `_apply` needs to turn the content ``before`` into the current one; None if they are the same."""
     if before is None:
         return None
@@ -220,10 +251,12 @@ def _difference(value: Any, kind: str, before: Any) -> Any:
     if kind == ITEMS:
         if len(before) == len(after) and all(map(operator.is_, before, after)):
             return None
-        same = [*map(operator.is_, before, after), False].index(False)
+        same = 0 if whole else [*map(operator.is_, before, after), False].index(False)
         return same, after[same:]
     if kind == MEMBERS:
-        return None if before == after else (before - after, after - before)
+        return None if before == after else (before - after, after if whole else after - before)
+    if kind == EVENT:
+        return None if after == before else after
     if kind == GENERATOR:
         return after if after != before or after == inspect.GEN_SUSPENDED else None
     if kind == OPAQUE:
@@ -233,7 +266,7 @@ def _difference(value: Any, kind: str, before: Any) -> Any:
     removed = [key for key in before if key not in after]
     if kind == PAIRS and [*after][: len(before) - len(removed)] != [key for key in before if key in after]:
         return [*before], after  # it was reordered
-    return removed, {key: new for key, new in after.items() if key not in before or before[key] is not new}
+    return removed, {key: new for key, new in after.items() if whole or key not in before or before[key] is not new}
 
 
 class _Copy:
@@ -262,6 +295,8 @@ def _apply(value: Any, kind: str, change: Any, concurrent: bool) -> None:
     elif kind == MEMBERS:
         value.difference_update(change[0])
         value.update(change[1])
+    elif kind == EVENT:
+        value.set() if change else value.clear()
     elif kind == GENERATOR:
         value.close()
     elif kind == OPAQUE:
@@ -283,6 +318,8 @@ def _overwrite(value: Any, new: Any) -> None:
         value[...] = new
     elif isinstance(value, bytearray):
         value[:] = new
+    elif hasattr(value, "bit_generator"):
+        value.bit_generator.state = new.bit_generator.state
     elif hasattr(value, "__setstate__"):
         value.__setstate__(new.__reduce_ex__(2)[2])
     else:

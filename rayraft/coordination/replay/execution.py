@@ -25,7 +25,7 @@ from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.failures import DEADLINE, Failures, is_cleaning_up
-from rayraft.coordination.replay.history import REUSED, History, HistoryEntry
+from rayraft.coordination.replay.history import REUSED, UNCHECKED, History, HistoryEntry
 from rayraft.coordination.replay.identity import CallHash, FirstCallKeys, Inputs, call_hash, call_text, thread_hash
 from rayraft.coordination.replay.inbox import Inbox
 from rayraft.coordination.replay.runtime import workshop
@@ -222,7 +222,8 @@ class TakenRun(Holding):
         number = [key for key, each in self.history.entries.items() if each.is_step].index(entry.key) + 1
         return self.halt(
             f"step {number} of the run {self.name!r} was {entry.call}, and now its function {problem}. Was it edited, "
-            "or does it depend on something that is not a step, such as the time or the order of a set? Restore the "
+            "or does it depend on something that is not a step, such as the time, the order of a set or an object "
+            "that a concurrent step changes? Restore the "
             f"code, or choose how to continue. With run = Flow(coordinator, {self.name!r}), run.retry() repeats this "
             "step and all after it, run.forget() starts over, and run.result() finishes it with the old code",
             [entry.key, *self.history.unclaimed],
@@ -280,7 +281,8 @@ class TakenRun(Holding):
         else:
             key = branch.next_decision()
         entry = history.entries.get(key)
-        if entry is not None and entry.hash != hashed.hash:
+        is_unchecked = entry is not None and entry.flags & UNCHECKED and entry.call.startswith(f"{name}(")
+        if entry is not None and entry.hash != hashed.hash and not is_unchecked:
             where = " on an object with other attributes" if receiver and entry.call == text else ""
             raise self.misfit(entry, f"calls {text}{where} there")
         history.unclaimed.pop(key, None)

@@ -17,6 +17,7 @@ MESSAGE: Final = 4  # its data is the key of the message that was received
 REUSED: Final = 8  # it is a copy of a step that was completed before a retry
 FIRST_CALL_KEYS: Final = 16  # the run names its branches as versions without `_MARK` did
 CONCURRENT: Final = 32  # its changes may include those of other tasks
+UNCHECKED: Final = 64  # so may its arguments, whose hash a replay therefore ignores
 
 SPARE: Final = f"{INTERNAL}spare:"  # then the sequence number and the key of a completed step that a retry drops
 NO_HASH: Final = bytes(8)

@@ -6,6 +6,7 @@ import dataclasses
 import marshal
 import sys
 import weakref
+from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -122,11 +123,12 @@ class Inputs:
     def __init__(self) -> None:
         self._roots: dict[int, tuple[Any, str]] = {}  # objects that the run was given, with their names
         self._receivers: dict[int, tuple[weakref.ref[Any], str]] = {}
-        self._outer_cells: set[int] = set()
+        self.outer_cells: set[int] = set()
+        self._in_flight: Counter[int] = Counter()  # by object id, how many async steps have it
         self._watches: dict[Any, None] = {}  # of the steps that run in place, in any thread
 
     def note_roots(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._outer_cells = {*map(id, getattr(function, "__closure__", None) or ())}
+        self.outer_cells = {*map(id, getattr(function, "__closure__", None) or ())}
         for name, root in (("self", getattr(function, "__self__", None)), *enumerate(args), *kwargs.items()):
             if type(root) not in PLAIN:
                 parts = attributes_of(root) if has_own_attributes(type(root)) else {}
@@ -151,7 +153,24 @@ class Inputs:
     def captured_by(self, step: Any) -> list[Any]:
         """Return a step's ``self``, and the variables of the function that it can see."""
         cells = getattr(step.function, "__closure__", None) if step.is_local else None
-        return [step.owner, *(cell for cell in cells or () if id(cell) not in self._outer_cells)]
+        return [step.owner, *(cell for cell in cells or () if id(cell) not in self.outer_cells)]
+
+    def is_shared(self, watch: Any) -> bool:
+        """Return whether an async step that is in flight has one of the same objects."""
+        return not self._in_flight.keys().isdisjoint(watch.nodes)
+
+    @contextmanager
+    def sharing(self, watch: Any) -> Generator[None]:
+        """Note the objects of an async step until its outcome is delivered."""
+        nodes = [*watch.nodes] if watch is not None else []
+        self._in_flight.update(nodes)
+        try:
+            yield
+        finally:
+            for node in nodes:
+                self._in_flight[node] -= 1
+                if not self._in_flight[node]:
+                    del self._in_flight[node]
 
     @contextmanager
     def watching(self, watch: Any) -> Generator[None]:

@@ -87,6 +87,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._busy = self._is_pumping = self._is_aborted = self._skips_gaps = False
         self._spins, self._idle_since, self._gap = 0, 0.0, (0, 0.0)
         self._recheck: asyncio.TimerHandle | None = None
+        self._skew = 0.0
         self.running_steps = 0
         self.cause = ""  # the key of the timeout that was delivered last, if nothing was delivered since
         super().__init__()
@@ -192,6 +193,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     # --- timers -------------------------------------------------------------------------------------------------------
 
+    def time(self) -> float:
+        """A replay delivers timers early, and their callbacks may check that their time has come."""
+        return super().time() + self._skew
+
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
         frame = sys._getframe(1)
         caller = (frame.f_back or frame) if frame.f_code.co_name == "call_later" else frame
@@ -207,6 +212,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
         def deliver() -> None:
             del run.deadlines[key]
+            self._skew += max(0.0, when - self.time() + 1e-6)
             if caller_name != "sleep":
                 self.cause = key
                 run.failures.note(None, branch, key)

@@ -223,7 +223,7 @@ class Workflows(Scheduling, kw_only=True):
             self.runs[member].resumes = False
         for member in family:
             run = self.runs[member]
-            can_clean_up = run.ticket.endswith(NOTIFIED) if run.ticket else run.steps or run.begun
+            can_clean_up = run.ticket.endswith(NOTIFIED) if run.ticket else run.token  # its function has begun
             if not cleanup or run.outcome is not None or not can_clean_up:
                 self.drop(member, coord)
             elif run.ticket:
