@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
@@ -14,6 +15,7 @@ from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, Snaps
 from rayraft.storage import records
 from rayraft.storage.files import make_directory
 from rayraft.storage.guard import Guard, SyncPoint
+from rayraft.storage.locking import DirectoryLock
 from rayraft.storage.records import ANCHOR, HARD_STATE, Anchor, BadRecord, StoredState, entry_key, pack, unpack
 from rayraft.storage.rocks_open import (
     LOOKED_UP,
@@ -47,6 +49,7 @@ class RocksLogStore:
     3. ``_anchor``, ``_last``, ``_hard_state``, ``_looked_up`` and ``_sequence`` equal what is in RocksDB.
     4. The guard's mark is at most what is durable (see `guard`), and ``_mark`` is at least the guard's.
     5. Once ``_failure`` is set, the disk is not written again.
+    6. The directory is locked from before the first read until `close`.
 
     One thread writes. `sync` may run in another thread at the same time, and covers the writes that returned before it
     began. A forked child must end with ``os._exit`` and never touch the store.
@@ -84,18 +87,19 @@ class RocksLogStore:
         self._sequence = 0  # RocksDB's number of the last operation; after a loss of power it may be above the mark's
         self._writes = 0
         guard_path, database = self._path / "acknowledged", self._path / "rocksdb"
-        with disk_errors(guard_path):
-            self._guard = self._open_guard(guard_path, database, create)
-        try:
+        with ExitStack() as undo:
+            with disk_errors(guard_path):
+                self._lock = self._lock_directory(create)  # before anything is read: another store may change it
+                undo.callback(self._lock.release)
+                self._guard = self._open_guard(guard_path, database, create)
+                undo.callback(self._guard.close)
             with disk_errors(self._path):
                 promised = self._guard.read()
                 fresh = create and promised is not None and promised.number == 0
                 if fresh:
                     make_directory(database)
                 self._db: Rdict = open_database(database, owner, promised, create=fresh)
-        except BaseException:
-            self._guard.close()
-            raise
+            undo.pop_all()
         try:
             self._load(promised, fresh)
         except BaseException:
@@ -252,6 +256,8 @@ class RocksLogStore:
         except Exception as error:
             if failed is None:
                 raise DiskFailed(f"{self._path}: close failed: {error}") from error
+        finally:
+            self._lock.release()
 
     def check(self) -> None:
         """Raise AssertionError or DamagedLog unless the invariants hold. Reads the whole log."""
@@ -284,6 +290,13 @@ class RocksLogStore:
 
     # --- opening ------------------------------------------------------------------------------------------------------
 
+    def _lock_directory(self, create: bool) -> DirectoryLock:
+        if not is_there(self._path):
+            if not create:
+                raise self._lost()
+            make_directory(self._path)
+        return DirectoryLock(self._path)
+
     def _open_guard(self, path: Path, database: Path, create: bool) -> Guard:
         """Open the guard. It is created before the database, so a database without a guard has lost it."""
         if is_there(path):
@@ -291,12 +304,14 @@ class RocksLogStore:
         if is_there(database):
             raise self._damaged(1, f"the guard file {path.name} is missing")
         if not create:
-            raise LostDisk(
-                f"the log {self._path} is gone, although its node took part in the group. Without it the node must not "
-                "vote again: bring the directory back, or replace the node (replace_node)"
-            )
-        make_directory(self._path)
+            raise self._lost()
         return Guard.create(path)
+
+    def _lost(self) -> LostDisk:
+        return LostDisk(
+            f"the log {self._path} is gone, although its node took part in the group. Without it the node must not "
+            "vote again: bring the directory back, or replace the node (replace_node)"
+        )
 
     def _load(self, promised: SyncPoint | None, fresh: bool) -> None:
         self._sequence = self._db.latest_sequence_number()

@@ -9,10 +9,11 @@ from pathlib import Path
 
 from rocksdict import BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Options, Rdict
 
-from rayraft.errors import DamagedLog, DirectoryInUse, StorageError
+from rayraft.errors import DamagedLog, StorageError
 from rayraft.raft.types import EntryKind
 from rayraft.storage import records
 from rayraft.storage.guard import SyncPoint
+from rayraft.storage.locking import directory_in_use
 from rayraft.storage.records import ANCHOR, ENTRY_PREFIX, Anchor, entry_key, unpack
 from rayraft.storage.rules import SyncedDataGone
 from rayraft.storage.space import disk_failed
@@ -80,8 +81,6 @@ def options(*, create: bool = False) -> Options:
     o.set_level_zero_file_num_compaction_trigger(12)
     o.set_level_zero_slowdown_writes_trigger(48)
     o.set_level_zero_stop_writes_trigger(64)
-    # Write tables out steadily: writing back a whole one at once would delay the syncs of the log.
-    o.set_bytes_per_sync(MIB)
     o.set_max_background_jobs(2)
     table = BlockBasedOptions()
     table.set_block_cache(Cache(8 * MIB))
@@ -96,8 +95,8 @@ def options(*, create: bool = False) -> Options:
 def open_database(path: Path, owner: str, promised: SyncPoint | None, *, create: bool) -> Rdict:
     """Open RocksDB at ``path``, and lock it. What a loss of power has left behind the last whole write is cut off.
 
-    ``promised`` is what the guard calls synced, None if it is damaged: then nothing is cut off. Raises DirectoryInUse,
-    DiskFailed, DamagedLog, or OSError.
+    The caller holds the `DirectoryLock`. ``promised`` is what the guard calls synced, None if it is damaged: then
+    nothing is cut off. Raises DirectoryInUse, DiskFailed, DamagedLog, or OSError.
     """
     if is_whole(path) or promised is None:
         try:
@@ -139,7 +138,10 @@ def extend_wal(path: Path) -> None:
 
 
 def _refuse_if_in_use(path: Path) -> None:
-    """Raise DirectoryInUse if a process has the database open. RocksDB looks for that first, then for this option."""
+    """Raise DirectoryInUse if a process has the database open without a `DirectoryLock`, as earlier releases do.
+
+    RocksDB checks its own lock first, then this option.
+    """
     o = options()
     o.set_error_if_exists(True)
     try:
@@ -202,10 +204,7 @@ def _says_in_use(words: str) -> bool:
 def _why(path: Path, words: str) -> StorageError:
     directory = path.parent
     if _says_in_use(words):
-        return DirectoryInUse(
-            f"{directory} is in use by another process, or open in this one already. Give each node its own directory, "
-            f"or end that process first. RocksDB says: {words}"
-        )
+        return directory_in_use(directory, f". RocksDB says: {words}")
     if not _says_damage(words):
         return disk_failed(directory, words, "opening")
     index = _first_untrusted(path)

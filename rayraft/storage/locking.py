@@ -1,0 +1,77 @@
+"""Lock a log directory against every other store on this host, for as long as the log is open.
+
+RocksDB's own lock is not enough: a torn tail is truncated before RocksDB opens. Between hosts, see `lease`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import threading
+import weakref
+from pathlib import Path
+
+from rayraft.errors import DirectoryInUse
+
+_UNSUPPORTED = {errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
+_held: weakref.WeakSet[DirectoryLock] = weakref.WeakSet()
+_no_fork = threading.RLock()  # a child must not inherit a descriptor that `_held` does not list
+
+
+class DirectoryLock:
+    """An exclusive ``flock`` on a directory. It ends with its process, and forked children do not keep it.
+
+    Unlike a POSIX lock, it also excludes this process, and survives when other code opens and closes the same path.
+    On a file system without ``flock``, only RocksDB's lock and the lease apply.
+    """
+
+    _fd = -1
+
+    def __init__(self, directory: Path) -> None:
+        """Raises DirectoryInUse, OSError."""
+        with _no_fork:
+            self._fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+            _held.add(self)
+        try:
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            self._close()
+            if isinstance(error, BlockingIOError):
+                raise directory_in_use(directory) from None
+            if error.errno not in _UNSUPPORTED:
+                raise
+
+    def release(self) -> None:
+        """Release the lock. Releasing it again, or in a forked child, does nothing."""
+        if self._fd >= 0:
+            with contextlib.suppress(OSError):
+                fcntl.flock(self._fd, fcntl.LOCK_UN)  # a child that was just forked may still have the descriptor
+            self._close()
+
+    def _close(self) -> None:
+        with _no_fork:
+            fd, self._fd = self._fd, -1
+            if fd >= 0:
+                os.close(fd)
+
+    def __del__(self) -> None:
+        self._close()
+
+
+def directory_in_use(directory: Path, detail: str = "") -> DirectoryInUse:
+    return DirectoryInUse(
+        f"{directory} is in use by another process, or open in this one already. Give each node its own directory, "
+        f"or end that process first{detail}"
+    )
+
+
+def _close_in_child() -> None:
+    """Drop the inherited descriptors without unlocking, which would unlock them for the parent too."""
+    _no_fork.release()
+    for lock in list(_held):
+        lock._close()
+
+
+os.register_at_fork(before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_close_in_child)
