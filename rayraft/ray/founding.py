@@ -33,7 +33,6 @@ from rayraft.machine.code.fingerprint import code_digest, is_same_text
 from rayraft.machine.code.modules import MAIN, first_keyvalue, unpack_sources
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.state import object_state
 from rayraft.storage.files import sync_directory, write_file
 from rayraft.storage.identity import FoundingClass, Identity
 
@@ -45,9 +44,9 @@ FOUNDING_FILE = "founding-class"  # the name after the first upgrade, when `star
 class NodeMachine(ObjectMachine):
     """The object of a node's process, where an import finds the modules of the object's class."""
 
-    def state(self) -> Any:
+    def live_object(self) -> Any:
         """Return the object itself, not a copy: read it only in the thread that applies commands."""
-        return object_state(self._object)
+        return self._object
 
     def serve_only_upgraded(self, reason: str) -> None:
         """Refuse all calls with ``reason`` until an upgrade is applied.

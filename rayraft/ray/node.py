@@ -206,14 +206,13 @@ class Node(Lifecycle):
     def new_attributes(self, packed: bytes) -> NewAttributes:
         """Return the attributes that the constructor of the class in ``packed`` sets and the state lacks.
 
-        Raises ClassNotLoadable.
+        Raises ClassNotLoadable, UpgradeFailed.
         """
         machine = self._state_machine()
+        _check_upgrade_fits(self, 0)
 
         def between_turns(_: Replica) -> NewAttributes:
-            loaded, state = load_class(packed, machine.cls), machine.state()
-            with loaded.installed():
-                return new_attributes(state, loaded, self._spec.machine)
+            return new_attributes(machine.live_object(), load_class(packed, machine.cls), self._spec.machine)
 
         return _when_not_paused(self, between_turns)
 

@@ -9,10 +9,9 @@ class: `hook_for` writes it for the user to paste.
 from __future__ import annotations
 
 import ast
-import dis
 import inspect
 import textwrap
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from types import FunctionType
 from typing import Any, NamedTuple
 
@@ -23,9 +22,18 @@ from rayraft.machine.arguments import PLAIN
 from rayraft.machine.code.border import OwnNames, full_name, loads
 from rayraft.machine.code.classes import LoadedClass, lacks
 from rayraft.machine.code.functions import source_of
+from rayraft.machine.code.layout import (
+    PYDANTIC_PRIVATE,
+    attributes_of,
+    declared_attributes,
+    is_private_field,
+    set_attribute,
+    slots_of,
+)
 from rayraft.machine.code.travelling import dumps_visiting
+from rayraft.machine.depth import dumps
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.state import attributes_in, keeps_its_state_itself, object_state, with_state
+from rayraft.machine.state import object_state, with_state
 from rayraft.versions import pickled_as
 
 MIGRATE = "__rayraft_migrate__"  # a class method that makes the first object of the new class from the old object
@@ -39,28 +47,70 @@ class NewAttributes(NamedTuple):
 
 
 NONE = NewAttributes({}, b"", ())
+_UNKNOWN = object()  # the value of an attribute whose constructor cannot be run
 
 
-def new_attributes(state: Any, loaded: LoadedClass, founding: bytes) -> NewAttributes:
-    """Return the attributes that ``__init__`` of the class in ``loaded`` makes and the old ``state`` lacks.
+def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttributes:
+    """Return the attributes that the constructor of the class in ``loaded`` sets and the migrated ``old`` would lack.
 
-    ``state`` is what `object_state` returned, ``founding`` the pickled first class with its arguments. This runs code
-    of the user, so imports must find the new modules.
+    ``old`` is the live object, and is not changed. ``founding`` is the pickled first class with its arguments. Objects
+    are compared, not their states, which ``__getstate__`` may give any form.
+
+    Raises UpgradeFailed if an attribute would be lost.
     """
     cls = loaded.cls
-    if MIGRATE in vars(cls) or keeps_its_state_itself(cls) or (old := attributes_in(state)) is None:
+    if MIGRATE in vars(cls):
+        return NONE
+    with loaded.installed():
+        made, durable = _constructed(loaded, founding, old)
+    before, same_format = attributes_of(old).keys(), _state_format(cls) == _state_format(type(old))
+    if same_format and made.keys() <= before:  # spares the copy of a large state
         return NONE
     try:
-        _, args, kwargs = loads(founding, loaded.names)
-        made = attributes_in(object_state(cls(*args, **kwargs))) or {}
-    except Exception:  # it takes other arguments now, so only its code shows what it makes
-        return NewAttributes({}, b"", tuple(sorted(_set_by(cls) - old.keys())))
-    new = {name: value for name, value in made.items() if name not in old}
-    plain = {name: value for name, value in new.items() if _is_plain(value)}
+        state = object_state(old)
+        if hasattr(cls, "__setstate__"):  # it may change its argument
+            state = loads(dumps(state), loaded.names)
+        carried = with_state(cls, state)
+    except MemoryError:
+        raise
+    except Exception:  # so does `migrate`, which explains it
+        return NONE
+    missing = made.keys() - attributes_of(carried).keys()
+    transient = {name for name in missing - durable if not hasattr(carried, name)}
+    if same_format:  # the old class does without these after every restart
+        transient -= before | declared_attributes(type(old))
+    if lost := sorted(transient | (missing & durable & before)):
+        raise UpgradeFailed(
+            f"the new {cls.__name__} would lack {', '.join(lost)}, which it does not restore from the stored state. "
+            f"Set that in __setstate__, or convert the old object in {MIGRATE}(cls, old)"
+        )
+    new = {name: value for name, value in made.items() if name in missing & durable}
     if not new:
         return NONE
-    shown = {name: repr(value)[:80] for name, value in plain.items()}
-    return NewAttributes(shown, cloudpickle.dumps(plain), tuple(sorted(new.keys() - plain.keys())))
+    plain = {name: value for name, value in new.items() if value is not _UNKNOWN and _is_plain(value)}
+    with loaded.installed():
+        shown = {name: repr(value)[:80] for name, value in plain.items()}
+        values = cloudpickle.dumps(plain) if plain else b""
+    return NewAttributes(shown, values, tuple(sorted(new.keys() - plain.keys())))
+
+
+def _constructed(loaded: LoadedClass, founding: bytes, old: Any) -> tuple[dict[str, Any], set[str]]:
+    """Return the attributes of a new object, and the names of those that survive a snapshot."""
+    try:
+        _, args, kwargs = loads(founding, loaded.names)
+        made = loaded.cls(*args, **kwargs)
+        attributes = attributes_of(made)
+        return attributes, set(attributes_of(with_state(loaded.cls, object_state(made))))
+    except Exception:  # it takes other arguments now, so only its code shows what it makes
+        never_set = declared_attributes(type(old)) - attributes_of(old).keys()
+        names = declared_attributes(loaded.cls) - never_set
+        return dict.fromkeys(names, _UNKNOWN), names
+
+
+def _state_format(cls: type) -> tuple[Any, ...]:
+    """Return a value that is equal for classes which save and restore their state in the same way."""
+    hooks = [getattr(cls, name, None) for name in ("__getstate__", "__setstate__")]
+    return *(getattr(hook, "__code__", hook) for hook in hooks), slots_of(cls)
 
 
 def _is_plain(value: Any) -> bool:
@@ -72,11 +122,6 @@ def _is_plain(value: Any) -> bool:
         return len(value) == 0
     except Exception:
         return False
-
-
-def _set_by(cls: type) -> set[str]:
-    code = getattr(inspect.getattr_static(cls, "__init__"), "__code__", None)
-    return {step.argval for step in dis.get_instructions(code) if step.opname == "STORE_ATTR"} if code else set()
 
 
 def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
@@ -91,7 +136,7 @@ def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
         else:
             new = with_state(loaded.cls, content)
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
-                object.__setattr__(new, name, value)
+                set_attribute(new, name, value)
         _check_pickles(object_state(new), loaded.names)  # otherwise no snapshot could ever be saved again
     except (ImportError, MemoryError) as error:  # perhaps only this node has the problem
         raise lacks(f"the state cannot be migrated to {full_name(loaded.cls)}", error) from error
@@ -113,18 +158,37 @@ def _check_pickles(value: Any, names: OwnNames) -> None:
     dumps_visiting(value, by_name)
 
 
-def hook_for(cls: type, others: Iterable[str]) -> str:
+def hook_for(cls: type, others: Collection[str]) -> str:
     """Return the code of a hook that adds the attributes ``others``, with the values that ``__init__`` gives them."""
     written = _assigned_in(cls)
-    lines = [
-        "@classmethod",
-        f"def {MIGRATE}(cls, old):",
-        "    new = cls.__new__(cls)",
-        "    new.__dict__.update(old.__dict__)",
-        *(f"    new.{name} = {written.get(name, '...  # the value for the stored data')}" for name in others),
-        "    return new",
+    body = [
+        "new = cls.__new__(cls)",
+        *_copying(cls, others),
+        *(_assigning(cls, name, written.get(name)) for name in others),
+        "return new",
     ]
+    lines = ["@classmethod", f"def {MIGRATE}(cls, old):", *(f"    {line}" for line in body)]
     return textwrap.indent("\n".join(lines), "    ")
+
+
+def _copying(cls: type, others: Collection[str]) -> Iterator[str]:
+    """Yield the lines of a hook that take over the attributes of the old object."""
+    if hasattr(cls, "__setstate__") and hasattr(cls, "__getstate__"):
+        yield "new.__setstate__(old.__getstate__())"
+        return
+    if cls.__dictoffset__:
+        yield "new.__dict__.update(old.__dict__)"
+    yield from (_assigning(cls, name, f"old.{name}") for name in slots_of(cls) if name not in others)
+
+
+def _assigning(cls: type, name: str, code: str | None) -> str:
+    """Return the line of a hook that sets an attribute to ``code``, or to a placeholder."""
+    value, comment = code or "...", "" if code else "  # the value for the stored data"
+    if is_private_field(cls, name):
+        name, value = PYDANTIC_PRIVATE, f'{{**(new.{PYDANTIC_PRIVATE} or {{}}), "{name}": {value}}}'
+    if inspect.getattr_static(cls, "__setattr__") is object.__setattr__:
+        return f"new.{name} = {value}{comment}"
+    return f'object.__setattr__(new, "{name}", {value}){comment}'
 
 
 def _assigned_in(cls: type) -> dict[str, str]:

@@ -85,8 +85,10 @@ def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
     """
     packed = pack_class(cls)
     found = _ask(cluster, node, "new_attributes", packed)
-    if isinstance(found, Exception):
-        return packed  # the rehearsal reports what is wrong
+    if type(found) is AttributeError:  # the node runs an older rayraft, which adds nothing
+        return packed
+    if isinstance(found, Exception):  # the rehearsal might succeed, and the attributes would be missing
+        raise refusal(node, full_name(cls), found) from None
     if found.others:
         names = ", ".join(found.others)
         raise UpgradeFailed(

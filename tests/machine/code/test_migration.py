@@ -14,12 +14,12 @@ import msgspec
 import pytest
 from sortedcontainers import SortedList
 
+from rayraft.errors import UpgradeFailed
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import load_class, pack_class, unpack_class, with_values
 from rayraft.machine.code.migration import NONE, hook_for, new_attributes
 from rayraft.machine.marks import command
 from rayraft.machine.objects import UPGRADE, ObjectMachine
-from rayraft.machine.state import object_state
 from tests.machine.support import run
 
 
@@ -74,7 +74,7 @@ MACHINE = cloudpickle.dumps((Till, (9,), {}))
 
 
 def found(cls: type) -> Any:
-    return new_attributes(object_state(Till()), load_class(pack_class(cls), Till), MACHINE)
+    return new_attributes(Till(), load_class(pack_class(cls), Till), MACHINE)
 
 
 def test_plain_ones_become_a_part_of_the_upgrade() -> None:
@@ -139,6 +139,11 @@ def test_a_constructor_that_wants_other_arguments_is_read() -> None:
     assert found(Demanding) == ({}, b"", ("more",))
 
 
-@pytest.mark.parametrize("cls", [Till, Hooked, Itself])
+@pytest.mark.parametrize("cls", [Till, Hooked])
 def test_nothing_is_missing(cls: type) -> None:
     assert found(cls) == NONE
+
+
+def test_attributes_that_setstate_never_restores_are_refused() -> None:
+    with pytest.raises(UpgradeFailed, match=r"would lack index, steps, total, .* __setstate__"):
+        found(Itself)

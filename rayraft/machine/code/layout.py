@@ -1,0 +1,54 @@
+"""Read and set the attributes of an object wherever its class keeps them: ``__dict__``, slots or pydantic's dicts."""
+
+from __future__ import annotations
+
+import contextlib
+import copyreg
+import dataclasses
+import dis
+from typing import Any
+
+PYDANTIC_PRIVATE, _PYDANTIC_EXTRA = "__pydantic_private__", "__pydantic_extra__"
+
+
+def slots_of(cls: type) -> list[str]:
+    return list(copyreg._slotnames(cls))  # type: ignore[attr-defined]
+
+
+def is_private_field(cls: type, name: str) -> bool:
+    """Return whether ``name`` is a private attribute of a pydantic model."""
+    return name in getattr(cls, "__private_attributes__", ())
+
+
+def attributes_of(obj: Any) -> dict[str, Any]:
+    """Return the attributes that ``obj`` itself has, whatever ``__getstate__`` makes of them."""
+    found = dict(getattr(obj, "__dict__", {}))
+    for name in slots_of(type(obj)):
+        with contextlib.suppress(AttributeError):
+            found[name] = object.__getattribute__(obj, name)
+    if found.get(_PYDANTIC_EXTRA) is None:  # a model that begins to allow extra fields needs a dict there
+        found.pop(_PYDANTIC_EXTRA, None)
+    private = found.pop(PYDANTIC_PRIVATE, None) or {}
+    return {**found.get(_PYDANTIC_EXTRA, {}), **found, **private}
+
+
+def set_attribute(obj: Any, name: str, value: Any) -> None:
+    """Set an attribute without running validators, also on a frozen object."""
+    if is_private_field(type(obj), name):
+        name, value = PYDANTIC_PRIVATE, {**(getattr(obj, PYDANTIC_PRIVATE) or {}), name: value}
+    object.__setattr__(obj, name, value)
+
+
+def declared_attributes(cls: type) -> set[str]:
+    """Return the attributes that ``cls`` declares as fields or assigns in its constructor, without running it."""
+    names = {field.name for field in getattr(cls, "__attrs_attrs__", ())}
+    if dataclasses.is_dataclass(cls):
+        names.update(field.name for field in dataclasses.fields(cls))
+    if hasattr(cls, "__private_attributes__"):
+        names.update(getattr(cls, "model_fields", ()), cls.__private_attributes__)
+    for base in cls.__mro__:
+        if (code := getattr(vars(base).get("__init__"), "__code__", None)) is not None:
+            names.update(step.argval for step in dis.get_instructions(code) if step.opname == "STORE_ATTR")
+            if "__init__" not in code.co_names:  # it does not call the constructor of a base
+                break
+    return names
