@@ -242,7 +242,7 @@ class Cluster(GroupActors):
             although_answered: Skip it even if it was applied before, so that its caller may have had an answer.
             timeout_s: How long it may take.
 
-        Raises RayraftError if the group is not stuck, and NoQuorum.
+        Raises RayraftError if the group is not stuck or has applied the command meanwhile, and NoQuorum.
         """
         stuck = repairing.skip_command(
             self, without_absent=without_absent, although_answered=although_answered, timeout_s=timeout_s
@@ -253,7 +253,7 @@ class Cluster(GroupActors):
     def retry_command(self, *, timeout_s: float = 120.0) -> str:
         """Apply the command at which the group is stuck once more, after a library or a machine was repaired.
 
-        Return which it was. Raises as `skip_command`.
+        Return which it was. Raises RayraftError if the group is not stuck or has skipped it meanwhile, and NoQuorum.
         """
         return repairing.retry_command(self, timeout_s=timeout_s).command
 

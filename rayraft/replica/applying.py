@@ -8,7 +8,7 @@ from rayraft.machine.requests import RequestKey
 from rayraft.raft.repairs import Repair, decode_repair
 from rayraft.raft.types import Entry, EntryKind
 from rayraft.replica.halting import HaltReason
-from rayraft.replica.status import Stuck
+from rayraft.replica.status import RepairKey, Stuck, repair_key
 from rayraft.replica.stepwise import apply_call_by_call, call_at, format_call, upgrade
 from rayraft.storage.deaths import Deaths
 
@@ -97,6 +97,10 @@ class Applying:
         """Return the repairs of the entry at ``index``, each once: an operator may have repeated an order."""
         indexes = self._log.repairs.of(index, self._log.commit)
         return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
+
+    @property
+    def honoured(self) -> tuple[RepairKey, ...]:
+        return tuple(map(repair_key, self._honoured))
 
     def _why_stuck(self, entry: Entry) -> Stuck:
         position = self._deaths.position

@@ -183,6 +183,7 @@ class Replica:
             answering=raft.answering,
             stuck=stuck,
             steps=self._tracing.recent,
+            honoured=self.applying.honoured,
         )
 
     @property

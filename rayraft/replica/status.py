@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import zlib
 from dataclasses import dataclass
+from typing import TypeAlias
 
 from rayraft.machine.steps import LeaderSteps
+from rayraft.raft.repairs import Repair
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica.divergence import Divergence
 from rayraft.versions import between_versions
+
+RepairKey: TypeAlias = tuple[int, tuple[int, int] | None, int]
+
+
+def repair_key(repair: Repair) -> RepairKey:
+    """Return what identifies a repair in a status: its class is replaced by a checksum."""
+    return repair.index, repair.skipped, zlib.crc32(repair.upgrade)
 
 
 @between_versions
@@ -77,3 +87,4 @@ class ReplicaStatus:
     # With it the node votes and stores the log, but serves nobody until an operator decides.
     stuck: Stuck | None = None
     steps: LeaderSteps | None = None  # of recent requests, on average; None on a follower, and without requests
+    honoured: tuple[RepairKey, ...] = ()  # the repairs that it has applied since its state was last loaded

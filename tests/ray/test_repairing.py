@@ -17,7 +17,7 @@ from rayraft.ray.operate import actors, repairing
 from rayraft.ray.operate.repairing import is_stuck, retry_command, skip_command, stuck_command, wait_for_leader
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica.administration import Order, RepairEntry, TryAgain
-from rayraft.replica.status import Stuck
+from rayraft.replica.status import Stuck, repair_key
 
 BROKEN = Stuck(7, (0, 1), "shrink('broken.png')", 3)
 _orders: msgspec.msgpack.Decoder[Order] = msgspec.msgpack.Decoder(Order)
@@ -33,6 +33,8 @@ class ScriptedGroup:
         self.orders: list[Order] = []
         self.saved = False
         self.behind: tuple[NodeId, ...] = ()
+        self.answers: list[bytes | Exception] = []  # to the next orders, in place of OK
+        self.honoured: list[Repair] = []
 
     def look_again(self) -> None:
         pass
@@ -61,15 +63,16 @@ class ScriptedGroup:
                 last_index=9,
                 commit=6 if node in self.behind else 9,
                 stuck=stuck,
+                honoured=tuple(map(repair_key, self.honoured)),
             )
             found[node] = NodeReport(node, NodeState.RUNNING, None, None, 1, "", {}, "", 0, 0, replica)
         return found
 
     def actor(self, node: NodeId) -> Any:
-        def order(data: bytes) -> bytes:
+        def order(data: bytes) -> bytes | Exception:
             self.orders.append(_orders.decode(data))
             self.stuck = dict.fromkeys(self.stuck)
-            return reply(Status.OK)
+            return self.answers.pop(0) if self.answers else reply(Status.OK)
 
         return SimpleNamespace(order=SimpleNamespace(remote=order))
 
@@ -116,6 +119,30 @@ def test_what_was_applied_once_is_skipped_only_on_purpose() -> None:
         skipped(group)
     assert not group.orders
     assert skipped(group, although_answered=True) == BROKEN
+
+
+def test_a_command_that_was_applied_meanwhile_is_not_reported_as_skipped() -> None:
+    group = ScriptedGroup({1: BROKEN})
+    group.answers = [reply(Status.REFUSED)]
+    with pytest.raises(RayraftError, match="was not skipped: it was applied meanwhile"):
+        skipped(group)
+
+
+def test_after_a_lost_answer_the_nodes_say_whether_it_was_skipped() -> None:
+    group: Any = ScriptedGroup({1: BROKEN})
+    group.answers = [TimeoutError(), reply(Status.REFUSED)]
+    with pytest.raises(RayraftError, match="unknown whether"):
+        skip_command(group)
+    group = ScriptedGroup({1: BROKEN})
+    group.answers, group.honoured = [TimeoutError(), reply(Status.REFUSED)], [Repair(7, skipped=(0, 1))]
+    assert skip_command(group) == BROKEN
+
+
+def test_a_command_that_was_skipped_meanwhile_is_not_reported_as_retried() -> None:
+    group: Any = ScriptedGroup({1: BROKEN})
+    group.honoured = [Repair(7, skipped=(0, 1))]
+    with pytest.raises(RayraftError, match="was not applied: another operator has skipped it"):
+        retry_command(group, timeout_s=0.0)
 
 
 def test_each_node_tries_its_own_entry_again() -> None:

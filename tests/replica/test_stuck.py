@@ -175,6 +175,7 @@ def test_a_skipped_command_changes_nothing_and_its_caller_is_told() -> None:
         result_of(retry(group, caller, 2))
     assert caller.run(group.elect(), "put", "b", 3) is None
     group.until(group.all_equal)
+    assert {replica.status().honoured for replica in group.replicas.values()} == {((index, (0, 0), 0),)}
     assert not any(replica.counters.rebuilt for replica in group.replicas.values())
     assert all(replica.machine.machine._object._data == {"a": 1, "b": 3} for replica in group.replicas.values())  # type: ignore[attr-defined]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
-from rayraft.errors import NoQuorum, RayraftError
+from rayraft.errors import NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.code.border import full_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.requests import Status
@@ -17,10 +17,18 @@ from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
 from rayraft.ray.operate.actors import failures, gather, listed, result_of
 from rayraft.ray.operate.deadlines import FOREVER, expired, own_deadline, poll, seconds_left, sets_deadline
-from rayraft.ray.operate.group import GroupActors, Reports, newest_leader, newest_log, running, serving_leader
+from rayraft.ray.operate.group import (
+    GroupActors,
+    Reports,
+    newest_leader,
+    newest_log,
+    newest_of,
+    running,
+    serving_leader,
+)
 from rayraft.ray.operate.upgrades import full_members, refusal, with_new_attributes
 from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
-from rayraft.replica.status import ReplicaStatus, Stuck
+from rayraft.replica.status import ReplicaStatus, Stuck, repair_key
 
 CHECK_SECONDS = 2.0  # between two checks whether the nodes are stuck
 ORDER_SECONDS = 10.0  # for one attempt to have an order carried out
@@ -76,7 +84,8 @@ def skip_command(
     undone. ``although_answered`` skips a command that a node has applied once, before it began to end processes: its
     caller may have been told that it was done.
 
-    Raises RayraftError if nothing is stuck, or not all members are; NoQuorum if it is not done in time.
+    Raises RayraftError if nothing is stuck, not all members are, or the command was applied meanwhile; NoQuorum if it
+    is not done in time.
     """
     stuck, members = _wait_until_all_stuck(cluster, without_absent)
     if stuck.place is None:
@@ -106,7 +115,12 @@ def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool) -> i
     if failed := failures(versions):
         raise refusal(min(failed), full_name(cls), failed[min(failed)])
     _repair(cluster, stuck, Repair(stuck.index, upgrade=packed))
-    return int(max(versions.values())) + 1
+    version = int(max(versions.values())) + 1
+    if newest_of(cluster.reports()).version < version:
+        raise UpgradeFailed(
+            f"{cluster.name!r} is past {stuck.command}, but still runs its old class: upgrade again to see why"
+        )
+    return version
 
 
 def may_retry(nodes: Mapping[NodeId, ReplicaStatus], commit: int) -> dict[NodeId, Stuck]:
@@ -122,7 +136,7 @@ def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
     """Have the stuck nodes try their commands again, after a library or a machine was repaired. Returns the command.
 
     If it still ends the processes, the nodes are stuck again after a few more attempts. Raises the same as
-    `skip_command`.
+    `skip_command`, and RayraftError if the command was skipped meanwhile.
     """
     commit = max((status.commit for status in running(cluster.reports()).values()), default=0)
     for _ in poll(CHECK_SECONDS):  # under load a follower is always a moment behind
@@ -141,7 +155,11 @@ def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
     orders = {node: encode_order(TryAgain(stuck.index)) for node, stuck in found.items()}
     gather({node: cluster.actor(node).order.remote(order) for node, order in orders.items()}, ORDER_SECONDS)
     stuck = max(found.values(), key=lambda stuck: stuck.index)
-    _wait_until_past(cluster, stuck)
+    if _was_skipped(_wait_until_past(cluster, stuck), stuck):
+        raise RayraftError(
+            f"{stuck.command} (entry {stuck.index}) was not applied: another operator has skipped it. If it is still "
+            "wanted, call it again"
+        )
     return stuck
 
 
@@ -177,32 +195,79 @@ def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[S
 
 
 def _repair(cluster: GroupActors, stuck: Stuck, repair: Repair) -> None:
-    """Have the leader log ``repair``, and wait until it has helped. It may be repeated: equal repairs count once."""
-    if not any(_ask_leader(cluster, RepairEntry(repair)) for _ in poll()):
-        raise NoQuorum(f"no leader of {cluster.name!r} took the order in time: is a majority of its nodes up?")
+    """Have the leader log ``repair``, and wait until it has helped. It may be repeated: equal repairs count once.
+
+    Raises RayraftError if the group has moved past the command without it.
+    """
+    unanswered = False
+    for _ in poll():
+        status = _ask_leader(cluster, RepairEntry(repair))
+        if status is Status.OK:
+            break
+        unanswered |= status in (None, Status.NOT_LEADER)  # this attempt may have been logged
+        # A leader also refuses while it replays its log, before it is stuck again.
+        if status is Status.REFUSED and _is_past(reports := cluster.reports(), stuck):
+            if _was_honoured(reports, repair):
+                break
+            raise _overtaken(stuck, repair, reports, unanswered)
+    else:
+        raise NoQuorum(
+            f"no leader of {cluster.name!r} confirmed the order in time, and it may still take effect: is a majority "
+            "of its nodes up?"
+        )
     _wait_until_past(cluster, stuck)
     # So that a node which restarts does not apply the command again. Do not wait for a node that takes too long.
     cluster.take_snapshot(seconds_left() / len(cluster.nodes))
 
 
-def _ask_leader(cluster: GroupActors, order: Order) -> bool:
-    """Return whether the leader has carried out ``order``, or has no need of it."""
+def _ask_leader(cluster: GroupActors, order: Order) -> Status | None:
+    """Return the status of the leader's answer to ``order``: BUSY if there is no leader, None if it does not answer."""
     leading = newest_leader(cluster.reports())
     if leading is None:
-        return False
+        return Status.BUSY
     answer = result_of(cluster.actor(leading.leader).order.remote(encode_order(order)), ORDER_SECONDS)
-    return isinstance(answer, bytes) and answer[0] in (Status.OK, Status.REFUSED)
+    return Status(answer[0]) if isinstance(answer, bytes) and answer else None
 
 
-def _wait_until_past(cluster: GroupActors, before: Stuck) -> None:
-    """Wait until a leader serves: it has then applied its whole log.
+def _is_past(reports: Reports, stuck: Stuck) -> bool:
+    leading = newest_leader(reports)
+    return leading is not None and (leading.serves or (leading.stuck is not None and leading.stuck.index > stuck.index))
+
+
+def _was_honoured(reports: Reports, repair: Repair) -> bool:
+    return any(repair_key(repair) in status.honoured for status in running(reports).values())
+
+
+def _was_skipped(reports: Reports, stuck: Stuck) -> bool:
+    return stuck.place is not None and _was_honoured(reports, Repair(stuck.index, skipped=stuck.place))
+
+
+def _overtaken(stuck: Stuck, repair: Repair, reports: Reports, unanswered: bool) -> RayraftError:
+    """Return the error for a repair that the leader refuses, because it is past the command."""
+    command = f"{stuck.command} (entry {stuck.index})"
+    if unanswered:
+        return RayraftError(
+            f"the group is past {command}, but the leader's answer was lost, so it is unknown whether this order took "
+            "effect: check the state of the object"
+        )
+    outcome = "skipped" if _was_skipped(reports, stuck) else "applied"
+    if repair.upgrade:
+        return UpgradeFailed(f"the class was not upgraded, because {command} was {outcome} meanwhile: upgrade again")
+    return RayraftError(
+        f"{command} was not skipped: it was applied meanwhile, after a retry, an upgrade or by a node that came back. "
+        "If its effect is unwanted, undo it with another command"
+    )
+
+
+def _wait_until_past(cluster: GroupActors, before: Stuck) -> Reports:
+    """Wait until a leader serves: it has then applied its whole log. Returns the reports that show it.
 
     Raises RayraftError if the nodes are stuck again, at another command.
     """
     for _ in poll():
         reports = cluster.reports()
         if serving_leader(reports) is not None:
-            return
+            return reports
         now = stuck_command(reports)
         if now is not None and now.index >= before.index and (now.index, now.place) != (before.index, before.place):
             raise RayraftError(f"{before.command} is repaired, but now the nodes are stuck at another command: {now}")
