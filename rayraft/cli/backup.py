@@ -28,7 +28,8 @@ from rayraft.ray.cluster import find_cluster
 from rayraft.ray.operate.backup import take_backup
 from rayraft.ray.restore import restore as restore_group
 from rayraft.ray.session import ray_session
-from rayraft.ray.spread.cluster import ShardedCluster, backup_files, groups_of
+from rayraft.ray.spread.backups import backup_files, verify_complete
+from rayraft.ray.spread.cluster import ShardedCluster, groups_of
 from rayraft.spread.handle import ShardedHandle
 from rayraft.storage.backup import BackupHeader, verify_backup
 
@@ -67,7 +68,7 @@ def backup_info(file: File, as_json: AsJson = False) -> None:
 
     Reads the whole file and compares its checksums. Runs no code from it, and needs no Ray cluster.
     """
-    headers = {each: verify_backup(each) for each in (backup_files(file) if file.is_dir() else [file])}
+    headers = verify_complete(file) if file.is_dir() else {file: verify_backup(file)}
     for each, header in headers.items():
         _show(each, header, as_json)
 

@@ -10,21 +10,24 @@ from typing import Any
 import cloudpickle
 
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.errors import BadConfiguration, NoQuorum, StorageError
+from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, StorageError
 from rayraft.machine.parting import check_parts
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.names import number_of
+from rayraft.ray.names import is_shard, number_of
 from rayraft.ray.operate.actors import failures, gather, listed
+from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.start_options import check_arguments
 from rayraft.ray.operate.upgrades import full_members
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.process.backup_source import CHUNK_BYTES
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.spread.cluster import backup_files, check_routes
+from rayraft.ray.spread.backups import backup_files, only_one_shard, verify_complete
+from rayraft.ray.spread.cluster import check_routes
 from rayraft.ray.starting import bring_up
-from rayraft.storage.backup import BackupHeader, open_backup, verify_backup
+from rayraft.spread.resharding import stored
+from rayraft.storage.backup import BackupHeader, open_backup
 
 _AGAIN = "empty the new group's directories on every machine, and restore the backup again"
 
@@ -58,12 +61,13 @@ def restore(
     their sessions gone, so none of their commands is applied twice. The directories ``data_dir/node-i`` must be missing
     or empty.
 
-    Raises DamagedBackup (then nothing was changed), GroupExists, WrongDirectory, BadConfiguration, NoQuorum.
+    Raises DamagedBackup if the backup is damaged or lacks a shard, GroupExists, WrongDirectory, BadConfiguration,
+    NoQuorum.
     """
     path = Path(path).expanduser()
-    files = backup_files(path) if path.is_dir() else [path]
+    headers = verify_complete(path)
+    files, (header, *_) = list(headers), headers.values()
     spread = path.is_dir() or shards is not None or path == backup_files(path.parent, 1)[0]
-    header, *_ = [verify_backup(file) for file in files]
     if machine is None:
         machine, args, kwargs = _class_in(header, path)
     voters = tuple(range(1, nodes + 1))
@@ -80,9 +84,24 @@ def restore(
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, plant=plant)
     handle = bring_up(options, len(files) if spread else None)
+    if not spread and is_shard(header.group):
+        with deadline(start_timeout_s):
+            _require_all_keys(handle.cluster, path, header)
     if shards not in (None, len(files)):
         handle.cluster.reshard(shards)
     return handle
+
+
+def _require_all_keys(cluster: Cluster, path: Path, header: BackupHeader) -> None:
+    """Shut the restored group down and raise DamagedBackup if it is the first of several shards.
+
+    Only the state says so when the file was renamed.
+    """
+    leader = cluster.leader()
+    part, _ = _answers(cluster, {leader: cluster.actor(leader).sharding.remote()})[leader]
+    if part and len(stored(part.get("table", b""), part["of"]).joined) > 1:
+        cluster.shutdown()
+        raise DamagedBackup(f"{only_one_shard(path, header)}, after emptying the new group's directories")
 
 
 def _class_in(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], Mapping[str, Any]]:

@@ -114,6 +114,17 @@ def test_a_backup_is_restored_to_another_number_of_groups(options: dict[str, Any
         kv.cluster.transfer_leadership(1)
 
 
+@pytest.mark.long
+def test_the_first_shard_alone_is_refused_under_any_name(
+    options: dict[str, Any], backup_of_three: Path, tmp_path: Path
+) -> None:
+    renamed = tmp_path / "all.backup"
+    renamed.write_bytes((backup_of_three / "shard-0-of-3.backup").read_bytes())
+    with pytest.raises(rayraft.DamagedBackup, match="holds only shard 0 of 'three'"):
+        rayraft.restore(renamed, **options)
+    assert "spread" not in list_groups()
+
+
 def test_an_object_in_one_group_is_used_as_any(options: dict[str, Any], backup_of_three: Path) -> None:
     rayraft.restore(backup_of_three, shards=1, **options).cluster.shutdown()
     kv = rayraft.start(KeyValue, **options)

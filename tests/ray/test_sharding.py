@@ -13,7 +13,8 @@ import ray
 import rayraft
 from rayraft import BadConfiguration, DamagedBackup, KeyValue
 from rayraft.ray.names import find_supervisor, list_groups, shards_in
-from rayraft.ray.spread.cluster import ShardedCluster, backup_files
+from rayraft.ray.spread.backups import backup_files
+from rayraft.ray.spread.cluster import ShardedCluster
 from tests.ray.machines import alone, machines
 from tests.ray.support import wait_until
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -13,7 +12,7 @@ import cloudpickle
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, NoSuchGroup, RayraftError
+from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.marks import marked_methods, route_of
 from rayraft.machine.moving import TABLE
@@ -21,7 +20,7 @@ from rayraft.machine.routes import MAX_SHARDS, Route
 from rayraft.machine.table import Table
 from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster, Found, Passed, end_supervisor, find_cluster
-from rayraft.ray.names import SHARD_DIRECTORY, find_nodes, list_groups, number_of, shard_name, shards_in
+from rayraft.ray.names import find_nodes, list_groups, number_of, shard_name, shards_in
 from rayraft.ray.operate.actors import gather, side_by_side
 from rayraft.ray.operate.deadlines import deadline, seconds_left, sets_deadline
 from rayraft.ray.operate.environments import NewEnvironment
@@ -31,6 +30,7 @@ from rayraft.ray.operate.places import places_of
 from rayraft.ray.operate.rolling import Progress, ignore, restart_nodes, restart_supervisor
 from rayraft.ray.placement import Place, eligible, evening_out, leaders_apart, preferred
 from rayraft.ray.spec import NodeReport, NodeSpec
+from rayraft.ray.spread.backups import replacing_backup
 from rayraft.ray.spread.resharding import reshard
 from rayraft.ray.survey import alive_machines
 from rayraft.ray.surveying import survey
@@ -41,7 +41,6 @@ from rayraft.storage.backup import BackupHeader
 from rayraft.versions import pickled_as
 
 T = TypeVar("T")
-_BACKUP = re.compile(rf"{SHARD_DIRECTORY}\d+-of-(\d{{1,4}})\.backup")
 
 
 def groups_of(name: str, running: Mapping[str, Any] | None = None) -> list[str]:
@@ -57,23 +56,6 @@ def find_one(name: str) -> Cluster:
     """Return the group that has all of the object ``name``. Raises NoSuchGroup, also if there are several."""
     groups = groups_of(name)
     return find_cluster(groups[0] if len(groups) == 1 else name)
-
-
-def backup_files(directory: Path, groups: int = 0) -> list[Path]:
-    """Return the backup of each group, of ``groups`` or of as many as ``directory`` has files for.
-
-    Raises DamagedBackup if one of those is missing.
-    """
-    if groups:
-        return [directory / f"{SHARD_DIRECTORY}{number}-of-{groups}.backup" for number in range(groups)]
-    there = {match[1] for file in directory.iterdir() if (match := _BACKUP.fullmatch(file.name))}
-    if len(there) != 1:
-        found = f"those of {' and of '.join(sorted(there))} groups" if there else "no backup"
-        raise DamagedBackup(f"{directory} has {found}, and not the files of one backup of a spread object")
-    files = backup_files(directory, int(there.pop()))
-    if missing := [file.name for file in files if not file.exists()]:
-        raise DamagedBackup(f"{directory} is not a whole backup: {', '.join(missing)} is missing")
-    return files
 
 
 def check_number(shards: object) -> None:
@@ -340,14 +322,10 @@ class ShardedCluster:
         before = self._newest_table()
         if not before.settled:
             raise BadConfiguration(f"keys of {self.name!r} are moving between its groups: take the backup after that")
-        directory = Path(path).expanduser()
-        directory.mkdir(parents=True, exist_ok=True)
-        files = backup_files(directory, len(self.numbers))
-        headers = self._each(lambda group: group.backup(files[number_of(group.name)], timeout_s=timeout_s))
-        if self._newest_table().version != before.version:
-            for file in files:
-                file.unlink()
-            raise BadConfiguration(f"keys of {self.name!r} have moved between its groups: take the backup again")
+        with replacing_backup(Path(path).expanduser(), len(self.numbers)) as files:
+            headers = self._each(lambda group: group.backup(files[number_of(group.name)], timeout_s=timeout_s))
+            if self._newest_table().version != before.version:
+                raise BadConfiguration(f"keys of {self.name!r} have moved between its groups: take the backup again")
         return headers
 
     def _newest_table(self) -> Table:
