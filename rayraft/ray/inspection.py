@@ -210,6 +210,7 @@ class Inspection:
             may_move_soon=node in self._moves or self._knowledge.finder.is_searching(node),
             on_volume=home is not None and self._knowledge.volumes.get(home, False),
             may_lead=node not in self.configuration.witnesses,
+            retired=node in self._reports and self._reports[node].state is NodeState.REMOVED,
             trouble="is on a machine that is taken away" if leaves else self._trouble(node, health, machine_up),
         )
 
@@ -285,7 +286,7 @@ class Inspection:
             case Action.FINISH:
                 with deadline(HAND_OVER_SECONDS):
                     members.finish_replacement(cluster, node, step.successor)
-            case Action.WITHDRAW:
+            case Action.WITHDRAW | Action.DROP:
                 members.remove(cluster, node, JOIN_SECONDS)
             case Action.DISMISS:
                 members.retire(cluster, node, ask=node in self._reports)

@@ -13,6 +13,7 @@ another one ended. What must hold (`check` verifies it):
 6. A process is ended only if it has answered nobody for as long as the rules say, on a machine that is up.
 7. A member whose disk another machine has moves there and is not replaced. One that serves moves only while a majority
    of the voters is well without it.
+8. A learner that has retired can never run again, so it is removed and not replaced.
 """
 
 from __future__ import annotations
@@ -83,6 +84,7 @@ class Member:
     can_move: bool = False  # another machine has its disk
     may_move_soon: bool = False  # a machine has yet to report its disks, or the head has this one and is a last resort
     on_volume: bool = False  # its disk outlives its machine, so a drain is no reason to copy its data
+    retired: bool = False  # its disk is marked as removed: whoever added it has given up
     trouble: str = ""  # what is wrong, in the words of `rayraft status`; empty: ``health`` says it
 
     @property
@@ -128,6 +130,7 @@ class Action(enum.Enum):
     BEGIN = "starting a new node to replace node {node}"
     FINISH = "replacing node {node} with node {successor}"
     WITHDRAW = "removing node {node}, which was started for a place that is not free"
+    DROP = "removing node {node}, a learner that could not be added"
     DISMISS = "ending the actor of node {node}, which is not a member"
     MARK_DISK = "marking the disk of node {node}, which was removed while it was away"
 
@@ -173,6 +176,9 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
         return Decision(Step(Action.MARK_DISK, min(view.unmarked)))
     if view.changing:
         return Decision(notes=("a change of the members is under way",))
+    for member in view.members:
+        if member.retired and not member.votes:
+            return Decision(Step(Action.DROP, member.node))
     for member in view.members:
         if member.can_move and _majority_is_well(view, member.node):
             return Decision(Step(Action.MOVE, member.node))
@@ -307,7 +313,10 @@ def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None
     if step.action is Action.MOVE:
         assert members[step.node].can_move, "7: its disk is elsewhere"
         assert not members[step.node].serves or 2 * len(others) > len(voters), "7: a majority stays"
-    if step.action in (Action.BEGIN, Action.FINISH, Action.WITHDRAW):
+    if step.action is Action.DROP:
+        assert members[step.node].retired, "8: it has retired"
+        assert not members[step.node].votes, "8: it is a learner"
+    if step.action in (Action.BEGIN, Action.FINISH, Action.WITHDRAW, Action.DROP):
         assert view.led, "1: somebody can carry the change out"
         assert not view.changing, "1: one change at a time"
     if step.action in (Action.BEGIN, Action.FINISH):
@@ -320,6 +329,7 @@ def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None
         assert patience is not None, "3: the rules allow it"
         is_urgent = old.health is Health.LEAVING and not old.on_volume
         assert now - old.since >= patience or is_urgent, "3: it was ill for long enough"
+        assert old.votes or not old.retired, "8: a retired learner is not replaced"
         assert old.room, "3: there is room"
         assert not old.can_move, "7: a move comes first"
         assert not old.may_move_soon, "7: so does the search for its disk"

@@ -18,7 +18,8 @@ import msgspec
 
 from rayraft.errors import DamagedLog, StorageError, WrongDirectory
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.storage.files import TEMPORARY, make_directory, write_file
+from rayraft.storage.files import make_directory, write_file
+from rayraft.storage.leftovers import is_leftover
 from rayraft.storage.space import disk_errors, disk_failed
 
 FORMAT = 1
@@ -73,7 +74,7 @@ def founded_at(cluster_id: str) -> int:
 
 
 def read_identity(directory: str | Path) -> Identity | None:
-    """Return the identity of ``directory``, or None when that is missing or empty.
+    """Return the identity of ``directory``, or None when that is missing or empty (see `leftovers`).
 
     Raises WrongDirectory when it holds other data but no identity, DamagedLog when the identity is damaged, DiskFailed
     when it cannot be read.
@@ -88,17 +89,12 @@ def read_identity(directory: str | Path) -> Identity | None:
         raise disk_failed(directory, error, "reading it") from error
     if content is not None:
         return _decode(content, path)
-    if strangers := sorted(name for name in names if not _is_harmless(name)):
+    if strangers := sorted(name for name in names if not is_leftover(Path(directory, name))):
         shown = ", ".join(strangers[:5])
         raise WrongDirectory(
             f"{directory} holds other data ({shown}), but no identity of a node: use an empty directory"
         )
     return None
-
-
-def _is_harmless(name: str) -> bool:
-    """Whether a fresh file system has this file, or a crash during the founding may have left it."""
-    return name == "lost+found" or (name.startswith(IDENTITY_FILE + ".") and name.endswith(TEMPORARY))
 
 
 def create_identity(

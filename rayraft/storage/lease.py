@@ -92,6 +92,7 @@ class DirectoryLease:
         self._directory, self._owner, self._has_ended = Path(directory), owner, has_ended
         self._clock, self._sleep = clock, sleep
         self._generation = self._heartbeats = 0
+        self._signature = b""  # what follows the heartbeat in this holder's file
         self._expires = float("-inf")
         self._released = threading.Event()
         self._writing = threading.Lock()
@@ -145,7 +146,8 @@ class DirectoryLease:
         try:
             with open(_path(self._directory, generation), "xb", opener=private) as file:
                 stored = _Stored(**msgspec.structs.asdict(self._owner), inode=os.fstat(file.fileno()).st_ino)
-                file.write(b"%s\n%s\n" % (_PENDING.ljust(_WIDTH), msgspec.json.encode(stored)))
+                self._signature = b"\n%s\n" % msgspec.json.encode(stored)
+                file.write(_PENDING.ljust(_WIDTH) + self._signature)
         except FileExistsError:
             raise self._in_use() from None
         self._generation = generation
@@ -201,6 +203,9 @@ class DirectoryLease:
     def _write(self, heartbeat: bytes) -> None:
         # Opened each time: NFS revalidates a file on open and flushes it on close.
         with open(_path(self._directory, self._generation), "r+b", buffering=0) as file:
+            if file.read()[_WIDTH:] != self._signature:  # the directory was emptied, and has a new holder
+                raise FileNotFoundError(file.name)
+            file.seek(0)
             file.write(heartbeat.ljust(_WIDTH))
 
     def _lost(self) -> StorageError:

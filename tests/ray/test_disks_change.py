@@ -14,6 +14,7 @@ import ray
 
 import rayraft
 from rayraft.ray.cluster import Origin
+from rayraft.storage.journal import Journal
 from tests.ray.support import Ledger, assert_equal_states, running_nodes
 
 pytestmark = pytest.mark.cluster
@@ -38,6 +39,20 @@ def test_a_new_disk_at_the_path_of_an_old_one_is_found_again(start_group: Start,
         assert ledger.deposit("ann", 1) == (2 if linked else 3)
         assert running_nodes(ledger) == [1, 2, 4]
         assert not ledger.cluster.found.lost
+    assert_equal_states(ledger)
+
+
+@pytest.mark.long
+def test_the_emptied_directory_of_a_running_node_is_used_again(start_group: Start, tmp_path: Path) -> None:
+    ledger = start_group(Ledger, "emptied", supervise=False)
+    ledger.deposit("ann", 1)
+    path = tmp_path / "emptied" / "node-2"
+    path.rename(tmp_path / "gone")
+    path.mkdir()
+    Journal(path).note("has lost its connection to node 1")
+    assert ledger.cluster.replace_node(2, directory=path) == 4
+    assert ledger.deposit("ann", 1) == 2
+    assert running_nodes(ledger) == [1, 3, 4]
     assert_equal_states(ledger)
 
 

@@ -171,6 +171,28 @@ def test_a_node_whose_joining_was_interrupted_leaves_a_marked_disk_and_a_used_id
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("supervise", [True, False])
+def test_a_node_that_can_be_neither_added_nor_removed_is_no_dead_member(
+    start_group: Start, monkeypatch: pytest.MonkeyPatch, supervise: bool
+) -> None:
+    cluster, change = start_group(Ledger, f"stalled-{supervise}", nodes=1, supervise=supervise).cluster, members._change
+
+    def stalled(group: Any, what: Any, *rest: Any) -> None:
+        if what is ChangeKind.ADD_LEARNER:
+            change(group, what, *rest)
+        raise rayraft.NoQuorum("the group stalls")
+
+    monkeypatch.setattr(members, "_change", stalled)
+    with pytest.raises(rayraft.NoQuorum):
+        cluster.add_node()
+    if supervise:
+        wait_until(lambda: not cluster.configuration().learners)
+    else:
+        assert cluster.configuration().learners == (2,)
+        assert cluster.reports()[2].replica is not None
+
+
+@pytest.mark.long
 def test_what_interrupted_joinings_left_does_not_vote_after_a_cold_start(start_group: Start, tmp_path: Path) -> None:
     start_group(Ledger, "left").cluster.shutdown()
     root = tmp_path / "left"

@@ -174,6 +174,15 @@ def test_a_node_that_hangs_again_and_again_is_replaced() -> None:
     assert step(view(replace(silent(3, 5, ended=3), since=NOW - 100))) == Step(Action.BEGIN, 3)
 
 
+def test_a_learner_that_was_given_up_is_removed_and_not_replaced() -> None:
+    for ill_for in (0, 500):
+        learner = member(4, Health.AWAY, ill_for, votes=False, retired=True)
+        assert step(view(member(3), learner)) == Step(Action.DROP, 4)
+    assert step(view(member(3), learner, led=False)) is None
+    assert step(view(member(3), learner, changing=True)) is None
+    assert step(view(member(3, Health.AWAY, retired=True))) is None
+
+
 def test_a_removed_node_that_came_back_is_told() -> None:
     back = Stranger(3, was_member=True, since=NOW - STRANGER_SECONDS)
     assert step(view(member(4), strangers=(back,))) == Step(Action.DISMISS, 3)

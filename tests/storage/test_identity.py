@@ -10,7 +10,11 @@ import pytest
 
 from rayraft.errors import DiskFailed, StorageError, WrongDirectory
 from rayraft.raft.types import Configuration
+from rayraft.ray.founding import CLASS_FILE, FOUNDING_FILE
+from rayraft.ray.process.oom import PROCESS_FILE
+from rayraft.ray.survey import PLACES_FILE
 from rayraft.storage.identity import FoundingClass, Identity, check_identity, create_identity, read_identity, seal
+from rayraft.storage.journal import Journal
 
 
 def found(directory: Path, node_id: int = 2) -> Identity:
@@ -79,6 +83,23 @@ def test_data_without_an_identity_is_not_empty(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     (tmp_path / "identity").unlink()
     with pytest.raises(WrongDirectory, match="no identity"):
+        read_identity(tmp_path)
+
+
+def test_what_a_node_writes_after_its_directory_was_emptied_is_no_data(tmp_path: Path) -> None:
+    Journal(tmp_path).note("has lost its connection to node 1")
+    for name in (PROCESS_FILE, PLACES_FILE, f"{PLACES_FILE}.0a1b2c3d.tmp", CLASS_FILE, FOUNDING_FILE, "lease-3"):
+        (tmp_path / name).write_text("left")
+    (tmp_path / "snapshots").mkdir()
+    assert read_identity(tmp_path) is None
+    assert found(tmp_path, node_id=4) == read_identity(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["events", "backup/monday", "snapshots/1.snapshot", "places/home"])
+def test_other_data_under_a_familiar_name_is_refused(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).write_text("valuable")
+    with pytest.raises(WrongDirectory, match="holds other data"):
         read_identity(tmp_path)
 
 

@@ -152,3 +152,14 @@ def test_a_successor_that_does_not_wait_for_expiry_is_caught(tmp_path: Path, mon
     monkeypatch.setattr(lease_module, "CLOCK_DRIFT", 0.0)
     with pytest.raises(AssertionError, match="1: one valid lease"):
         [contend(tmp_path / str(seed), seed) for seed in range(20)]
+
+
+def test_the_holder_of_an_emptied_directory_leaves_the_next_lease_alone(hosts: Hosts) -> None:
+    old = hosts.holder("a")
+    (hosts.directory / "lease-1").unlink()
+    hosts.holder("b")
+    before = (hosts.directory / "lease-1").read_bytes()
+    with pytest.raises(LostDisk):
+        old.renew()
+    old.release()
+    assert (hosts.directory / "lease-1").read_bytes() == before

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from rayraft.errors import MembershipRefused, NoQuorum, NotEnoughMachines
 from rayraft.machine.requests import Status
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
+from rayraft.ray.names import find_supervisor
 from rayraft.ray.operate.actors import NameTaken, create_actor, end_actor, result_of, spec_like
 from rayraft.ray.operate.deadlines import FOREVER, deadline, expired, own_deadline, poll, seconds_left
 from rayraft.ray.operate.environments import in_group_environment
@@ -30,11 +32,13 @@ from rayraft.ray.survey import alive_machines
 from rayraft.ray.surveying import mark_removed, survey
 from rayraft.replica.administration import ChangeMembers, Order, TransferLeadership, encode_order
 
+log = logging.getLogger("rayraft")
 HANG_SECONDS = 2.0  # without an answer, before checking who leads
 LEAVE_SECONDS = 5.0  # for a removed node to notice it by itself
 TAKE_BACK_SECONDS = 5.0  # to undo what was begun; if this fails, the supervisor does it later
 WITHDRAW_SECONDS = 10.0  # for a node that could not join to mark its disk: its process may only be starting
 SURVEY_SECONDS = 90.0  # for the machine of a new node to report its disks; Ray gives up a worker that hangs after 60
+VACATE_SECONDS = 5.0  # for a running node to notice that its directory was emptied
 OTHERS_SECONDS = 10.0  # for the other machines to report which ids were used
 
 
@@ -199,6 +203,8 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
         raise NoQuorum(f"node {leader.node_id}, the leader of {cluster.name!r}, has no identity on its disk")
     template, cluster_id = spec_of(cluster, leader.node_id), leader.identity.cluster_id
     place, used = _find_place(cluster, template, status.configuration, new)
+    if new.directory is not None:
+        _wait_until_vacated(cluster, place, str(Path(new.directory).expanduser().resolve()))
     highest = max(status.configuration.highest_id, *status.configuration.members(), *cluster.nodes)
     # Some higher ids were used by nodes that never became members: their disks may turn up again.
     for node in (node for node in itertools.count(highest + 1) if node not in used):
@@ -222,6 +228,16 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
         _withdraw(cluster, spec, cluster_id)
         raise
     return spec, cluster_id
+
+
+def _wait_until_vacated(cluster: GroupActors, place: Place, directory: str) -> None:
+    """Wait for a node that runs on ``directory`` to stop. If that was emptied, it would write among the new files."""
+    for node, report in answered(cluster.quick_reports()).items():
+        if (report.home, report.directory) == (place, directory):
+            for _ in poll(VACATE_SECONDS):
+                now = result_of(cluster.actor(node).report.remote(), VACATE_SECONDS)
+                if isinstance(now, Exception) or now.replica is None:
+                    break
 
 
 def spec_of(cluster: GroupActors, node: NodeId) -> NodeSpec:
@@ -310,14 +326,22 @@ def _was_passed_over(cluster: GroupActors, node: NodeId) -> bool:
 
 @own_deadline()
 def _give_up(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote: bool) -> None:
-    """End a node that could not be added. If it may vote already, its disk stays good: the others may need it."""
+    """Remove and end a node that could not be added.
+
+    If no leader confirms the removal, the node may be a member. Then it is ended only if it cannot vote and there is a
+    supervisor, which finishes the removal when it sees the marked disk. Otherwise it keeps running.
+    """
+    node, may_end = spec.node_id, False
     with contextlib.suppress(Exception), deadline(TAKE_BACK_SECONDS):
-        _change(cluster, ChangeKind.REMOVE, spec.node_id)
-        may_vote = False
-    if may_vote:
-        end(cluster, spec.node_id)  # its disk is not marked, so the node can come back
-    else:
+        _change(cluster, ChangeKind.REMOVE, node)
+        may_end = True
+    with contextlib.suppress(Exception):  # Ray's head is away
+        may_end = may_end or (not may_vote and find_supervisor(cluster.name) is not None)
+    if may_end:
         _withdraw(cluster, spec, cluster_id)
+    else:
+        text = "%r: node %d keeps running, because it may have become a member. If configuration() lists it, "
+        log.warning(text + "remove_node(%d) removes it", cluster.name, node, node)
 
 
 @own_deadline()

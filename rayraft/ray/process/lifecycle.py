@@ -250,7 +250,9 @@ class Lifecycle:
 
     def _on_removed(self) -> None:
         """Mark the disk, so that this node never takes part again: the group goes on without it."""
-        self._identity = retire(self._spec.directory)
+        found, own = read_identity(self._spec.directory), self._identity
+        if found is not None and own is not None and found.disk_id == own.disk_id:  # else it was emptied, or reused
+            self._identity = retire(self._spec.directory)
         _release_lease(self)
         self._state, self._loop = NodeState.REMOVED, None
         self._runtime.report_vitals(None)

@@ -1,0 +1,30 @@
+"""Recognise what a data directory may contain and still count as empty.
+
+A node whose directory is emptied keeps writing until it notices. None of these files holds a vote, an entry or a state.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from rayraft.storage.journal import EVENTS_FILE, read_events
+
+_FILES = "applying|class|events|founding-class|last-process|places"
+_LEFTOVER = re.compile(rf"{_FILES}|lease-\d+|(identity|{_FILES})\..*tmp")
+_DIRECTORIES = ("backup", "snapshots")
+
+
+def is_leftover(path: Path) -> bool:
+    """Return whether a fresh file system, an interrupted bootstrap or a node that lost its data leaves ``path``."""
+    if path.name == "lost+found":
+        return True
+    try:
+        if path.is_dir():
+            return path.name in _DIRECTORIES and not os.listdir(path)
+        if path.name == EVENTS_FILE:  # a common name, and a node would append to a user's file
+            return not path.stat().st_size or bool(read_events(path.parent))
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return _LEFTOVER.fullmatch(path.name) is not None
