@@ -18,7 +18,7 @@ INTERFACE = {
     "Calls": ["Handle", "Batch", "Result"],
     "Classes": [
         *("command", "query", "now", "after", "after_end", "cancel", "emit", "new_token"),
-        *("by_key", "formerly", "check_determinism", "KeyValue"),
+        *("by_key", "formerly", "check_determinism", "KeyValue", "iterate"),
     ],
     "Locks, queues and watches": [
         *("Coordinator", "Lock", "Semaphore", "Election", "Queue", "Progress", "Barrier", "Latch"),

@@ -3,6 +3,7 @@
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import Batch, Handle
 from rayraft.client.identity import this_process
+from rayraft.client.paging import iterate
 from rayraft.client.results import Result
 from rayraft.client.trace import Trace
 from rayraft.client.transactions import transaction
@@ -43,6 +44,7 @@ from rayraft.errors import (
     NoSuchGroup,
     NotEnoughMachines,
     Overloaded,
+    QueryAborted,
     RayraftError,
     SessionExpired,
     StaleFence,
@@ -119,6 +121,7 @@ __all__ = [
     "Part",
     "Placement",
     "Progress",
+    "QueryAborted",
     "Queue",
     "RayraftError",
     "Result",
@@ -150,6 +153,7 @@ __all__ = [
     "emit",
     "forget",
     "formerly",
+    "iterate",
     "new_token",
     "now",
     "query",

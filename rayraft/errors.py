@@ -40,6 +40,10 @@ class CommandFailed(RayraftError):
     """The method raised something that cannot be sent to its caller, or the command was skipped."""
 
 
+class QueryAborted(RayraftError):
+    """A query was given up: its reply exceeds the size limit, or the node lacks the memory for it, or it crashed."""
+
+
 class Unreadable(RayraftError):
     """A stored value cannot be opened here: a module or class is missing, or it is of a Ray cluster that has ended."""
 

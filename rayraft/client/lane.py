@@ -11,11 +11,13 @@ from math import inf
 from msgspec import Struct
 
 from rayraft.client.config import ClientConfig
+from rayraft.client.download import Download
 from rayraft.client.gathering import Gathering
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply
 from rayraft.client.trace import CommandTrace
 from rayraft.client.trouble import Trouble
+from rayraft.machine.pieces import decode_piece
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import NO_NODE, NodeId
 
@@ -29,6 +31,15 @@ class Retried(Struct, eq=False, kw_only=True):
     attempt: int = 0
     due: float = 0.0  # when to send it (again)
     backoff: float = 0.0
+    download: Download | None = None  # once a node has deferred it: then attempts fetch pieces from that node
+
+    def on_piece(self, node: NodeId, answer: bytes) -> list[bytes] | None:
+        """Take in a piece of the reply. Return all of them if it is the last one, else make the next fetch due."""
+        download = self.download = self.download or Download(node, decode_piece(answer).ticket)
+        if download.add(answer):
+            return download.pieces
+        self.node, self.due = NO_NODE, 0.0
+        return None
 
     def back_off(self, config: ClientConfig) -> None:
         """Make it due after a pause, which doubles each time."""
@@ -47,6 +58,14 @@ class Sent(Retried):
     too_stale: frozenset[NodeId] = frozenset()  # nodes whose state may be older than the query allows
     outcome: Reply | BaseException | None = None
     traced: Sequence[CommandTrace] = ()  # of those of its commands that are traced
+    running: tuple[tuple[int, NodeId], ...] = ()  # attempts of a query that have no answer, and their nodes
+    suspect: bool = False  # a node was lost while it had this query
+
+    def stop_running(self, attempt: int) -> NodeId:
+        """Note that an attempt of a query was answered. Return its node, or NO_NODE if it was not running."""
+        node = dict(self.running).get(attempt, NO_NODE)
+        self.running = tuple(each for each in self.running if each[0] != attempt)
+        return node
 
     def on_steps(self, steps: LeaderSteps) -> None:
         for tracing in self.traced:
@@ -61,11 +80,11 @@ class Sent(Retried):
         """Give each packet its part of the outcome. It does no harm to do this twice."""
         start, outcome = 0, self.outcome
         for packet in self.packets:
-            if type(outcome) is Reply:
+            if isinstance(outcome, Reply):
                 packet.complete(outcome, start)
                 start += packet.sent_calls
             elif outcome is not None:
-                packet.fail(outcome)  # type: ignore[arg-type]
+                packet.fail(outcome)
 
 
 @dataclass(slots=True)
@@ -85,6 +104,7 @@ class Lane:
     last_number: int = 0
     gathering: Gathering = field(default_factory=Gathering)
     from_any_node: bool = False
+    deferred: int = 0  # of ``sent``: a node has deferred them, so they hold up no other query
     weight: float = 1.0  # bytes of request and answer for each byte of request: answers to queries may be large
 
     def __post_init__(self) -> None:
@@ -111,7 +131,7 @@ class Lane:
         """
         if not self.waiting or len(self.sent) >= config.max_window:
             return []
-        if (held or len(self.sent) >= config.window) and not self._is_worth_a_request(config):
+        if (held or len(self.sent) - self.deferred >= config.window) and not self._is_worth_a_request(config):
             return []
         found: list[Packet] = []
         size = 0
@@ -161,6 +181,7 @@ class Lane:
         """Work everything out anew from what is certain: ``sent``, and the outcomes of its requests (invariant 1)."""
         for sent in self.sent.values():
             sent.hand_out()
+            sent.running = ()  # its last attempt may not have been sent, or the answer may be lost
         under_way = self.under_way()
         self.sent = {number: sent for number, sent in self.sent.items() if sent.outcome is None}
         self.last_number = max(self.last_number, *self.sent, 0)

@@ -13,6 +13,7 @@ from math import inf
 from queue import Empty, SimpleQueue
 
 from rayraft.client.config import ClientConfig
+from rayraft.client.download import FETCH_SECONDS, PiecedReply
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.hints import too_large
 from rayraft.client.interrupts import wait_for
@@ -23,6 +24,7 @@ from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.trace import CommandTrace
 from rayraft.client.trouble import Trouble, own
 from rayraft.errors import ClientClosed, Overloaded, SessionExpired, TooStale
+from rayraft.machine.pieces import has_data, with_flags
 from rayraft.machine.requests import (
     NEW_SESSION,
     Status,
@@ -30,6 +32,7 @@ from rayraft.machine.requests import (
     encode_opening,
     encode_queries,
     encode_request,
+    is_of_screen,
     pack,
 )
 from rayraft.raft.types import NO_NODE, NodeId
@@ -57,7 +60,8 @@ class Pipeline(ABC):
        through every retry, so the machine applies it once.
     2. A request that was sent is repeated until it is answered or the client closes, even if its callers gave up:
        the group waits for its number before it applies later ones. Queries are repeated only while a caller has time
-       for them: one that never ends would block leader after leader.
+       for them, and never to a node that may still run them. A query that one node has failed to answer is marked, so
+       that it cannot stall the next one (`rayraft.replica.querying`).
     3. A session is replaced only when none of its requests is under way, or when the group has forgotten it. In that
        case calls that may have been applied fail with SessionExpired, because a retry might be applied twice. Calls
        that were certainly not applied are sent in the new session.
@@ -134,7 +138,7 @@ class Pipeline(ABC):
                 if packet.size * lane.weight >= config.packet_bytes or len(packet.calls) >= config.packet_calls:
                     lane.close_filling()
                     self._pump(lane, packet if waits else None)
-                elif len(lane.sent) < config.window and not gathering.expected:
+                elif len(lane.sent) - lane.deferred < config.window and not gathering.expected:
                     if at_once:
                         self._pump(lane, packet if waits else None)
                     elif len(packet.calls) == 1:  # the client's thread runs when this one waits, or after 5 ms
@@ -157,7 +161,7 @@ class Pipeline(ABC):
             if self._session == NEW_SESSION:
                 self._open_session()
                 return
-        if len(lane.sent) < self.config.window and not held:
+        if len(lane.sent) - lane.deferred < self.config.window and not held:
             lane.close_filling()
         while lane.waiting and (packets := lane.next_packets(self.config, held)):
             if lane.reads is None and self._session == NEW_SESSION:
@@ -192,22 +196,25 @@ class Pipeline(ABC):
 
     def _attempt(self, lane: Lane, sent: Sent, awaited: Packet | None = None) -> None:
         """Send a request to a node, for the first time or again."""
-        now = time.monotonic()
-        sent.attempt += 1
-        patience = self.config.attempt_timeout + len(sent.data) / SLOWEST  # seconds until another node is asked
-        if lane.from_any_node:  # do not wait long for one that hangs: asking two nodes does no harm
-            sent.node = self._tracker.reader(now, sent.too_stale)
-            patience = min(patience, self.config.hedge_after * 2 ** min(sent.attempt - 1, 20))
+        now, data = time.monotonic(), sent.data
+        patience = self.config.attempt_timeout + len(data) / SLOWEST  # seconds until another node is asked
+        if lane.reads is None:
+            sent.node, send = self._tracker.target(now), self._endpoints.submit
         else:
-            sent.node = self._tracker.target(now)
+            data, patience = self._aim_query(lane, sent, now, patience)
+            send = self._endpoints.query
+            if not data:
+                sent.due = now + patience
+                self._wake()
+                return
+        sent.attempt += 1
         # If Ctrl-C comes before the end of this function, the client's thread sends the request again.
         attempt, sent.due = sent.attempt, 0.0
-        send = self._endpoints.submit if lane.reads is None else self._endpoints.query
         if sent.traced:
             send = partial(self._endpoints.submit_traced, on_steps=sent.on_steps)
             for tracing in sent.traced:
                 tracing.sent()
-        call = send(sent.node, sent.data, partial(self._on_answer, lane, sent, attempt))
+        call = send(sent.node, data, partial(self._on_answer, lane, sent, attempt))
         if call is not None:
             if awaited is not None and sent.packets[-1] is awaited:
                 awaited.call = call
@@ -218,6 +225,24 @@ class Pipeline(ABC):
         if sent.due < self._next_due:  # the client's thread must wake up in time to repeat the request
             self._next_due = sent.due
             self._wake()
+
+    def _aim_query(self, lane: Lane, sent: Sent, now: float, patience: float) -> tuple[bytes, float]:
+        """Choose the node for a query. Return what to send, nothing if it still runs there, and how long to wait."""
+        if sent.download is not None:
+            if not sent.download.is_lost:
+                sent.node = sent.download.node
+                return sent.download.fetch(), patience + FETCH_SECONDS
+            sent.download, sent.suspect = None, True
+        if lane.from_any_node:  # do not wait long for one that hangs: asking two nodes does no harm
+            sent.node = self._tracker.reader(now, sent.too_stale)
+            patience = min(patience, self.config.hedge_after * 2 ** min(sent.attempt, 20))
+        else:
+            sent.node = self._tracker.target(now)
+        if sent.running and any(node == sent.node for _, node in sent.running):
+            return b"", patience
+        resent = sent.suspect or bool(sent.running)
+        sent.running += ((sent.attempt + 1, sent.node),)
+        return sent.data if is_of_screen(sent.data) else with_flags(sent.data, resent=resent), patience
 
     def _on_answer(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> None:
         try:
@@ -379,6 +404,8 @@ class Pipeline(ABC):
                         self.trouble.lost(sent.node)
                         self._tracker.failed(sent.node, now)
                     self._attempt(lane, sent)
+            if lane.reads is not None:
+                lane.deferred = sum(sent.download is not None for sent in lane.sent.values())
             self._pump(lane)
             due = min(due, lane.gathering.due, *(sent.due for sent in lane.sent.values()))
         self._next_due = min(due, self._tracker.send_watches(now, self._on_watch))
@@ -398,7 +425,7 @@ class Pipeline(ABC):
         now = time.monotonic()
         for lane in self._lanes():
             for sent in lane.sent.values():
-                if sent.node != self._tracker.leader and not lane.from_any_node:
+                if sent.node != self._tracker.leader and not lane.from_any_node and sent.download is None:
                     sent.due = now
         self._wake()
 
@@ -409,8 +436,10 @@ class Pipeline(ABC):
             self._cut_off(answer)
             return
         with self._lock:
-            if lane.sent.get(sent.number) is not sent or sent.attempt != attempt:
-                return  # it was answered already, or repeated: then only the last attempt counts
+            if lane.sent.get(sent.number) is not sent:
+                return  # it was answered already
+            if not (sent.attempt == attempt if lane.reads is None else self._is_refused(lane, sent, attempt, answer)):
+                return  # if it was repeated, only the last attempt counts
             self.trouble.note(sent.node, answer)
             new_leader = self._tracker.refused(sent.node, answer, time.monotonic())
             match answer[0] if isinstance(answer, bytes) else None:
@@ -429,6 +458,29 @@ class Pipeline(ABC):
                         self._resend_all()
                     if not new_leader or lane.from_any_node:
                         self._back_off(sent)
+
+    def _is_refused(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> bool:
+        """Return whether the node that a query waits for has refused it. Take in the answer if it is a piece."""
+        node, download = sent.stop_running(attempt), sent.download
+        is_fetch = download is not None and node == NO_NODE and attempt == sent.attempt
+        if isinstance(answer, BaseException):
+            sent.suspect = True
+        elif answer[0] == Status.PIECE:
+            if download is None and node != NO_NODE:
+                self._on_piece(lane, sent, node, answer)
+            elif download is not None and (is_fetch or has_data(answer)):  # on a slow network data comes late
+                self._on_piece(lane, sent, download.node, answer)
+            return False
+        elif is_fetch:  # the node has dropped the query
+            sent.download = None
+        return is_fetch or (download is None and node == sent.node != NO_NODE)
+
+    def _on_piece(self, lane: Lane, sent: Sent, node: NodeId, answer: bytes) -> None:
+        if (pieces := sent.on_piece(node, answer)) is not None:
+            sent.outcome = PiecedReply(pieces=pieces)
+            self._settle(lane, sent, answer)
+            sent.hand_out()
+        self._wake()
 
     def _back_off(self, sent: Sent) -> None:
         sent.back_off(self.config)

@@ -6,12 +6,14 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from typing import TypeAlias
 
 import msgspec
 
 from rayraft.client.config import ClientConfig
+from rayraft.client.download import FETCH_SECONDS
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.lane import Retried
 from rayraft.client.leader import LeaderTracker
@@ -56,7 +58,7 @@ class Polls:
 
         ``on_news`` gets its answer, or why there will be none, in any thread and without the lock.
         """
-        opened = OpenPoll(encode(poll), on_news)
+        opened = OpenPoll(encode(msgspec.structs.replace(poll, pieces=True)), on_news)
         self._open[opened] = None
         self._send(opened)
         self._wake()
@@ -77,7 +79,7 @@ class Polls:
         leader = self._tracker.leader
         for poll in list(self._open):
             has_moved = poll.node not in (NO_NODE, leader) and self._tracker.target(now) == leader
-            if poll in self._open and (poll.due <= now or has_moved):
+            if poll in self._open and (poll.due <= now or (has_moved and poll.download is None)):
                 self._send(poll)
         return min((poll.due for poll in self._open), default=inf)
 
@@ -89,22 +91,38 @@ class Polls:
     def _send(self, poll: OpenPoll) -> None:
         now = time.monotonic()
         poll.attempt += 1
-        attempt, poll.node, poll.due = poll.attempt, self._tracker.target(now), now + LONGEST
+        done = partial(self._on_answer, poll, poll.attempt)
+        if poll.download is not None and not poll.download.is_lost:
+            poll.node, poll.due = poll.download.node, now + self._config.attempt_timeout + FETCH_SECONDS
+            if (call := self._endpoints.query(poll.node, poll.download.fetch(), done)) is not None:
+                call.detach()
+            return
+        poll.download, poll.node, poll.due = None, self._tracker.target(now), now + LONGEST
         poll.sent = uptime()
-        self._endpoints.poll(poll.node, poll.request, lambda answer: self._on_answer(poll, attempt, answer))
+        self._endpoints.poll(poll.node, poll.request, done)
 
     def _on_answer(self, poll: OpenPoll, attempt: int, answer: bytes | BaseException) -> None:
         with self._lock:
             if poll not in self._open or poll.attempt != attempt:
                 return
-            if not isinstance(answer, bytes) or answer[0] not in (Status.OK, Status.ELSEWHERE):
+            pieces = None
+            if isinstance(answer, bytes) and answer[0] == Status.PIECE:
+                if (pieces := poll.on_piece(poll.node, answer)) is None:
+                    self._wake()
+                    return
+            elif not isinstance(answer, bytes) or answer[0] not in (Status.OK, Status.ELSEWHERE):
+                if isinstance(answer, bytes):
+                    poll.download = None
                 self._tracker.refused(poll.node, answer, time.monotonic())
                 poll.back_off(self._config)
                 self._wake()
                 return
             del self._open[poll]
             self._tracker.answered(poll.node)
-        poll.on_news(_news(answer[1:], uptime() - poll.sent) if answer[0] == Status.OK else Elsewhere())
+        if answer[0] == Status.ELSEWHERE:
+            poll.on_news(Elsewhere())
+        else:
+            poll.on_news(_news(answer[1:] if pieces is None else b"".join(pieces), uptime() - poll.sent))
 
 
 def _news(answer: bytes, took: float) -> News:

@@ -22,6 +22,7 @@ from rayraft.machine.arguments import PLAIN, PROTOCOL, cannot_travel, is_flat, p
 from rayraft.machine.code.border import loads_call, loads_result
 from rayraft.machine.code.former import Name
 from rayraft.machine.sealed import Sealed
+from rayraft.machine.yielding import stream_of
 
 _SENT = PLAIN | {Sealed}
 FENCED = "__rayraft_fenced__"  # no user's command begins with an underscore
@@ -188,11 +189,11 @@ def freeze(result: Any) -> Any:
     if type(result) is Sealed:
         return Pickled(result.data)
     stream = io.BytesIO()
-    _ResultPickler(stream, PROTOCOL).dump(result)
+    ResultPickler(stream, PROTOCOL).dump(result)
     return Pickled(stream.getvalue())
 
 
-class _ResultPickler(cloudpickle.Pickler):  # type: ignore[misc]
+class ResultPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Lets the caller's unpickler open what is sealed."""
 
     dispatch_table: ClassVar = ChainMap[type, Any](
@@ -223,7 +224,7 @@ def decode_results(data: bytes) -> list[Any]:
     """Return one item for each command: a plain value, a flat container, a `Pickled` or a `Raised`. See `unwrap`."""
     if data[0] != _PICKLE_BEGINS:  # a MessagePack list never begins with it
         return decode_calls(data)
-    stream = io.BytesIO(data)
+    stream = stream_of(data)
     results: list[Any] = pickle.load(stream)
     if stream.tell() < len(data):
         for number, where in pickle.load(stream).items():

@@ -13,6 +13,7 @@ MAX_EVENTS = 100_000  # that are kept for those who were away; part of the proto
 MAX_BYTES = 32 << 20
 MAX_NEWS = 1 << 20  # bytes of values in one answer to a poll; a single event may be larger
 FROM_NOW = -1
+_BIN_32 = b"\xc6"  # how MessagePack begins a long string of bytes
 
 # A topic, and the encoded value; without a value, what had this name is gone.
 Event: TypeAlias = tuple[str, bytes | None]
@@ -24,7 +25,8 @@ class Poll(msgspec.Struct, frozen=True, array_like=True):
 
     ``home`` is the group that numbered them: after a restore or a recovery the same numbers mean other events.
     `FROM_NOW` asks for what is there now. Without ``state`` only the position counts then. A ``whole`` one is refused
-    by a group that may lack some of the topics. With ``old`` the answer says what was there before it was gone.
+    by a group that may lack some of the topics. With ``old`` the answer says what was there before it was gone. With
+    ``pieces`` the client can fetch a large state in pieces (`rayraft.machine.pieces`).
     """
 
     home: str
@@ -34,6 +36,7 @@ class Poll(msgspec.Struct, frozen=True, array_like=True):
     state: bool = True
     whole: bool = False
     old: bool = False
+    pieces: bool = False
 
 
 class News(msgspec.Struct, frozen=True, array_like=True):
@@ -59,6 +62,12 @@ class News(msgspec.Struct, frozen=True, array_like=True):
 encode = msgspec.msgpack.Encoder().encode
 decode_poll = msgspec.msgpack.Decoder(Poll).decode
 decode_news = msgspec.msgpack.Decoder(News).decode
+
+
+def around_state(home: str, position: int, trust: float | None) -> tuple[bytes, bytes]:
+    """Return what precedes the 32-bit size of the ``state`` in encoded `News`, and what follows the state."""
+    news, split = encode(News(home, position, [], None, trust)), len(encode((home, position, [])))
+    return news[:split] + _BIN_32, news[split + 1 :]
 
 
 def encode_value(value: Any) -> bytes:

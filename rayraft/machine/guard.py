@@ -22,6 +22,7 @@ from rayraft.machine.arguments import PLAIN
 from rayraft.machine.calls import Call, decode_calls, open_call
 from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.digest import digest_of
+from rayraft.machine.interrupter import Interrupter, Overtime
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.state import attributes_in, cached_names, keeps_its_state_itself, mere_caches, object_state
 
@@ -81,13 +82,17 @@ class QueryGuard:
     3. Cached properties that commands read (all but `mere_caches`) are taken out of the object when a query has filled
        them, because a command must find the same on every node. The next queries find them again. Call `forget` before
        commands run.
+    4. A query may be interrupted (`Interrupter`). The outline is then restored, caches included.
     """
 
-    def __init__(self, loaded: LoadedClass, methods: dict[str, Method], replace: Callable[[Any], None]) -> None:
+    def __init__(
+        self, loaded: LoadedClass, methods: dict[str, Method], replace: Callable[[Any], None], interrupter: Interrupter
+    ) -> None:
         """``methods`` maps names to queries; ``replace`` makes an object of the given state and calls `bind`."""
         self.named: dict[str, str] = {}  # query that was found to change the object -> which attributes
         self._methods = methods
         self._replace = replace
+        self._call = interrupter.call
         self._names = loaded.names
         self._object: Any = None
         self._attributes: dict[str, Any] = {}
@@ -124,7 +129,8 @@ class QueryGuard:
         self._checks = checks
         for name, count in checks.items():
             check = count > 0 or name in self.named
-            self._methods[name] = partial(self._checked, name) if check else getattr(self._object, name)
+            method = getattr(self._object, name)
+            self._methods[name] = partial(self._checked, name) if check else partial(self._call, method)
 
     def check_next(self, calls: int) -> None:
         """Check the next ``calls`` calls of each query in full."""
@@ -140,6 +146,10 @@ class QueryGuard:
             attributes.update(self._hidden)
         try:
             results = run(packet)
+        except Overtime:
+            before.put_back(attributes)  # a cache may be half filled
+            self.forget()
+            raise
         finally:
             if self._to_hide:
                 self._hide()
@@ -185,10 +195,13 @@ class QueryGuard:
         before = outline(self._attributes)
         copy = self._copy(before, SMALL if name not in self.named else MORE * SMALL)
         try:
-            result = getattr(self._object, name)(*args, **kwargs)
+            result = self._call(getattr(self._object, name), *args, **kwargs)
             if copy is None and type(result) not in PLAIN and self._changed(before):
                 return cloudpickle.loads(cloudpickle.dumps(result))  # it may be a part of what is restored now
             return result
+        except Overtime:
+            before.put_back(self._attributes)
+            raise
         finally:
             self._hide()
             if changed := self._undo(before, copy):

@@ -25,8 +25,10 @@ def _all_or_none(answers: list[Any]) -> Any:
     return None if None in answers else {key: value for answer in answers for key, value in answer.items()}
 
 
-def _in_order(answers: list[list[tuple[str, Any]]], limit: int | None = None) -> list[tuple[str, Any]]:
-    return list(islice(merge(*answers, key=itemgetter(0)), limit))
+def _in_order(
+    answers: list[list[tuple[str, Any]]], limit: int | None = None, reverse: bool = False
+) -> list[tuple[str, Any]]:
+    return list(islice(merge(*answers, key=itemgetter(0), reverse=reverse), limit))
 
 
 class KeyValue:
@@ -290,8 +292,8 @@ class KeyValue:
     def scan(self, prefix: str = "", limit: int | None = None, start: str | None = None) -> list[tuple[str, Any]]:
         """The items whose key starts with ``prefix``, in order of key; at most ``limit`` of them.
 
-        With ``start`` only those behind that key, which is left out itself: to go through many items page by page, give
-        it the last key of the page before.
+        With ``start`` only those behind that key, which is left out itself. `rayraft.iterate` uses this to go through
+        many items page by page.
         """
         if limit is not None and limit < 0:
             raise ValueError(f"limit must not be negative: {limit}")
@@ -303,6 +305,20 @@ class KeyValue:
                 break
             found.append((key, self._data[key]))
         return found
+
+    @query(merge=_in_order)
+    def scan_range(
+        self, start: str = "", end: str | None = None, limit: int | None = None, reverse: bool = False
+    ) -> list[tuple[str, Any]]:
+        """The items with ``start <= key < end``, in order of key; at most ``limit`` of them.
+
+        Without ``end`` the range includes the last key. With ``reverse`` the order is descending, so that ``limit``
+        selects the last items of the range.
+        """
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit must not be negative: {limit}")
+        keys = self._keys.irange(_new_key(start), None if end is None else _new_key(end), (True, False), reverse)
+        return [(key, self._data[key]) for key in islice(keys, limit)]
 
     @query(merge=sum)
     def count(self) -> int:

@@ -45,11 +45,13 @@ from rayraft.machine.code.unpicklable import why_not_saved
 from rayraft.machine.depth import dump, dumps, has_room, is_too_deep, with_room
 from rayraft.machine.digest import digest_of
 from rayraft.machine.guard import QueryGuard
+from rayraft.machine.interrupter import Interrupter, Overtime
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
 from rayraft.machine.marks import command as command
 from rayraft.machine.marks import marked_methods, route_of
 from rayraft.machine.marks import query as query
 from rayraft.machine.moment import MOMENT
+from rayraft.machine.oversized import Budget, Unfrozen
 from rayraft.machine.requests import pack, unpack
 from rayraft.machine.services import Services
 from rayraft.machine.shards import EVERY, LATE, refuse
@@ -87,6 +89,7 @@ class ObjectMachine:
         self._commands: dict[str, Callable[..., Any]] = {}
         self._queries: dict[str, Callable[..., Any]] = {}
         self.guard: QueryGuard | None = None
+        self.interrupter = Interrupter()
         self.services = Services()
         self._adopt(self._founding, _NOT_UPGRADED)
         with MOMENT.of_founding():
@@ -125,7 +128,7 @@ class ObjectMachine:
         self._key_positions = {name: route.key_position for name, route in self.routes.items() if route.key}
         ours = loaded.cls.__module__.startswith("rayraft.")  # the queries of rayraft's own classes change nothing
         self._class_state = self._class_states.setdefault(loaded.cls, ClassState(loaded.cls, empty=ours))
-        self.guard = None if ours else QueryGuard(loaded, self._queries, self._replace)
+        self.guard = None if ours else QueryGuard(loaded, self._queries, self._replace, self.interrupter)
         self._loaded = loaded
         self._upgraded = upgraded
 
@@ -170,12 +173,18 @@ class ObjectMachine:
             if services.feed.events:
                 services.feed.trim()
 
-    def query(self, packet: bytes) -> bytes:
-        results = self._answer(packet) if self.guard is None else self.guard.answer(self._answer, packet)
+    def query(self, packet: bytes, budget: Budget | None = None) -> bytes:
+        """Run a packet of queries and return the encoded results. Raise Oversized if they exceed the ``budget``."""
+        results = self.results_of(packet, freeze if budget is None else budget.freeze)
+        if budget is not None:
+            budget.check(results)
         return encode_results(results) + encode_tracebacks(self.tracebacks)
 
-    def _answer(self, packet: bytes) -> list[Any]:
-        return self._run(self._queries, self.calls_in(packet))
+    def results_of(self, packet: bytes, keep: Callable[[Any], Any] = Unfrozen) -> list[Any]:
+        """Run a packet of queries. ``keep`` gets each result that is not plain. Raise Overtime (`interrupter`)."""
+        if self.guard is None:
+            return self.interrupter.call(self._run, self._queries, self.calls_in(packet), keep)
+        return self.guard.answer(lambda packet: self._run(self._queries, self.calls_in(packet), keep), packet)
 
     def calls_in(self, packet: bytes) -> list[Any]:
         """Return the calls of a packet. Raises Elsewhere if another group has the keys of one of them."""
@@ -224,7 +233,9 @@ class ObjectMachine:
             return encode_call(LATER, (number, _why_refused(error)), {})
         return encode_call(LATER, (number,), {})
 
-    def _run(self, methods: dict[str, Callable[..., Any]], calls: list[Any]) -> list[Any]:
+    def _run(
+        self, methods: dict[str, Callable[..., Any]], calls: list[Any], keep: Callable[[Any], Any] = freeze
+    ) -> list[Any]:
         results: list[Any] = []
         tracebacks = self.tracebacks = {}
         for call in calls:  # the innermost loop of every node: do nothing here that can be done once per packet
@@ -236,8 +247,8 @@ class ObjectMachine:
                     if name not in methods:
                         raise BadCall(self._no_such(name))
                     result = methods[name](*args, **kwargs)
-                results.append(result if type(result) in PLAIN else freeze(result))
-            except ClassNotLoadable:
+                results.append(result if type(result) in PLAIN else keep(result))
+            except (ClassNotLoadable, Overtime):
                 raise
             except BaseException as error:  # a user's method may raise anything: it is for the caller
                 if len(tracebacks) < MAX_TRACEBACKS and (where := where_raised(error)):

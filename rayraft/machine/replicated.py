@@ -107,11 +107,11 @@ class ReplicatedMachine:
         MOMENT.time = self.sessions.time
         self.machine.restore(stream)
 
-    def scan(self, prefix: str) -> bytes:
-        """Return the encoded result of the object's query ``scan``, or nothing if it has none."""
+    def scan_packet(self, prefix: str) -> bytes:
+        """Return a packet with a call of the object's query ``scan``, or nothing if it has none."""
         if self.machine.methods.get("scan", True):
             return b""
-        return self.machine.query(pack([for_every(encode_call("scan", (prefix,), {}), self.services.shard.last)]))
+        return pack([for_every(encode_call("scan", (prefix,), {}), self.services.shard.last)])
 
     @property
     def guard(self) -> QueryGuard | None:

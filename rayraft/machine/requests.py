@@ -188,6 +188,7 @@ class Status(enum.IntEnum):
     REFUSED = 6  # the order cannot be carried out; the reason in UTF-8 follows
     TOO_STALE = 7  # this node's state may be older than the query allows: ask another one
     ELSEWHERE = 8  # another group has the keys; nothing was done, and nothing after it in its session will be
+    PIECE = 9  # the reply is fetched in pieces (`rayraft.machine.pieces`); only for clients that can do so
 
 
 def reply(status: Status, body: bytes = b"") -> bytes:

@@ -54,7 +54,7 @@ class NodeMachine(ObjectMachine):
         The founding class cannot run here. That does not matter where the log begins after an upgrade.
         """
 
-        def refuse(_: bytes) -> bytes:
+        def refuse(*_: object) -> bytes:
             raise ClassNotLoadable(reason)
 
         vars(self).update(apply=refuse, query=refuse)

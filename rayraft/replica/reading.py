@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
-import msgspec
-
+from rayraft.machine.pieces import is_resent, takes_pieces
 from rayraft.machine.requests import (
     Consistency,
     Status,
@@ -18,10 +18,10 @@ from rayraft.machine.requests import (
     query_packet,
     reply,
 )
-from rayraft.machine.shards import Elsewhere
 from rayraft.raft.reads import ReadState
 from rayraft.raft.ready import NotLeader
 from rayraft.replica.admission import Answer
+from rayraft.replica.querying import Question
 
 if TYPE_CHECKING:
     from rayraft.replica.replica import Replica
@@ -49,16 +49,14 @@ class Reading:
         self.confirmed: list[ReadState] = []  # by the core, at an index that may not be applied yet
         self._open: dict[PendingRead, None] = {}  # all that wait, here or in the core, in order
 
-    def at_once(self, queries: bytes, now: float) -> bytes | None:
-        """Return the answer if there is nothing to wait for, else None: then `submit` the queries."""
+    def is_ready(self, queries: bytes, now: float) -> bool:
+        """Return whether there is nothing to wait for: then `run` the queries, else `submit` them."""
         if self._replica.halted is not None or self._replica.pause.readers:
-            return None
+            return False
         kind = consistency_of(queries)
         if kind == Consistency.LEASE:
-            ready = self._raft.may_read(now)
-        else:
-            ready = kind == Consistency.STALE and now - self._raft.fresh_as_of <= query_header(queries).max_age
-        return self._run(queries) if ready else None
+            return self._raft.may_read(now)
+        return kind == Consistency.STALE and now - self._raft.fresh_as_of <= query_header(queries).max_age
 
     def submit(self, queries: bytes, answer: Answer) -> None:
         pending = PendingRead(queries, answer)
@@ -91,10 +89,11 @@ class Reading:
         if self._replica.pause.readers and self._raft.is_leader:  # no other node is fresher, so wait
             self._raft.read_index(pending)
             return
-        found = self.at_once(pending.queries, self._raft.now)
-        if found is None:
+        if self.is_ready(pending.queries, self._raft.now):
+            self._run_pending(pending)
+        else:
             self._raft.wake()  # heartbeats make the state fresher
-        self._answer(pending, found or reply(Status.TOO_STALE))
+            self._answer(pending, reply(Status.TOO_STALE))
 
     def refused(self, tokens: list[PendingRead]) -> None:
         for pending in tokens:
@@ -110,21 +109,26 @@ class Reading:
         for state in waiting:
             if state.index <= applied:
                 for pending in state.tokens:
-                    self._answer(pending, self._run(pending.queries))
+                    self._run_pending(pending)
 
-    def _run(self, queries: bytes) -> bytes:
+    def _run_pending(self, pending: PendingRead) -> None:
+        if pending in self._open:  # else it was refused while the core was confirming it
+            del self._open[pending]
+            self.run(pending.queries, pending.answer)
+
+    def run(self, queries: bytes, answer: Answer) -> None:
+        """Answer from the present state, or from a later one if the queries are deferred."""
+        self._replica.counters.reads += not is_of_screen(queries)  # without those that are only shown
+        ask = partial(self._question, queries)
+        self._replica.querying.run(ask, answer, pieces=takes_pieces(queries), resent=is_resent(queries))
+
+    def _question(self, queries: bytes) -> Question | bytes:
         raft = self._raft
         if raft.is_witness or (raft.removed and not raft.is_leader):  # a witness may learn late that it is a witness
             return reply(Status.FAILED, b"this node stores no data: ask another one")
-        self._replica.counters.reads += not is_of_screen(queries)  # without those that are only shown
-        try:
-            return reply(Status.OK, self._replica.machine.machine.query(query_packet(queries)))
-        except Elsewhere:
-            # A follower with an older state may not have got these keys yet.
-            is_old = consistency_of(queries) == Consistency.STALE and not raft.is_leader
-            return reply(Status.TOO_STALE if is_old else Status.ELSEWHERE)
-        except msgspec.DecodeError as error:
-            return reply(Status.FAILED, f"malformed queries: {error}".encode())
+        # A follower with an older state may not have got the keys yet.
+        is_old = queries[0] == Consistency.STALE and not raft.is_leader
+        return Question(query_packet(queries), Status.TOO_STALE if is_old else Status.ELSEWHERE)
 
     def _answer(self, pending: PendingRead, data: bytes) -> None:
         if pending in self._open:  # else it was refused while the core was confirming it

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 from rayraft.machine.calls import PICKLED
 from rayraft.machine.determinism import Evidence
+from rayraft.machine.pieces import is_fetch
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import CommandBatch, Status, encode_batch, not_leader, reply
 from rayraft.raft.quorum import UNBOUNDED
@@ -42,6 +43,7 @@ from rayraft.replica.halting import Halt, HaltReason
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.pausing import ApplyPause
+from rayraft.replica.querying import Querying
 from rayraft.replica.reading import Reading
 from rayraft.replica.snapshot_exchange import SnapshotExchange
 from rayraft.replica.snapshotter import Snapshotter
@@ -93,13 +95,14 @@ class Replica:
         on_divergence: Callable[[Evidence], None] | None = None,
         deaths: Deaths | None = None,
         cluster_id: str = "",
+        fork_queries: bool = False,
     ) -> None:
         """Start from what ``store`` and ``snapshots`` hold.
 
         ``now`` must come from ``clock``, which measures how long the work of a turn takes. ``on_divergence`` gets the
         evidence from which to find the command that is not deterministic; pass that command to `StateCheck.name`.
         ``deaths`` knows at which entry earlier processes of this node have ended. ``cluster_id`` is that of the node's
-        identity.
+        identity. With ``fork_queries`` slow queries are interrupted, and they and large ones run in forked processes.
         """
         self.config = config
         self.raft = Raft(config.raft, store, rng, now)
@@ -119,6 +122,7 @@ class Replica:
         self.pause = ApplyPause(self)
         self.admission = Admission(machine.sessions)
         self.applying = Applying(self, deaths or Deaths())
+        self.querying = Querying(self, forks=fork_queries)
         self._reading = Reading(self)
         self._watching = Watching(self, cluster_id)
         self._administration = Administration(self.raft, self.applying)
@@ -153,6 +157,8 @@ class Replica:
         compares = self.state_check.digester.busy or raft.apply_limit < UNBOUNDED
         if compares or (compaction.has_work and compaction.busy) or self.sender.outgoing:
             deadline = min(deadline, self.now + 0.02, self.sender.next_chunk)
+        if self.querying.jobs:
+            deadline = min(deadline, self.querying.next_due)
         behind = self.halted is not None and self.halted.reason is HaltReason.BEHIND and not self.pause.readers
         return self.now if behind else deadline
 
@@ -212,11 +218,12 @@ class Replica:
 
     def query(self, queries: bytes, answer: Answer) -> None:
         """Take in encoded queries, which say how consistent the answer must be. It may come before this returns."""
-        at_once = self._reading.at_once(queries, max(self.now, self.clock()))
-        if at_once is None:
-            self._reading.submit(queries, answer)
+        if is_fetch(queries):
+            self.querying.fetch(queries, answer)
+        elif self._reading.is_ready(queries, max(self.now, self.clock())):
+            self._reading.run(queries, answer)
         else:
-            answer(at_once)
+            self._reading.submit(queries, answer)
 
     def watch(self, poll: bytes, answer: Answer, link: object = None) -> None:
         """Take in an encoded `Poll` of the feed. ``link`` is the connection that it came over, for `forget_link`."""
@@ -445,6 +452,8 @@ class Replica:
         if self.pause.readers and self.pause.end_if_done():
             self._reading.answer_ready()
             self._serve()
+        if self.querying.jobs:
+            self.querying.advance()
         compares = check.has_work or raft.log.applied >= check.due_at or self.now >= check.due
         compares = compares or (compaction.has_work and compaction.unchecked > 0)
         if compares and check.compare():
@@ -492,6 +501,7 @@ class Replica:
         self._administration.refuse_all(data)
         self._reading.refuse_all(data)
         self._watching.refuse_all(data)
+        self.querying.refuse_all(data)
         self._refuse_requests(data)
 
     def check(self) -> None:
@@ -502,6 +512,7 @@ class Replica:
 
     def close(self) -> None:
         """Stop the work that goes on between turns, and release the disk."""
+        self.querying.close()
         self.compaction.close()
         self.state_check.digester.close()
         self.applying.close()

@@ -5,15 +5,17 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from rayraft.machine.feed import MAX_NEWS, Feed, News, Numbered, Poll, decode_poll, encode
+from rayraft.machine.feed import MAX_NEWS, Feed, News, Numbered, Poll, around_state, decode_poll, encode
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.reads import FOREVER
 from rayraft.replica.admission import Answer
+from rayraft.replica.querying import Question
 
 if TYPE_CHECKING:
     from rayraft.replica.replica import Replica
@@ -69,16 +71,28 @@ class Watching:
         if not self._services.shard.has_topics_of(poll):
             answer(reply(Status.ELSEWHERE))
         elif poll.home != self._home or poll.after < feed.first - 1:
-            answer(self._anew(feed, poll))
+            self._anew(poll, answer)
         elif self._newest.has_news(feed, poll):
             answer(self._news(feed, poll, _wanted(poll, feed.since(poll.after))))
         else:
             hold = self._replica.liveness.sign_every if process else HOLD_SECONDS
             self._add(WaitingPoll(poll, answer, link, self._replica.now + hold))
 
-    def _anew(self, feed: Feed, poll: Poll) -> bytes:
-        """Encode the present state, for one who cannot have the events."""
-        return self._encode_news(poll, feed.last, [], self._machine.scan(poll.topic) if poll.state else b"")
+    def _anew(self, poll: Poll, answer: Answer) -> None:
+        """Answer with the present state, for one who cannot have the events."""
+        if poll.state:
+            self._replica.querying.run(partial(self._question, poll), answer, pieces=poll.pieces)
+        else:
+            answer(self._encode_news(poll, self._services.feed.last, [], b""))
+
+    def _question(self, poll: Poll) -> Question | bytes:
+        """Return the query for the state, with the position that belongs to the state of this moment."""
+        position, process = self._services.feed.last, process_of(poll)
+        if not self._services.shard.has_topics_of(poll):
+            return reply(Status.ELSEWHERE)
+        if not (packet := self._machine.scan_packet(poll.topic)):
+            return self._encode_news(poll, position, [], b"")
+        return Question(packet, around=around_state(self._home, position, self._trust(process) if process else None))
 
     def _encode_news(self, poll: Poll, position: int, events: list[Numbered], state: bytes | None = None) -> bytes:
         process = process_of(poll)
@@ -121,7 +135,7 @@ class Watching:
         if published < feed.first - 1:  # more has come at once than is kept
             for watcher in [*self.waiting]:
                 self._remove(watcher)
-                watcher.answer(self._anew(feed, watcher.poll))
+                self._anew(watcher.poll, watcher.answer)
             return
         hits: dict[WaitingPoll, list[Numbered]] = {}
         for event in feed.since(published):

@@ -23,6 +23,7 @@ from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, CommandTimeout, Overloaded, SessionExpired, TooStale
 from rayraft.machine.calls import encode_call, encode_results, freeze
+from rayraft.machine.pieces import is_resent
 from rayraft.machine.requests import LAST, NEW_SESSION, Status, reply
 from tests.client.support import (
     NODES,
@@ -569,13 +570,16 @@ def test_a_query_that_nobody_has_time_for_is_not_asked_again() -> None:
         assert s.next().contents == ["short"], "the endless one was sent once"
 
 
-def test_a_query_that_somebody_waits_for_is_asked_again() -> None:
+def test_a_query_that_somebody_waits_for_is_asked_again_where_it_is_not_running() -> None:
     with story_in_session(attempt_timeout=0.02) as s, ThreadPoolExecutor(1) as other:
         slow = s.look("slow", timeout_s=0.01)
         answer = other.submit(slow.result, PATIENCE)
-        for _ in range(5):
-            call = s.next()
-            assert call.contents == ["slow"]
+        calls = [s.next() for _ in NODES]
+        assert {call.node for call in calls} == set(NODES)
+        assert [is_resent(call.data) for call in calls] == [False, True, True]
+        calls[1].refuse(Status.BUSY)
+        call = s.next()
+        assert (call.node, call.contents) == (calls[1].node, ["slow"])
         call.ok()
         assert answer.result(PATIENCE) == "slow"
 

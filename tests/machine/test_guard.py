@@ -137,7 +137,8 @@ def test_queries_that_change_nothing_are_not_named() -> None:
         ask(machine, "total")
     assert machine.guard is not None
     assert machine.guard.named == {}
-    assert machine._queries["total"] == machine._object.total, "it is called without a detour"
+    direct: Any = machine._queries["total"]
+    assert direct.args == (machine._object.total,), "it is called without a check"
 
 
 class Connected:

@@ -49,7 +49,7 @@ def it_goes_on_answering(patch: pytest.MonkeyPatch) -> None:
 
 
 def it_goes_on_answering_what_takes_no_turn(patch: pytest.MonkeyPatch) -> None:
-    as_if_not_halted(patch, "at_once")
+    as_if_not_halted(patch, "is_ready")
 
 
 def it_goes_on_leading(patch: pytest.MonkeyPatch) -> None:

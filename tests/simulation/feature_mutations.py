@@ -286,7 +286,7 @@ def a_follower_read_before_it_is_applied(patch: Patch) -> None:
     def mutant(self: Reading) -> None:
         waiting, self.confirmed = self.confirmed, []
         for pending in [token for state in waiting for token in state.tokens]:
-            self._answer(pending, self._run(pending.queries))
+            self._run_pending(pending)
 
     patch.setattr(Reading, "answer_ready", mutant)
 
@@ -296,7 +296,7 @@ def a_stale_read_of_any_age(patch: Patch) -> None:
     """A stale read ignores the limit on the age of the state that the caller has set."""
 
     def mutant(self: Reading, pending: PendingRead) -> None:
-        self._answer(pending, self._run(pending.queries))
+        self._run_pending(pending)
 
     patch.setattr(Reading, "_answer_stale", mutant)
 

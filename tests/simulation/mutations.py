@@ -537,8 +537,8 @@ def replicas_disagree(patch: Patch) -> None:
     run = ObjectMachine._run
     calls: dict[ObjectMachine, int] = {}
 
-    def mutant(self: ObjectMachine, methods: dict[str, Callable[..., Any]], data: Sequence[bytes]) -> list[Any]:
-        results = run(self, methods, data)
+    def mutant(self: ObjectMachine, *args: Any) -> list[Any]:
+        results = run(self, *args)
         for place, result in enumerate(results):
             calls[self] = calls.get(self, 0) + 1
             if type(result) is int and calls[self] == 30:

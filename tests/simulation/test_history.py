@@ -24,7 +24,7 @@ def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPa
     def answer_at_once(self: Reading) -> None:
         reads, self.arrived = self.arrived, []
         for pending in reads:
-            self._answer(pending, self._run(pending.queries))
+            self._run_pending(pending)
 
     monkeypatch.setattr(Reading, "begin", answer_at_once)
     monkeypatch.setattr(Invariants, "read_answered", lambda self, *given: None)

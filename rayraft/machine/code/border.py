@@ -23,6 +23,7 @@ from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former import Name, former_names, here, how_to_find
 from rayraft.machine.code.modules import MAIN, Overlay
 from rayraft.machine.foreign import OLD_HANDLE, old_builtin, open_if_possible
+from rayraft.machine.yielding import contains, unpickle
 
 _MADE = b"_make_skeleton_"  # in every pickle that has a class by value
 _CLOSED = ("rayraft.machine.foreign", "Foreign")
@@ -99,9 +100,9 @@ def loads_result(data: bytes) -> Any:
 
 def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plain: bool = True) -> Any:
     """As `loads_result`. Unless the data ``is_plain``, it always takes the unpickler that ``make`` returns."""
-    if is_plain and _MADE not in data and _FOREIGN not in data:
+    if is_plain and not contains(data, _MADE) and not contains(data, _FOREIGN):
         try:
-            return pickle.loads(data)
+            return unpickle(data)
         except Exception:  # the slower way tells what is missing, and knows former names
             pass
     unpickler = make(data)

@@ -138,6 +138,7 @@ class RaftLoop:
                 on_divergence=self._investigate,
                 deaths=Deaths.on_disk(directory / "log" / "applying"),
                 cluster_id=identity.cluster_id,
+                fork_queries=True,
             )
             self._replica.sample_steps(SAMPLE_SECONDS)
         except BaseException:

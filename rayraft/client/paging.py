@@ -1,0 +1,94 @@
+"""`rayraft.iterate`: go through the items of a `KeyValue` page by page."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+from rayraft.client.handle import Handle
+from rayraft.client.waiting import Calling, Steps, wait, wait_async
+from rayraft.errors import BadCall, QueryAborted
+
+
+def iterate(kv: Handle, prefix: str = "", *, start: str = "", end: str | None = None, page_size: int = 1000) -> Items:
+    """Iterate over the items of a `KeyValue` in key order, fetching one page at a time.
+
+    ```python
+    for key, value in rayraft.iterate(kv, "user/"):
+        print(key, value)
+    ```
+
+    ``async for`` does the same in a coroutine. Each page is a query of its own, so the items are not a snapshot: a key
+    that exists throughout appears exactly once, and one that is added or deleted meanwhile may or may not appear.
+
+    Args:
+        kv: The handle of a `KeyValue`, which may be sharded.
+        prefix: Only keys that begin with this.
+        start: Only keys from this one on.
+        end: Only keys before this one.
+        page_size: Items per query. It is reduced if a page exceeds the size limit of a reply.
+
+    Raises:
+        BadCall: ``kv`` is not such a handle, a bound is not a string, or ``page_size`` is below 1.
+    """
+    if not isinstance(kv, Handle) or "scan" not in kv._group.queries:
+        raise BadCall(f"iterate takes the handle of a KeyValue, not {kv!r}: rayraft.connect(name) returns one")
+    for name, bound in (("prefix", prefix), ("start", start), ("end", "" if end is None else end)):
+        if not isinstance(bound, str):
+            raise BadCall(f"{name} must be a string, as keys are, not {bound!r}")
+    if not isinstance(page_size, int) or page_size < 1:
+        raise BadCall(f"page_size must be a whole number from 1 on, not {page_size!r}")
+    return Items(kv, prefix, start, end, page_size)
+
+
+class Items:
+    """An iterator over pairs of key and value. `iterate` returns it. After an error it resumes where it was.
+
+    It uses only queries that every version of `KeyValue` has.
+    """
+
+    def __init__(self, kv: Handle, prefix: str, start: str, end: str | None, page_size: int) -> None:
+        self._kv, self._prefix, self._end, self._page_size = kv, prefix, end, page_size
+        self._after = start or None
+        self._needs_start = bool(start) and start.startswith(prefix)  # `scan` leaves it out
+        self._page: deque[tuple[str, Any]] = deque()
+        self._exhausted = False
+
+    def _fill(self) -> Steps[None]:
+        while not (self._page or self._exhausted):
+            if self._needs_start:
+                page = list((yield Calling(self._kv.get_many, [self._after])).items())
+                self._needs_start = False
+            else:
+                try:
+                    page = yield Calling(self._kv.scan, self._prefix, self._page_size, self._after)
+                except QueryAborted:
+                    if self._page_size == 1:
+                        raise
+                    self._page_size = max(1, self._page_size // 8)
+                    continue
+                self._exhausted = len(page) < self._page_size
+            self._page.extend(item for item in page if self._end is None or item[0] < self._end)
+            self._exhausted |= len(self._page) < len(page)
+            if page:
+                self._after = page[-1][0]
+
+    def __iter__(self) -> Items:
+        return self
+
+    def __next__(self) -> tuple[str, Any]:
+        if not self._page:
+            wait(self._fill())
+        if not self._page:
+            raise StopIteration
+        return self._page.popleft()
+
+    def __aiter__(self) -> Items:
+        return self
+
+    async def __anext__(self) -> tuple[str, Any]:
+        if not self._page:
+            await wait_async(self._fill())
+        if not self._page:
+            raise StopAsyncIteration
+        return self._page.popleft()

@@ -1,0 +1,69 @@
+"""The protocol for a reply that is fetched in pieces.
+
+A node that defers a query answers with an empty `Piece`. The client then fetches one piece after another from that
+node, until it has the body of an OK reply. An empty piece means that the query is still running. Any other answer to a
+fetch is the reply itself; BUSY means that the node does not know the ticket.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import NamedTuple
+
+from rayraft.machine.requests import Status
+
+_NO_QUERY = b"\xff"  # begins a fetch, which travels as queries do; these begin with their `Consistency`
+PIECE_BYTES = 4 << 20
+HOLD_SECONDS = 1.0  # for which a node holds a fetch while the query is running
+
+_FETCH = struct.Struct("<cQQ")
+_PIECE = struct.Struct("<BQQQ")
+# Older nodes accept no further field in the header of queries. So the flags replace the lowest bytes of ``max_age``,
+# where they change it by less than a millionth.
+_MARK, _FLAGS, _RESENT = b"\xa7\x5e\xc1", 4, 1
+
+
+class Piece(NamedTuple):
+    ticket: int
+    total: int  # bytes of the whole body; 0 while that is not known
+    offset: int
+    data: bytes
+
+
+def encode_piece(ticket: int, total: int = 0, offset: int = 0, data: bytes = b"") -> bytes:
+    return _PIECE.pack(Status.PIECE, ticket, total, offset) + data
+
+
+def has_data(piece: bytes) -> bool:
+    return len(piece) > _PIECE.size
+
+
+def decode_piece(answer: bytes) -> Piece:
+    _, ticket, total, offset = _PIECE.unpack_from(answer)
+    return Piece(ticket, total, offset, answer[_PIECE.size :])
+
+
+def encode_fetch(ticket: int, offset: int) -> bytes:
+    return _FETCH.pack(_NO_QUERY, ticket, offset)
+
+
+def is_fetch(data: bytes) -> bool:
+    return len(data) == _FETCH.size and data.startswith(_NO_QUERY)
+
+
+def decode_fetch(data: bytes) -> tuple[int, int]:
+    """Return the ticket and the offset."""
+    return _FETCH.unpack(data)[1:]
+
+
+def with_flags(queries: bytes, *, resent: bool = False) -> bytes:
+    """Mark encoded queries as those of a client that fetches pieces. ``resent``: a node has failed to answer them."""
+    return b"".join((queries[:1], _MARK, b"\1" if resent else b"\0", queries[_FLAGS + 1 :]))
+
+
+def takes_pieces(queries: bytes) -> bool:
+    return queries.startswith(_MARK, 1)
+
+
+def is_resent(queries: bytes) -> bool:
+    return queries.startswith(_MARK, 1) and queries[_FLAGS] == _RESENT

@@ -1,0 +1,36 @@
+"""Read a large pickle without holding the interpreter lock for long: other threads of the program run meanwhile."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from typing import Any
+
+STEP = 4 << 20  # bytes that one call of native code handles
+
+
+class _YieldingStream(io.BytesIO):
+    """The unpickler calls these methods for each frame, and Python may switch threads in them."""
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        return super().read(size)
+
+    def readinto(self, buffer: Any, /) -> int:
+        view, filled = memoryview(buffer), 0
+        while count := super().readinto(view[filled : filled + STEP]):
+            filled += count
+        return filled
+
+
+def stream_of(data: bytes) -> io.BytesIO:
+    return _YieldingStream(data) if len(data) > STEP else io.BytesIO(data)
+
+
+def unpickle(data: bytes) -> Any:
+    return pickle.load(_YieldingStream(data)) if len(data) > STEP else pickle.loads(data)
+
+
+def contains(data: bytes, part: bytes) -> bool:
+    if len(data) <= STEP:
+        return part in data
+    return any(data.find(part, start, start + STEP + len(part)) >= 0 for start in range(0, len(data), STEP))

@@ -1,0 +1,311 @@
+"""Running queries so that none holds up the node: a slow or large one is deferred, and runs beside the node's work."""
+
+from __future__ import annotations
+
+import pickletools
+import secrets
+import struct
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, BinaryIO, TypeAlias
+
+import msgspec
+
+from rayraft.errors import QueryAborted
+from rayraft.machine.calls import Raised, decode_item, encode_results
+from rayraft.machine.interrupter import Overtime
+from rayraft.machine.oversized import ADVICE, Budget, Oversized, write_results
+from rayraft.machine.pieces import HOLD_SECONDS, PIECE_BYTES, decode_fetch, encode_piece
+from rayraft.machine.requests import Status, reply, unpack
+from rayraft.machine.shards import EVERY, Elsewhere
+from rayraft.replica.admission import Answer
+from rayraft.replica.forked import CopyFailed, fork_fits
+from rayraft.replica.spool import Spool
+
+if TYPE_CHECKING:
+    from rayraft.replica.replica import Replica
+
+INLINE_SHARE = 0.2  # of the election timeout, for one packet: less than what makes a leader hand over
+MAX_SPOOLS = 4  # deferred queries that run or are being fetched; others wait
+ABANDONED_SECONDS = 10.0  # without a fetch, after which a query is given up
+UNFETCHED_SECONDS = 60.0  # the same for a client that takes no pieces, and so gives no sign
+PAUSED_SECONDS = 10.0  # for which a query may keep commands waiting where it cannot run in a forked process
+CLEARED_SECONDS = 10.0  # for which a method that was quick in a forked process is not suspected again
+POLL_SECONDS = 0.005
+FORK_UNSAFE = ("polars", "torch", "duckdb", "jax", "tensorflow")  # their thread pools hang in a forked process
+_SLOW, _QUICK, _NOT_RUN = b"slow", b"quick", b""
+_OK = reply(Status.OK)
+_SIZE = struct.Struct(">I")
+
+
+class Question(msgspec.Struct):
+    """A packet of queries, and how to answer it."""
+
+    packet: bytes
+    elsewhere: Status = Status.ELSEWHERE  # if another group has the keys
+    around: tuple[bytes, bytes] | None = None  # what precedes the size of the results, and what follows them
+
+    def reply(self, results: bytes) -> bytes:
+        if self.around is None:
+            return _OK + results
+        return b"".join((_OK, self.around[0], _SIZE.pack(len(results)), results, self.around[1]))
+
+
+Ask: TypeAlias = Callable[[], Question | bytes]  # returns the question for the present state, or the reply
+
+
+@dataclass(slots=True, eq=False)
+class DeferredQuery:
+    ask: Ask
+    pieces: bool  # whether its client fetches pieces
+    resent: bool
+    answer: Answer | None = None  # of the call or the fetch that is being held
+    heard: float = 0.0  # when that arrived
+    ticket: int = 0
+    oversized: bool = False
+    slow: bool = False
+    methods: frozenset[str] = frozenset()
+    question: Question | None = None  # set when it starts, as is ``spool``
+    spool: Spool | None = None
+    reply: bytes | None = None  # if it needs no pieces after all
+
+
+class Querying:
+    """Runs the queries whose turn has come.
+
+    1. A packet runs in the node's thread until it exceeds its time or its `Budget`. Then it is deferred. So are
+       the packets that follow it in a turn whose time for queries is used up.
+    2. All results of a packet come from one state: a forked process has its own copy, and a thread pauses the node.
+    3. A method that was slow does not run in the node's thread again until it has been quick. Nor does a query of a
+       user's class that another node has failed to answer: it may have stalled or crashed that node.
+    4. A query that has started survives a change of leader. It ends when its client stops fetching.
+    """
+
+    def __init__(self, replica: Replica, *, forks: bool) -> None:
+        """Without ``forks`` nothing is interrupted, and a large reply is written while the node pauses."""
+        self._replica, self._forks = replica, forks
+        self._limit = INLINE_SHARE * replica.config.raft.election_timeout
+        self._turn = self._spent = 0.0  # when the last turn began, and for how long queries have run since
+        self._slow: set[str] = set()
+        self._cleared: dict[str, float] = {}  # until when
+        self.jobs: dict[int, DeferredQuery] = {}  # by ticket, oldest first; while there are any, call `advance`
+
+    @property
+    def next_due(self) -> float:
+        return self._replica.now + POLL_SECONDS
+
+    def run(self, ask: Ask, answer: Answer, *, pieces: bool, resent: bool = False) -> None:
+        """Answer a question, at once if that is cheap."""
+        job = DeferredQuery(ask, pieces, resent)
+        if (found := self._attempt_in_turn(job, may_pause=False)) is not None:
+            answer(found)
+            return
+        job.ticket, job.heard = secrets.randbits(64), self._replica.clock()  # unique across restarts
+        self.jobs[job.ticket] = job
+        if pieces:
+            answer(encode_piece(job.ticket))
+        else:
+            job.answer = answer
+
+    def _attempt_in_turn(self, job: DeferredQuery, *, may_pause: bool) -> bytes | None:
+        """Do as `_attempt`, unless the node is paused or the queries of this turn have used up their time."""
+        replica = self._replica
+        if self._turn != replica.now:
+            self._turn, self._spent = replica.now, 0.0
+        if replica.pause.readers or (self._forks and self._spent > self._limit):
+            return None
+        began = replica.clock()
+        found = self._attempt(job, may_pause=may_pause)
+        self._spent += replica.clock() - began
+        return found
+
+    def _attempt(self, job: DeferredQuery, *, may_pause: bool) -> bytes | None:
+        """Return the reply, or None if the job has started beside the node or must wait."""
+        question = job.ask()
+        if isinstance(question, bytes):
+            return question
+        machine, results = self._replica.machine.machine, None
+        try:
+            if self._slow or job.resent:
+                job.methods = job.methods or _methods_in(question.packet)
+            if job.methods and self._is_suspect(job):
+                machine.calls_in(question.packet)
+            elif self._forks:
+                return question.reply(machine.interrupter.within(self._limit, machine.query, question.packet, Budget()))
+            else:
+                return question.reply(machine.query(question.packet, Budget()))
+        except Elsewhere:
+            return reply(question.elsewhere)
+        except msgspec.DecodeError as error:
+            return reply(Status.FAILED, f"malformed queries: {error}".encode())
+        except Oversized as oversized:
+            job.oversized, results = True, oversized.results
+        except Overtime:
+            job.slow, job.methods = True, _methods_in(question.packet)
+            self._learn(job.methods, _SLOW)
+        try:
+            self._start(job, question, results, may_pause=may_pause)
+        except OSError as error:
+            self._close_spool(job)
+            return _aborted(question, str(error))
+        return None
+
+    def _is_suspect(self, job: DeferredQuery) -> bool:
+        if job.slow or not self._slow.isdisjoint(job.methods):
+            return True
+        if not (job.resent and self._forks) or self._replica.machine.guard is None:
+            return False
+        now = self._replica.clock()
+        return any(self._cleared.get(method, now) <= now for method in job.methods)
+
+    def _has_room(self) -> bool:
+        return sum(job.spool is not None for job in self.jobs.values()) < MAX_SPOOLS
+
+    def _start(self, job: DeferredQuery, question: Question, results: list[Any] | None, *, may_pause: bool) -> None:
+        """Start to write the reply, if there is room. Without ``results`` the queries have yet to run."""
+        if not self._has_room():
+            return
+        replica = self._replica
+        is_safe = results is not None or replica.machine.guard is None or sys.modules.keys().isdisjoint(FORK_UNSAFE)
+        forks = self._forks and is_safe and fork_fits()
+        if not (forks or may_pause):  # in the middle of a turn the applied index lags behind the state
+            return
+        job.question, job.spool = question, Spool()
+        if forks:
+            job.spool.write_in_copy(partial(self._write, question, results, None))
+        else:
+            reader = job.spool.write_in_thread(partial(self._write, question, results, PAUSED_SECONDS))
+            replica.pause.during(reader, replica.raft.log.applied)
+
+    def _write(self, question: Question, results: list[Any] | None, seconds: float | None, stream: BinaryIO) -> bytes:
+        """Write the body of the reply, and report how long the queries took. This runs beside the node's thread."""
+        machine, report = self._replica.machine.machine, _NOT_RUN
+        if results is None:
+            began = time.monotonic()
+            run = partial(machine.results_of, question.packet)
+            try:
+                results = run() if seconds is None else machine.interrupter.within(seconds, run)
+            except Overtime:
+                raise TimeoutError(f"it kept commands waiting for {seconds} s, and could not run in a fork") from None
+            report = _SLOW if time.monotonic() - began > self._limit else _QUICK
+        if question.around is None:
+            write_results(results, machine.tracebacks, stream)
+            return report
+        head, tail = question.around
+        start = stream.write(head + _SIZE.pack(0))
+        write_results(results, machine.tracebacks, stream)
+        size = stream.tell() - start
+        stream.write(tail)
+        stream.seek(len(head))
+        stream.write(_SIZE.pack(size))
+        return report
+
+    # --- deferred queries ---------------------------------------------------------------------------------------------
+
+    def fetch(self, request: bytes, answer: Answer) -> None:
+        """Answer with the next piece, when it is ready."""
+        ticket, offset = decode_fetch(request)
+        job = self.jobs.get(ticket)
+        if job is None:
+            answer(reply(Status.BUSY))
+            return
+        self._release(job, encode_piece(ticket))
+        job.answer, job.heard = answer, self._replica.clock()
+        self._deliver(job, offset)
+
+    def advance(self) -> None:
+        """Start what waits, deliver what is ready, and drop what nobody fetches. Call this at the end of a turn."""
+        now = self._replica.clock()
+        for job in list(self.jobs.values()):
+            if now - job.heard > (ABANDONED_SECONDS if job.pieces else UNFETCHED_SECONDS):
+                self._end(job, reply(Status.BUSY))
+                continue
+            if job.spool is not None:
+                self._poll(job, job.spool)
+            elif job.reply is None and self._may_start(job):
+                halted = self._replica.halted
+                job.reply = halted.refusal() if halted is not None else self._attempt_in_turn(job, may_pause=True)
+            self._deliver(job, 0)
+            if job.pieces and now - job.heard >= HOLD_SECONDS:
+                self._release(job, encode_piece(job.ticket))
+
+    def _may_start(self, job: DeferredQuery) -> bool:
+        return not (job.oversized or self._is_suspect(job)) or self._has_room()
+
+    def _poll(self, job: DeferredQuery, spool: Spool) -> None:
+        assert job.question is not None
+        try:
+            if spool.size:
+                job.reply = None if job.pieces else spool.poll()
+            elif (report := spool.poll()) is not None:
+                self._learn(job.methods, report)
+                if not job.pieces:
+                    spool.read_in_thread(_OK)
+        except CopyFailed as error:
+            self._learn(job.methods, _SLOW)
+            job.reply = _aborted(job.question, str(error))
+            self._close_spool(job)
+
+    def _learn(self, methods: frozenset[str], report: bytes) -> None:
+        if report == _SLOW and len(methods) == 1:  # among several, the cheap ones must not be blamed
+            self._slow |= methods
+        elif report == _QUICK:
+            self._slow -= methods
+            self._cleared |= dict.fromkeys(methods, self._replica.clock() + CLEARED_SECONDS)
+
+    def _deliver(self, job: DeferredQuery, offset: int) -> None:
+        if job.answer is None:
+            return
+        if job.reply is not None:
+            self._end(job, job.reply)
+        elif job.pieces and job.spool is not None and (size := job.spool.size):
+            piece = encode_piece(job.ticket, size, offset, job.spool.read(offset, PIECE_BYTES))
+            (self._end if offset + PIECE_BYTES >= size else self._release)(job, piece)
+
+    def _release(self, job: DeferredQuery, data: bytes) -> None:
+        """Answer the call that is being held, if there is one."""
+        answer, job.answer = job.answer, None
+        if answer is not None:
+            answer(data)
+
+    def _close_spool(self, job: DeferredQuery) -> None:
+        spool, job.spool = job.spool, None
+        if spool is not None:
+            spool.close()
+
+    def _end(self, job: DeferredQuery, data: bytes) -> None:
+        del self.jobs[job.ticket]
+        self._close_spool(job)
+        self._release(job, data)
+
+    def refuse_all(self, data: bytes) -> None:
+        """Refuse the queries that have not started. If the node only stops leading, the others go on."""
+        for job in list(self.jobs.values()):
+            if job.spool is None or data[0] != Status.NOT_LEADER:
+                self._end(job, data)
+
+    def close(self) -> None:
+        self.refuse_all(reply(Status.BUSY))
+
+
+def _aborted(question: Question, why: str) -> bytes:
+    error = Raised.of(QueryAborted(f"the node gave up this query, which is slow or has a large reply: {why}. {ADVICE}"))
+    return question.reply(encode_results([error] * len(unpack(question.packet))))
+
+
+def _methods_in(packet: bytes) -> frozenset[str]:
+    """Return the names of the methods that a packet calls, without unpickling any argument."""
+    names = set()
+    for call in unpack(packet):
+        name = ""
+        with suppress(Exception):  # it is malformed, and running it says so
+            item = decode_item(call)
+            item = decode_item(item[2]) if type(item) is list and item[0] == EVERY else item
+            strings = (value for _, value, _ in pickletools.genops(item)) if type(item) is bytes else item
+            name = next(value for value in strings if type(value) is str)
+        names.add(name)
+    return frozenset(names)

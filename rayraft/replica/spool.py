@@ -1,0 +1,78 @@
+"""The reply to a deferred query: it is written to an anonymous file beside the node's work, and read in pieces."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+import threading
+from collections.abc import Callable
+from typing import BinaryIO
+
+from rayraft.machine.oversized import MAX_REPLY
+from rayraft.replica.forked import Copy, CopyFailed, fork, fork_fits
+from rayraft.replica.pausing import Reader
+
+Write = Callable[[BinaryIO], bytes]  # writes a reply, and returns a short report
+
+
+class Spool:
+    """One reply. The file is in memory if there is room: writing to a disk delays the syncs of the log."""
+
+    def __init__(self) -> None:
+        """Raise OSError."""
+        if hasattr(os, "memfd_create") and fork_fits(MAX_REPLY):
+            self._fd = os.memfd_create("rayraft-reply")
+        else:
+            with tempfile.TemporaryFile(prefix="rayraft-reply-") as file:
+                self._fd = os.dup(file.fileno())
+        self._copy: Copy | None = None
+        self._reader: Reader | None = None
+        self.size = 0  # known once the reply is complete
+
+    def write_in_copy(self, write: Write) -> None:
+        """Write the reply in a forked process, which has the state of this moment. Raise OSError."""
+        self._copy = fork(lambda: self._write(write), keep=self._fd, takes_turns=False)
+
+    def write_in_thread(self, write: Write) -> Reader:
+        """Write the reply in a thread. The state must not change until it has ended."""
+        self._reader = Reader(lambda: self._write(write))
+        return self._reader
+
+    def _write(self, write: Write) -> bytes:
+        with open(self._fd, "wb", closefd=False) as stream:
+            return write(stream)
+
+    def read_in_thread(self, head: bytes) -> None:
+        """Have `poll` return ``head`` and the whole of a complete reply."""
+        self._reader = Reader(lambda: b"".join((head, os.pread(self._fd, self.size, 0))))
+
+    def poll(self) -> bytes | None:
+        """Return the result of the work under way, or None while it goes on. Raise CopyFailed."""
+        worker = self._copy or self._reader
+        if worker is None:
+            raise CopyFailed("it was not started")
+        if (result := worker.result()) is not None:
+            self._end_copy()
+            self.size = os.fstat(self._fd).st_size
+        return result
+
+    def read(self, offset: int, size: int) -> bytes:
+        return os.pread(self._fd, size, min(offset, self.size))
+
+    def _end_copy(self) -> None:
+        if self._copy is not None:
+            self._copy.end()
+            self._copy = None
+
+    def close(self) -> None:
+        """End the work and free the file, in a thread: the kernel takes 0.1 s for a large one."""
+
+        def free() -> None:
+            if self._reader is not None:
+                self._reader.join()
+            os.close(self._fd)
+
+        self._end_copy()
+        with contextlib.suppress(RuntimeError):  # no thread can be started: the file stays until the process ends
+            threading.Thread(target=free, name="rayraft-spool", daemon=True).start()

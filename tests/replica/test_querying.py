@@ -1,0 +1,315 @@
+"""Slow and large queries: they leave the node free, and return one consistent result."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft.client.endpoints import Done
+from rayraft.machine import keyvalue_1, oversized
+from rayraft.machine.calls import decode_results, encode_call, unwrap
+from rayraft.machine.pieces import decode_piece, encode_fetch, has_data, is_fetch, with_flags
+from rayraft.machine.requests import Status, encode_queries, pack
+from rayraft.raft.types import NodeId
+from rayraft.replica import Replica, querying
+from tests.coordination.support import PATIENCE, Solo, solo, until
+from tests.replica.support import Caller, Group, ask, result_of, status_of
+
+ITEMS = {f"key{number:03}": bytes([number]) * 100 for number in range(200)}
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(oversized, "INLINE_BYTES", 5_000)
+    monkeypatch.setattr(querying, "PIECE_BYTES", 3_000)
+    monkeypatch.setattr(querying, "FORK_UNSAFE", ())
+    monkeypatch.setattr(querying, "fork_fits", lambda: True)
+
+
+class Reports:
+    def __init__(self) -> None:
+        self.rows: list[list[int]] = []
+
+    @rayraft.command
+    def add(self, count: int) -> None:
+        for row in self.rows:
+            row.append(0)
+        self.rows += [[number] for number in range(count)]
+
+    @rayraft.query
+    def all(self) -> list[list[int]]:
+        return self.rows
+
+    @rayraft.query
+    def pid(self) -> int:
+        return os.getpid()
+
+    @rayraft.query
+    def when_open(self, gate: str) -> tuple[int, int]:
+        self.__dict__.setdefault("half_built", [])
+        while not os.path.exists(gate):
+            time.sleep(0.001)
+        del self.__dict__["half_built"]
+        return len(self.rows), os.getpid()
+
+    @rayraft.query
+    def stubborn(self, node: int) -> str:
+        try:
+            while os.getpid() == node:
+                time.sleep(0.001)
+        except BaseException:
+            return "interrupted"
+        return "complete"
+
+    @rayraft.query
+    def crash(self, node: int) -> None:
+        assert os.getpid() != node
+        os._exit(1)
+
+
+@contextmanager
+def forking(machine: type, limit: float = PATIENCE) -> Iterator[tuple[Solo, Any]]:
+    """Start a node that forks, and interrupts queries after ``limit`` seconds."""
+    with solo(machine) as group, group.connect() as handle:
+        group.do(lambda: vars(group.replica.querying).update(_forks=True, _limit=limit))
+        try:
+            yield group, handle
+        finally:
+            group.do(group.replica.querying.close)
+
+
+def change_between_pieces(group: Solo, monkeypatch: pytest.MonkeyPatch, change: Any) -> list[int]:
+    """Call ``change`` with the node's object before each fetch. Return the list that gets the size of each piece."""
+    sizes: list[int] = []
+    query = group.query
+
+    def watched(node: NodeId, queries: bytes, done: Done) -> None:
+        def note(answer: bytes | BaseException) -> None:
+            if isinstance(answer, bytes) and answer[0] == Status.PIECE and has_data(answer):
+                sizes.append(len(decode_piece(answer).data))
+            done(answer)
+
+        if is_fetch(queries):
+            group._soon(lambda: change(group.object))
+        query(node, queries, note)
+
+    monkeypatch.setattr(group, "query", watched)
+    return sizes
+
+
+@pytest.mark.parametrize("store", [rayraft.KeyValue, keyvalue_1.KeyValue], ids=["current", "first"])
+@pytest.mark.parametrize("method", ["scan", "get_many"])
+def test_a_large_reply_comes_in_pieces_of_one_state(store: type, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with forking(store) as (group, kv):
+        kv.put_many(ITEMS)
+        sizes = change_between_pieces(group, monkeypatch, lambda held: held.put("key199", "changed"))
+        assert dict(kv.scan() if method == "scan" else kv.get_many(list(ITEMS))) == ITEMS
+        assert len(sizes) > 5
+        assert max(sizes) == querying.PIECE_BYTES
+        assert not group.do(lambda: group.replica.querying.jobs)
+
+
+def test_mutable_results_of_a_users_class_are_of_one_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    with forking(Reports) as (group, reports):
+        reports.add(2_000)
+        assert change_between_pieces(group, monkeypatch, lambda held: held.add(1)) == []
+        assert reports.all() == [[number] for number in range(2_000)]
+
+
+def test_many_small_results_count_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    with forking(rayraft.KeyValue) as (group, kv):
+        kv.put("plain", b"x" * 4_000)
+        kv.put("sealed", (b"x" * 4_000,))
+        for key, value in [("plain", b"x" * 4_000), ("sealed", (b"x" * 4_000,))]:
+            results = fetched(group, pack([encode_call("get", (key,), {})] * 3))
+            assert [*map(unwrap, results)] == [value] * 3
+
+
+def fetched(group: Solo, packet: bytes, *, resent: bool = False) -> list[Any]:
+    """Send queries that must be deferred, and return their results."""
+
+    def call(data: bytes) -> bytes:
+        answers: list[Any] = []
+        group.query(1, data, answers.append)
+        until(lambda: group.do(lambda: answers))
+        return bytes(answers[0])
+
+    ticket, body = decode_piece(call(with_flags(encode_queries(packet), resent=resent))).ticket, b""
+    while (answer := call(encode_fetch(ticket, len(body))))[0] == Status.PIECE:
+        piece = decode_piece(answer)
+        body += piece.data
+        if 0 < piece.total == len(body):
+            return decode_results(body)
+    return decode_results(answer[1:])
+
+
+def test_a_reply_above_the_limit_fails_alone_and_with_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(oversized, "MAX_REPLY", 10_000)
+    with forking(rayraft.KeyValue) as (group, kv):
+        kv.put_many(ITEMS)
+        calls = [("count", ()), ("scan", ()), ("scan", ("", -1)), ("get", ("key001",))]
+        count, scan, wrong, value = fetched(group, pack([encode_call(name, args, {}) for name, args in calls]))
+        assert (unwrap(count), unwrap(value)) == (200, ITEMS["key001"])
+        with pytest.raises(rayraft.QueryAborted, match=r"larger than the limit.*rayraft\.iterate"):
+            unwrap(scan)
+        with pytest.raises(ValueError, match="negative"):
+            unwrap(wrong)
+        assert dict(rayraft.iterate(kv)) == ITEMS, "the iterator shrinks its pages"
+
+
+def test_a_large_initial_state_of_a_watch_is_followed_by_every_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    with forking(rayraft.KeyValue) as (group, kv):
+        kv.put_many(ITEMS)
+        later: list[Any] = []
+        sizes = change_between_pieces(group, monkeypatch, lambda _: later or later.append(kv.put.remote("key000", 1)))
+        with rayraft.watch(kv, "key") as watch:
+            changes = [watch.next(PATIENCE) for _ in range(len(ITEMS) + 1)]
+        assert [(change.key, change.value) for change in changes] == [*ITEMS.items(), ("key000", 1)]
+        assert len(sizes) > 5
+
+
+def test_a_slow_query_holds_up_neither_commands_nor_other_queries(tmp_path: Path) -> None:
+    with forking(Reports, limit=0.05) as (group, reports):
+        reports.add(3)
+        slow = reports.when_open.remote(str(tmp_path / "gate"))
+        until(lambda: group.do(lambda: group.replica.querying.jobs))
+        reports.add(2)
+        assert len(reports.all()) == 5
+        assert "half_built" not in vars(group.object)
+        (tmp_path / "gate").touch()
+        rows, process = slow.result()
+        assert rows == 3
+        assert process != os.getpid()
+
+
+def test_a_slow_method_runs_in_a_fork_until_it_is_fast(tmp_path: Path) -> None:
+    with forking(Reports) as (group, reports):
+        group.replica.querying._slow.add("when_open")
+        assert reports.pid() == os.getpid()
+        assert reports.when_open(gate=str(tmp_path))[1] != os.getpid()
+        assert reports.when_open(gate=str(tmp_path))[1] == os.getpid()
+
+
+def test_a_query_that_swallows_the_interruption_runs_again() -> None:
+    with forking(Reports, limit=0.05) as (_, reports):
+        assert reports.stubborn(os.getpid()) == "complete"
+
+
+def test_a_query_that_another_node_did_not_answer_cannot_crash_this_one() -> None:
+    with forking(Reports) as (group, reports):
+        reports.add(1)
+        [result] = fetched(group, pack([encode_call("crash", (os.getpid(),), {})]), resent=True)
+        with pytest.raises(rayraft.QueryAborted, match="process ended"):
+            unwrap(result)
+        assert reports.all() == [[0]]
+
+
+def test_a_query_that_nobody_fetches_is_killed(tmp_path: Path) -> None:
+    with forking(Reports, limit=0.05) as (group, reports):
+        reports.when_open.remote(str(tmp_path / "never"))
+        until(lambda: group.do(lambda: [job for job in group.replica.querying.jobs.values() if job.spool]))
+        [job] = group.replica.querying.jobs.values()
+        assert job.spool is not None
+        copy = job.spool._copy
+        assert copy is not None
+        reports.close()
+        until(lambda: group.pass_time(querying.ABANDONED_SECONDS) or group.do(copy.has_ended))  # type: ignore[func-returns-value]
+
+
+@pytest.mark.parametrize("why", ["memory", "thread pools"])
+def test_without_a_fork_an_endless_query_is_aborted(why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(querying, "fork_fits", lambda: why != "memory")
+    monkeypatch.setattr(querying, "FORK_UNSAFE", () if why == "memory" else (next(iter(sys.modules)),))
+    monkeypatch.setattr(querying, "PAUSED_SECONDS", 0.05)
+    with forking(Reports, limit=0.05) as (_, reports):
+        with pytest.raises(rayraft.QueryAborted, match="kept commands waiting"):
+            reports.when_open(str(tmp_path / "never"))
+        monkeypatch.setattr(querying, "PAUSED_SECONDS", PATIENCE)
+        reports.add(1)
+        assert reports.all() == [[0]]
+
+
+def test_a_reply_is_asked_for_again_if_its_node_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+    with solo(rayraft.KeyValue) as group, group.connect() as kv:
+        kv.put_many(ITEMS)
+        sizes = change_between_pieces(
+            group,
+            monkeypatch,
+            lambda _: len(sizes) == 2 and (sizes.append(0), group.restart()),  # type: ignore[func-returns-value]
+        )
+        assert dict(kv.scan()) == ITEMS
+        assert 0 in sizes
+
+
+# --- in a group of three, without forks -------------------------------------------------------------------------------
+
+
+def filled() -> tuple[Group, Replica]:
+    group = Group()
+    leader = group.elect()
+    Caller(group, leader).run(leader, "put_many", ITEMS)
+    return group, leader
+
+
+def wait_for(answers: list[bytes], group: Group) -> list[bytes]:
+    """Take turns while the clock stands still: a thread writes the reply."""
+    until(lambda: group.step(0.0) or answers)  # type: ignore[func-returns-value]
+    return answers
+
+
+def scan_in_pieces(group: Group, replica: Replica) -> int:
+    answers: list[bytes] = []
+    replica.query(with_flags(encode_queries(pack([encode_call("scan", (), {})]))), answers.append)
+    return decode_piece(wait_for(answers, group)[0]).ticket
+
+
+def fetch(group: Group, replica: Replica, ticket: int) -> list[bytes]:
+    answers: list[bytes] = []
+    replica.query(encode_fetch(ticket, 0), answers.append)
+    return wait_for(answers, group)
+
+
+def test_an_older_client_gets_the_reply_whole() -> None:
+    group, leader = filled()
+    assert dict(result_of(wait_for(ask(leader, "scan"), group))) == ITEMS
+
+
+def test_a_reply_outlives_the_leadership_of_its_node() -> None:
+    group, leader = filled()
+    ticket = scan_in_pieces(group, leader)
+    assert has_data(fetch(group, leader, ticket)[0])
+    group.isolate_leader()
+    group.until(lambda: not leader.raft.is_leader)
+    assert has_data(fetch(group, leader, ticket)[0])
+    assert status_of(fetch(group, leader, ticket ^ 1)) is Status.BUSY
+
+
+def test_queries_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(querying, "MAX_SPOOLS", 1)
+    group, leader = filled()
+    first = scan_in_pieces(group, leader)
+    fetch(group, leader, first)
+    group.rest(querying.ABANDONED_SECONDS / 2)
+    second = scan_in_pieces(group, leader)
+    assert leader.querying.jobs[second].spool is None
+    assert result_of(wait_for(ask(leader, "count"), group)) == 200
+    group.until(lambda: first not in leader.querying.jobs)
+    assert has_data(fetch(group, leader, second)[0])
+
+
+def test_a_turn_defers_the_queries_for_which_it_has_no_time() -> None:
+    group, leader = filled()
+    vars(leader.querying).update(_forks=True, _turn=leader.now, _spent=PATIENCE)
+    answers = ask(leader, "count")
+    group.step(0.0)
+    assert not answers
+    group.step()
+    assert result_of(answers) == 200
