@@ -199,10 +199,9 @@ class Pipeline(ABC):
         now, data = time.monotonic(), sent.data
         patience = self.config.attempt_timeout + len(data) / SLOWEST  # seconds until another node is asked
         if lane.reads is None:
-            sent.node, send = self._tracker.target(now), self._endpoints.submit
+            sent.node = self._tracker.target(now)
         else:
             data, patience = self._aim_query(lane, sent, now, patience)
-            send = self._endpoints.query
             if not data:
                 sent.due = now + patience
                 self._wake()
@@ -210,6 +209,7 @@ class Pipeline(ABC):
         sent.attempt += 1
         # If Ctrl-C comes before the end of this function, the client's thread sends the request again.
         attempt, sent.due = sent.attempt, 0.0
+        send = self._endpoints.submit if lane.reads is None else self._endpoints.query
         if sent.traced:
             send = partial(self._endpoints.submit_traced, on_steps=sent.on_steps)
             for tracing in sent.traced:

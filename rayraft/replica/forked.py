@@ -3,7 +3,7 @@
 1. A copy ends with its node, whatever it is doing, even if it hangs on a lock that was held at the moment of the fork.
 2. It holds nothing that was open in the node. Otherwise the node's connections would stay open after its end, and the
    other nodes and Ray would take it for a node that is slow to answer.
-3. It gets the processor last, and one copy on a machine works at a time, except those that answer queries.
+3. In the background it gets the processor last, and one such copy on a machine works at a time.
 4. Its result and its failures come through its pipe, never from its exit status. If SIGCHLD is ignored, which Ray may
    leave so, the kernel reaps the copy, and its process id may already belong to another process.
 5. It gives up before its pages exhaust the memory, and is the OOM killer's first choice if that comes too late.
@@ -134,13 +134,13 @@ def fork_fits(extra: int = 0) -> bool:
     return heap_bytes() + extra <= headroom()
 
 
-def fork(work: Callable[[], bytes], *, keep: int | None = None, takes_turns: bool = True) -> Copy:
+def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool = True) -> Copy:
     """Fork a copy of this process that calls ``work``, which returns at most `MAX_RESULT` bytes.
 
     The copy has the state of this moment, however late it begins (`LONGEST_WAIT`), but none of the open files. It exits
     without any clean-up, and ends when the calling thread does. Raise OSError.
 
-    ``keep`` is a file descriptor that stays open. Unless it ``takes_turns``, the copy does not wait for others.
+    ``keep`` is a file descriptor that stays open. A copy that a caller waits for is not in the ``background``.
     """
     global _made
     node = os.getpid()
@@ -165,9 +165,9 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, takes_turns: boo
             _end_with(node)
             _close_all_but({pipe_end} if keep is None else {pipe_end, keep})
             gc.disable()  # a collection writes to every object that it visits, and so copies shared pages
-            os.nice(NICENESS)
+            os.nice(NICENESS if background else 0)
             _guard_headroom(lambda: answer(_NO_HEADROOM))
-            with machine_turn(lambda: _check_parent(node)) if takes_turns else contextlib.nullcontext():
+            with machine_turn(lambda: _check_parent(node)) if background else contextlib.nullcontext():
                 answer(_DONE + work())  # exits while it holds the turn: the next copy needs this one's memory
         except BaseException as error:
             answer(_FAILED + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT])

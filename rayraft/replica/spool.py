@@ -32,7 +32,7 @@ class Spool:
 
     def write_in_copy(self, write: Write) -> None:
         """Write the reply in a forked process, which has the state of this moment. Raise OSError."""
-        self._copy = fork(lambda: self._write(write), keep=self._fd, takes_turns=False)
+        self._copy = fork(lambda: self._write(write), keep=self._fd, background=False)
 
     def write_in_thread(self, write: Write) -> Reader:
         """Write the reply in a thread. The state must not change until it has ended."""
