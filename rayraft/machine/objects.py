@@ -167,7 +167,7 @@ class ObjectMachine:
             self.guard.forget()
         MOMENT.services = services = self.services
         try:
-            return encode_results(self._run(self._commands, self.calls_in(packet)))
+            return encode_results(self._run(self._commands, self.calls_in(packet), freeze))
         finally:
             MOMENT.services = None
             if services.feed.events:
@@ -233,9 +233,7 @@ class ObjectMachine:
             return encode_call(LATER, (number, _why_refused(error)), {})
         return encode_call(LATER, (number,), {})
 
-    def _run(
-        self, methods: dict[str, Callable[..., Any]], calls: list[Any], keep: Callable[[Any], Any] = freeze
-    ) -> list[Any]:
+    def _run(self, methods: dict[str, Callable[..., Any]], calls: list[Any], keep: Callable[[Any], Any]) -> list[Any]:
         results: list[Any] = []
         tracebacks = self.tracebacks = {}
         for call in calls:  # the innermost loop of every node: do nothing here that can be done once per packet

@@ -1,0 +1,51 @@
+"""Large and slow queries on real nodes, over links and over remote calls."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import rayraft
+from rayraft.machine.oversized import INLINE_BYTES
+from tests.ray.support import wait_until
+
+pytestmark = pytest.mark.cluster
+MIB = 1 << 20
+
+
+class Archive(rayraft.KeyValue):
+    @rayraft.command
+    def fill(self, mebibytes: int) -> None:
+        self.put_many({f"part{number:03}": bytes([number]) * MIB for number in range(mebibytes)})
+
+    @rayraft.query
+    def count_when_open(self, gate: str) -> int:
+        Path(f"{gate}.begun").touch()
+        while not os.path.exists(gate):
+            pass
+        return self.count()
+
+
+@pytest.mark.parametrize("links", [True, False])
+def test_large_and_slow_queries_leave_the_group_serving(
+    start_group: Callable[..., rayraft.Handle], links: bool, tmp_path: Path
+) -> None:
+    archive = start_group(Archive, "archive", settings=rayraft.Settings(links=links), timeout_s=60)
+    parts = INLINE_BYTES // MIB + 1
+    archive.fill(parts)
+    expected = [(f"part{number:03}", bytes([number]) * MIB) for number in range(parts)]
+    assert archive.scan("part") == expected
+    assert archive.options(read="follower").scan_range("part") == expected
+    with rayraft.watch(archive, "part") as watch:
+        assert [watch.next(60)[1:3] for _ in expected] == expected
+
+    slow = archive.count_when_open.remote(str(tmp_path / "gate"))
+    wait_until((tmp_path / "gate.begun").exists)
+    archive.put("part000", "written meanwhile")
+    assert archive.get("part000") == "written meanwhile"
+    assert not slow.done()
+    (tmp_path / "gate").touch()
+    assert slow.result() == parts
