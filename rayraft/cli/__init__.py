@@ -7,7 +7,7 @@ import typer
 from typer.core import TyperGroup
 
 # In the order of --help.
-from rayraft.cli import status, top, ui, events, coordination, jobs, flows, operations  # noqa: F401
+from rayraft.cli import status, top, ui, events, data, coordination, jobs, flows, operations  # noqa: F401
 from rayraft.cli import backup, repair, monitoring, common  # noqa: F401
 from rayraft.cli.common import app
 

@@ -30,6 +30,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 # Headings of `rayraft --help`.
 TRY: Final = "Try it"
 OPERATE: Final = "Look at groups and change them"
+DATA: Final = "Read and write data"
 COORDINATE: Final = "Coordinate programs"
 BACK_UP: Final = "Backups"
 REPAIR: Final = "Repair a group that does not serve"
@@ -183,7 +184,9 @@ def _for_the_shell(message: str, options: Collection[str]) -> str:
         name = found[1].removesuffix("_s")
         return f"--{name.replace('_', '-')}" if name in options else found[0]
 
-    return re.sub(r"(?:\bray\.init\()?\b(\w+)=(?:True|\.\.\.)\)?", option, " ".join(message.split()))
+    return re.sub(
+        r"(?:\bray\.init\(|\bhandle\.options\()?\b(\w+)=(?:True|\.\.\.)\)?", option, " ".join(message.split())
+    )
 
 
 def _version(wanted: bool) -> None:

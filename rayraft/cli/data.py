@@ -1,0 +1,251 @@
+"""Commands that read and write an object: `get`, `put`, `delete` and `scan` for a KeyValue, and `call` for any."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import os
+import shlex
+import sys
+from collections.abc import Iterator
+from typing import Annotated, Any, Final
+
+import typer
+
+from rayraft.cli.common import DATA, Address, AsJson, Group, command, fail, flag, import_from_here, plural
+from rayraft.cli.values import format_cell, format_json, format_raw, parse_argument, parse_json
+from rayraft.client.config import check_timeout
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
+from rayraft.errors import BadConfiguration, RayraftError
+from rayraft.ray.connecting import connect
+from rayraft.ray.session import ray_session
+from rayraft.spread.handle import ShardedHandle
+
+PAGE_SIZE: Final = 256
+
+Key = Annotated[str, typer.Argument(metavar="KEY", help="The key.")]
+CallTimeout = Annotated[float, typer.Option(metavar="SECONDS", help="Timeout of each request.")]
+Fence = Annotated[
+    str | None,
+    typer.Option(metavar="TOKEN", help="Fail if a later holder of this lock has written: pass $RAYRAFT_FENCE."),
+]
+
+
+class ValueType(str, enum.Enum):
+    TEXT = "text"
+    JSON = "json"
+    BYTES = "bytes"
+
+
+@contextlib.contextmanager
+def _connected(name: str, address: str | None, timeout: float, fence: str | None = None) -> Iterator[Handle]:
+    check_timeout(timeout)
+    with ray_session(address, local=False):
+        handle = connect(name, timeout_s=timeout)
+        import_from_here()  # results may be instances of the user's classes
+        yield handle if fence is None else handle.options(fence=fence)
+
+
+def _methods(handle: Handle) -> list[str]:
+    return sorted(handle._group.commands | handle._group.queries)
+
+
+def _require_key_value(handle: Handle) -> None:
+    if not {"get_many", "put", "delete", "scan"}.issubset(_methods(handle)):
+        raise BadConfiguration(
+            f"{handle.name!r} is not a rayraft.KeyValue: use `rayraft call {handle.name} METHOD` with one of "
+            f"{', '.join(_methods(handle))}"
+        )
+
+
+def _invoke(handle: Handle, method: str, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a method, and report an exception of the object in one line."""
+    try:
+        return getattr(handle, method)(*args, **kwargs)
+    except RayraftError:
+        raise
+    except Exception as error:
+        fail(f"{method} raised {type(error).__name__}: {error}")
+
+
+@command(DATA, exit_codes="0 when the key exists, 1 when it does not or the request failed, 2 for a wrong argument.")
+def get(
+    name: Group,
+    key: Key,
+    no_newline: Annotated[bool, flag("--no-newline", "-n", help="Print no newline after the value.")] = False,
+    as_json: AsJson = False,
+    timeout: CallTimeout = DEFAULT_TIMEOUT_S,
+    address: Address = None,
+) -> None:
+    """Print the value of a key in a KeyValue.
+
+    Strings and bytes are printed as they are, other values as their Python repr.
+    """
+    with _connected(name, address, timeout) as handle:
+        _require_key_value(handle)
+        found = _invoke(handle, "get_many", [key])  # unlike `get`, it tells a missing key from None
+    if key not in found:
+        fail(f"{name!r} has no key {key!r}")
+    typer.echo(format_json({"key": key, "value": found[key]}) if as_json else format_raw(found[key]), nl=not no_newline)
+
+
+@command(DATA)
+def put(
+    name: Group,
+    key: Key,
+    value: Annotated[
+        str | None, typer.Argument(metavar="VALUE", help="The value. Default: all of standard input.")
+    ] = None,
+    value_type: Annotated[
+        ValueType, typer.Option("--type", metavar="TYPE", help="How to read VALUE: text, json or bytes.")
+    ] = ValueType.TEXT,
+    ttl: Annotated[float | None, typer.Option(metavar="SECONDS", help="Delete the key after this time.")] = None,
+    fence: Fence = None,
+    as_json: AsJson = False,
+    timeout: CallTimeout = DEFAULT_TIMEOUT_S,
+    address: Address = None,
+) -> None:
+    """Set a key in a KeyValue.
+
+    The value is stored as a string. Use --type json for a number, list or dict. Write -- before a key or value that
+    starts with a dash.
+    """
+    if ttl is not None and not 0 < ttl < float("inf"):
+        raise BadConfiguration(f"--ttl must be a positive number of seconds, not {ttl:g}")
+    parsed = _parse_value(sys.stdin.buffer.read() if value is None else os.fsencode(value), value_type)
+    with _connected(name, address, timeout, fence) as handle:
+        _require_key_value(handle)
+        _invoke(handle, "put", key, parsed, **({} if ttl is None else {"ttl": ttl}))
+    typer.echo(format_json({"key": key}) if as_json else "OK")
+
+
+def _parse_value(data: bytes, value_type: ValueType) -> Any:
+    if value_type is ValueType.BYTES:
+        return data
+    try:
+        return parse_json(data) if value_type is ValueType.JSON else data.decode()
+    except UnicodeDecodeError as error:
+        raise BadConfiguration(f"the value is not UTF-8 ({error}): use --type bytes for binary data") from None
+    except ValueError as error:
+        raise BadConfiguration(f"the value is not valid JSON ({error}): use --type text for a string") from None
+
+
+@command(DATA)
+def delete(
+    name: Group,
+    key: Key,
+    prefix: Annotated[bool, flag("--prefix", help="Delete every key that starts with KEY. Not atomic.")] = False,
+    fence: Fence = None,
+    as_json: AsJson = False,
+    timeout: CallTimeout = DEFAULT_TIMEOUT_S,
+    address: Address = None,
+) -> None:
+    """Delete a key from a KeyValue.
+
+    Prints the number of deleted keys. A missing key is not an error.
+    """
+    if prefix and not key:  # usually an unset shell variable
+        raise BadConfiguration("--prefix with an empty KEY would delete every key: give at least one character")
+    with _connected(name, address, timeout, fence) as handle:
+        _require_key_value(handle)
+        deleted = _delete_prefix(handle, key) if prefix else int(_invoke(handle, "delete", key))
+    typer.echo(format_json({"deleted": deleted}) if as_json else deleted)
+
+
+def _delete_prefix(handle: Handle, prefix: str) -> int:
+    deleted = 0
+    for page in _pages(handle, prefix, None, PAGE_SIZE, None):
+        in_flight = [handle.delete.remote(key) for key, _ in page]
+        deleted += sum(result.result() for result in in_flight)
+    return deleted
+
+
+@command(DATA)
+def scan(
+    name: Group,
+    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only keys with this prefix. Default: all.")] = "",
+    start: Annotated[str | None, typer.Option(metavar="KEY", help="Only keys after this one.")] = None,
+    limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="Stop after N keys. Default: no limit.")] = None,
+    keys_only: Annotated[bool, flag("--keys-only", help="Print no values.")] = False,
+    page_size: Annotated[
+        int, typer.Option(metavar="N", min=1, help="Keys per request. Lower it for values of megabytes.")
+    ] = PAGE_SIZE,
+    as_json: AsJson = False,
+    timeout: CallTimeout = DEFAULT_TIMEOUT_S,
+    address: Address = None,
+) -> None:
+    """List the keys and values of a KeyValue in key order.
+
+    Each line has a key, a tab and its value; with --json, one object. Keys are read page by page, so the output is not
+    a snapshot. If --limit cuts it short, standard error says how to continue.
+    """
+    with _connected(name, address, timeout) as handle:
+        _require_key_value(handle)
+        printed = 0
+        for page in _pages(handle, prefix, start, page_size, limit):
+            typer.echo("\n".join(_line(key, value, keys_only=keys_only, as_json=as_json) for key, value in page))
+            printed, start = printed + len(page), page[-1][0]
+        if printed == limit and _invoke(handle, "scan", prefix, 1, start):
+            resume = shlex.quote(f"--start={start}")
+            typer.echo(f"stopped after {plural(printed, 'key')}, and there are more: continue with {resume}", err=True)
+
+
+def _pages(
+    handle: Handle, prefix: str, start: str | None, size: int, limit: int | None
+) -> Iterator[list[tuple[str, Any]]]:
+    """Yield up to ``limit`` items in pages. Only an empty page ends the scan: a subclass may return short ones."""
+    left = sys.maxsize if limit is None else limit
+    while left > 0 and (page := _invoke(handle, "scan", prefix, min(size, left), start)):
+        yield page
+        left, start = left - len(page), page[-1][0]
+
+
+def _line(key: str, value: Any, *, keys_only: bool, as_json: bool) -> str:
+    fields = {"key": key} if keys_only else {"key": key, "value": value}
+    return format_json(fields) if as_json else "\t".join(map(format_cell, fields.values()))
+
+
+@command(DATA, exit_codes="0 when done, 1 when the method raised or the request failed, 2 for a wrong argument.")
+def call(
+    name: Group,
+    method: Annotated[str, typer.Argument(metavar="METHOD", help="A command or query of the object.")],
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="Positional arguments.")] = None,
+    keywords: Annotated[
+        list[str] | None, typer.Option("--kwarg", "-k", metavar="NAME=ARG", help="A keyword argument. Repeatable.")
+    ] = None,
+    in_parts: Annotated[
+        bool, flag("--in-parts", help="Allow a command whose keys span shards. It is then not atomic.")
+    ] = False,
+    fence: Fence = None,
+    as_json: AsJson = False,
+    timeout: CallTimeout = DEFAULT_TIMEOUT_S,
+    address: Address = None,
+) -> None:
+    """Call a method of any object and print its result.
+
+    An argument that is valid JSON is passed as that value, any other as a string: 7 is a number, '"7"' and seven are
+    strings. Write -- before an argument that starts with a dash. A result of None prints nothing, or null with --json.
+    """
+    args, kwargs = map(parse_argument, arguments or ()), _parse_keywords(keywords or [])
+    with _connected(name, address, timeout, fence) as handle:
+        if method not in _methods(handle):
+            raise BadConfiguration(f"{name!r} has no method {method!r}: use one of {', '.join(_methods(handle))}")
+        if in_parts and isinstance(handle, ShardedHandle):
+            handle = handle.options(in_parts=True)
+        result = _invoke(handle, method, *args, **kwargs)
+    if as_json:
+        typer.echo(format_json(result))
+    elif result is not None:
+        typer.echo(format_raw(result))
+
+
+def _parse_keywords(keywords: list[str]) -> dict[str, Any]:
+    kwargs: dict[str, Any] = {}
+    for keyword in keywords:
+        name, equals, text = keyword.partition("=")
+        if not (equals and name.isidentifier()):
+            raise BadConfiguration(f"--kwarg must be NAME=ARG, such as limit=10, not {keyword!r}")
+        if name in kwargs:
+            raise BadConfiguration(f"--kwarg {name} is given twice: give each name once")
+        kwargs[name] = parse_argument(text)
+    return kwargs

@@ -1,0 +1,74 @@
+"""Converts between Python values and what is typed or printed in a shell."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+from collections import deque
+from collections.abc import Mapping, Set
+from typing import Any, NoReturn
+
+import msgspec
+
+
+def parse_json(text: str | bytes) -> Any:
+    """Parse strict JSON, in which NaN and Infinity are not numbers. Raises ValueError."""
+    return json.loads(text, parse_constant=_refuse_constant)
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a JSON value")
+
+
+def parse_argument(text: str) -> Any:
+    """Return the value of ``text`` if it is valid JSON, and otherwise the text itself."""
+    try:
+        return parse_json(text)
+    except ValueError:
+        return text
+
+
+def format_raw(value: Any) -> bytes:
+    """Format a value that is printed alone: strings and bytes as they are, anything else as its `repr`."""
+    if isinstance(value, bytes | bytearray):
+        return bytes(value)
+    text = value if isinstance(value, str) else repr(value)
+    try:
+        return text.encode(errors="surrogateescape")  # restores the bytes of an argument that was not UTF-8
+    except UnicodeEncodeError:
+        return text.encode(errors="backslashreplace")
+
+
+def format_cell(value: Any) -> str:
+    """Format a key or a value without tabs or line breaks."""
+    text = value if isinstance(value, str) else repr(value)
+    return text if text.isprintable() else repr(text)
+
+
+def format_json(value: Any) -> str:
+    """Format any value as one line of valid JSON. What JSON cannot represent becomes its `repr`."""
+    return json.dumps(_jsonable(value, ()))
+
+
+def _jsonable(value: Any, parents: tuple[int, ...]) -> Any:
+    if isinstance(value, float) and not math.isfinite(value):
+        return repr(float(value))
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if id(value) in parents or isinstance(value, type):
+        return repr(value)
+    parents = (*parents, id(value))
+    if isinstance(value, Mapping):
+        return {key if isinstance(key, str) else repr(key): _jsonable(each, parents) for key, each in value.items()}
+    if isinstance(value, list | tuple | Set | deque):
+        return [_jsonable(each, parents) for each in value]
+    if dataclasses.is_dataclass(value):
+        return {field.name: _jsonable(getattr(value, field.name), parents) for field in dataclasses.fields(value)}
+    for converter in ("tolist", "model_dump"):  # numpy, pydantic
+        if callable(convert := getattr(value, converter, None)):
+            return _jsonable(convert(), parents)
+    try:
+        return _jsonable(msgspec.to_builtins(value), parents)  # bytes as base64, times as ISO 8601
+    except (TypeError, RecursionError):
+        return repr(value)
