@@ -3,33 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
-import threading
 from typing import Annotated, Any
 
 import typer
 
-from rayraft.cli.common import COORDINATE, Address, AsJson, Group, command, err, fail, flag, print_json, print_table
+from rayraft.cli.common import COORDINATE, Address, AsJson, Group, command, fail, flag, print_json, print_table
+from rayraft.cli.guarded_job import guarded_job
 from rayraft.client.watch import watch as follow
-from rayraft.coordination.locks import Held, Lock
+from rayraft.coordination.locks import Lock
 from rayraft.errors import BadConfiguration
 from rayraft.ray.connecting import connect
 from rayraft.ray.session import ray_session
-
-# Has the kernel end the command when this process ends: from then on somebody else may have the lock.
-_BOUND = """
-import ctypes, os, signal, sys
-ctypes.CDLL(None).prctl(1, signal.SIGTERM)
-if os.getppid() != int(sys.argv[1]):
-    sys.exit(1)
-try:
-    os.execvp(sys.argv[2], sys.argv[2:])
-except OSError as error:
-    print(f"rayraft lock: {sys.argv[2]}: {error.strerror}", file=sys.stderr)
-    sys.exit(127)
-"""
 
 
 @command(
@@ -51,38 +35,17 @@ def lock(
 ) -> None:
     """Run a command while holding a lock.
 
-    NAME is a group with a rayraft.Coordinator. Whoever waits for the lock gets it in order, and at once when this
-    process ends, however that comes; the command ends with it. In the command's environment, RAYRAFT_FENCE is for
-    handle.options(fence=...).
+    NAME is a group with a rayraft.Coordinator. Waiters get the lock in order. It is held until the command and every
+    process that it started have exited. If this process is signalled or killed, they are stopped first. In the
+    command's environment, RAYRAFT_FENCE is for --fence and handle.options(fence=...).
     """
-    with ray_session(address, local=False):
+    with guarded_job(command_line) as job, ray_session(address, local=False):
         held = Lock(connect(name), lock_name).acquire(timeout=wait)
         if held is None:
             fail(f"{lock_name} was not free within {wait:g} s")
         with held:
-            code = _run(command_line, held)
+            code = job.run(held)
     raise typer.Exit(code)
-
-
-def _run(command_line: list[str], held: Held) -> int:
-    environment = {**os.environ, "RAYRAFT_FENCE": held.fence}
-    with subprocess.Popen(
-        [sys.executable, "-S", "-c", _BOUND, str(os.getpid()), *command_line], env=environment
-    ) as child:
-
-        def end_it() -> None:
-            held.lost.wait()
-            if child.poll() is None:
-                err.print("[bold red]error:[/] the lock is lost: ending the command")
-                child.terminate()
-
-        threading.Thread(target=end_it, daemon=True).start()
-        try:
-            code = child.wait()
-        except SystemExit:  # this process was told to end
-            child.terminate()
-            raise
-    return 128 - code if code < 0 else code  # as a shell says that a signal has ended it
 
 
 @command(COORDINATE)

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -204,17 +205,20 @@ def test_the_command_line(coord: rayraft.Handle) -> None:
         return subprocess.Popen(line, stdout=subprocess.PIPE, text=True, **options)
 
     shown = "import os, time; print(os.environ['RAYRAFT_FENCE'], os.getpid(), flush=True); time.sleep(1000)"
-    holder = rayraft_("lock", "coord", "nightly", "--", sys.executable, "-c", shown)
+    shown = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {shown}"
+    holder = rayraft_(
+        "lock", "coord", "nightly", "--", "sh", "-c", '"$@"; echo done', "sh", sys.executable, "-c", shown
+    )
     assert holder.stdout is not None
     fence, child = holder.stdout.readline().split()
     assert fence.startswith("coord/lock/nightly:")
     listed = rayraft_("locks", "coord", "--json").communicate()[0]
-    assert json.loads(listed)["lock/nightly"]["holding"][0]["process"].split("/")[1] == str(holder.pid)
+    guard = json.loads(listed)["lock/nightly"]["holding"][0]["process"].split("/")[1]
+    assert f"PPid:\t{holder.pid}\n" in Path(f"/proc/{guard}/status").read_text()
     assert rayraft_("lock", "coord", "nightly", "--wait", "0", "--", "true", stderr=subprocess.DEVNULL).wait() == 1
     kill(holder.pid)
-    assert rayraft_("lock", "coord", "nightly", "--", "sh", "-c", "exit 7").wait() == 7
+    assert rayraft_("lock", "coord", "nightly", "--", "sh", "-c", f"test -e /proc/{child} || exit 7").wait() == 7
     holder.wait()
-    wait_until(lambda: not os.path.exists(f"/proc/{child}"), what="the end of the command")
 
 
 @pytest.mark.usefixtures("with_links")

@@ -1,0 +1,103 @@
+"""Runs the job of `rayraft lock` so that the lock outlasts all its processes.
+
+The lock is held in the name of the guard process (`job_guard`), over the connections of this one. A group frees a lock
+only when its connections have closed and the named process has ended. So either process may be killed: the other keeps
+the lock, and stops the job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from rayraft.cli import job_guard
+from rayraft.cli.common import err
+from rayraft.cli.job_guard import FINISHED, GRACE_SECONDS, INTERRUPT, KILL, POLL_SECONDS, TERMINATE, Descendants
+from rayraft.client.identity import acting_for
+from rayraft.coordination.locks import Held
+
+GUARD = [sys.executable, "-I", "-S", job_guard.__file__]
+
+
+@contextlib.contextmanager
+def guarded_job(command_line: list[str]) -> Iterator[GuardedJob]:
+    """Start the guard of a job. Locks that are acquired inside the block belong to it."""
+    channel, theirs = socket.socketpair()
+    with theirs:
+        guard = subprocess.Popen([*GUARD, str(theirs.fileno()), *command_line], pass_fds=[theirs.fileno()])
+    with guard, channel, acting_for(guard.pid):  # the channel closes first, which ends a guard that is still idle
+        yield GuardedJob(guard, channel)
+
+
+class GuardedJob:
+    """A job whose guard waits for the order to start it."""
+
+    def __init__(self, guard: subprocess.Popen[bytes], channel: socket.socket) -> None:
+        self._guard, self._channel = guard, channel
+        self._signal = 0  # the last one that has told this process to end
+
+    def run(self, held: Held) -> int:
+        """Run the job, and return an exit code once none of its processes is left. No signal cuts this short."""
+        unrelated = Descendants().refresh()
+        job_guard.adopt_orphans()
+        try:
+            with self._forwarding_signals():
+                self._order(held.fence.encode().hex().encode() + b"\n")
+                threading.Thread(target=self._stop_if_lost, args=(held,), daemon=True).start()
+                code = self._guard.wait()
+                if not self._has_finished():
+                    _stop_orphans(Descendants(unrelated))
+                    err.print("[bold red]error:[/] the guard process was killed, so the command was stopped")
+                    code = 128 - code if code < 0 else 1
+        except BaseException:  # the caller releases the lock next
+            self._order(KILL)
+            self._guard.wait()
+            raise
+        finally:
+            job_guard.adopt_orphans(False)
+        return 128 + self._signal if self._signal else code
+
+    @contextlib.contextmanager
+    def _forwarding_signals(self) -> Iterator[None]:
+        def forward(number: int, _: Any) -> None:
+            self._signal = number
+            self._order(INTERRUPT if number == signal.SIGINT else TERMINATE)
+
+        with contextlib.ExitStack() as restore:
+            for number in (signal.SIGTERM, signal.SIGINT):
+                if signal.getsignal(number) is not signal.SIG_IGN:
+                    restore.callback(signal.signal, number, signal.signal(number, forward) or signal.SIG_DFL)
+            yield
+
+    def _order(self, order: bytes) -> None:
+        with contextlib.suppress(OSError):  # the guard has exited
+            self._channel.sendall(order)
+
+    def _has_finished(self) -> bool:
+        with contextlib.suppress(OSError):
+            return self._channel.recv(1, socket.MSG_DONTWAIT) == FINISHED
+        return False
+
+    def _stop_if_lost(self, held: Held) -> None:
+        held.lost.wait()
+        if self._guard.returncode is None:
+            self._order(KILL)
+            err.print("[bold red]error:[/] the lock is lost: ending the command")
+
+
+def _stop_orphans(orphans: Descendants) -> None:
+    """Stop the processes that this one has inherited from a killed guard."""
+    kill_at = time.monotonic() + GRACE_SECONDS
+    while orphans.refresh() or orphans.refresh():  # one scan can miss the child of a process that exits during it
+        if time.monotonic() < kill_at:
+            orphans.terminate()
+        else:
+            orphans.kill()
+        time.sleep(POLL_SECONDS)

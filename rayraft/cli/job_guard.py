@@ -1,0 +1,221 @@
+"""The guard of `rayraft lock`: a process that runs the job, and exits only after all its descendants have.
+
+It runs as a script and imports only the standard library, so it starts at once and is unlikely to be killed for memory.
+Its arguments are the descriptor of a socket to `rayraft lock`, and the job's command line. Its exit code is the job's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Collection, Iterator
+from typing import Final, NamedTuple, NoReturn
+
+GRACE_SECONDS: Final = 5.0  # from SIGTERM to SIGKILL; a lost lock is granted again after 9 s at the earliest
+POLL_SECONDS: Final = 0.1
+NOTICE_SECONDS: Final = 1.0  # after the command's exit, until it says which processes it waits for
+NEVER: Final = float("inf")
+# Orders, one byte each, which follow the line with the fence. The end of the stream counts as KILL.
+INTERRUPT: Final = b"i"  # the terminal has sent SIGINT to the job: TERMINATE after the command exits, or the grace
+TERMINATE: Final = b"t"  # send SIGTERM
+KILL: Final = b"k"  # send SIGTERM, and SIGKILL after the grace period
+FINISHED: Final = b"f"  # the guard's only reply: no descendant is left
+_SET_PARENT_DEATH_SIGNAL, _SET_CHILD_SUBREAPER = 1, 36
+
+
+class ListedProcess(NamedTuple):
+    """A process, distinguished from later ones with the same id."""
+
+    pid: int
+    started: str
+
+
+def _prctl(option: int, value: int) -> bool:
+    prctl = getattr(ctypes.CDLL(None), "prctl", None)
+    return prctl is not None and prctl(option, ctypes.c_ulong(value), 0, 0, 0) == 0
+
+
+def adopt_orphans(enable: bool = True) -> bool:
+    """Make this process the parent of its orphaned descendants. Return whether the system supports that."""
+    return _prctl(_SET_CHILD_SUBREAPER, enable)
+
+
+def _process_table() -> Iterator[tuple[ListedProcess, int]]:
+    """Yield each running process with the id of its parent."""
+    if os.path.exists("/proc/self/stat"):
+        for pid in filter(str.isdecimal, os.listdir("/proc")):
+            with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
+                fields = file.read().rpartition(b")")[2].decode().split()
+                if fields[0] != "Z" or int(fields[17]) > 1:  # a zombie's other threads may still run
+                    yield ListedProcess(int(pid), fields[19]), int(fields[1])
+        return
+    columns = ["-o", "pid=", "-o", "ppid=", "-o", "stat=", "-o", "lstart="]
+    with subprocess.Popen(["/bin/ps", "-A", *columns], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as ps:
+        rows = [line.split(None, 3) for line in ps.communicate()[0].decode(errors="replace").splitlines()]
+    for pid, parent, state, started in rows:
+        if int(pid) != ps.pid and not state.startswith("Z"):
+            yield ListedProcess(int(pid), started), int(parent)
+
+
+class Descendants:
+    """Tracks and signals the descendants of this process. One that was seen stays tracked when it is orphaned."""
+
+    def __init__(self, spared: Collection[ListedProcess] = ()) -> None:
+        """``spared`` processes and their descendants are left out."""
+        self.running: set[ListedProcess] = set()
+        self._spared = spared
+        self._terminated: set[ListedProcess] = set()
+
+    def refresh(self) -> set[ListedProcess]:
+        children: dict[int, list[ListedProcess]] = {}
+        pending = []
+        for process, parent in _process_table():
+            children.setdefault(parent, []).append(process)
+            if parent == os.getpid() or process in self.running:
+                pending.append(process)
+        self.running = set()
+        while pending:
+            if (process := pending.pop()) not in self.running and process not in self._spared:
+                self.running.add(process)
+                pending += children.get(process.pid, ())
+        return self.running
+
+    def terminate(self) -> None:
+        """Send SIGTERM to those that have not had it yet, and resume them if they are stopped."""
+        new = self.refresh() - self._terminated
+        self._terminated |= new
+        _send(new, signal.SIGTERM)
+        _send(new, signal.SIGCONT)
+
+    def kill(self) -> None:
+        _send(self.refresh(), signal.SIGKILL)
+
+
+def _send(processes: Collection[ListedProcess], number: int) -> None:
+    for process in sorted(processes):  # parents usually come first, so that a script does not go on to its next line
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # that of another user is waited for
+            os.kill(process.pid, number)
+
+
+class JobGuard:
+    """Runs one job.
+
+    1. The job stays in the process group of `rayraft lock`, so it keeps the terminal. The guard leaves that group, so
+       it survives a signal to all of it.
+    2. Where orphans are adopted, having no child proves that no descendant is left. Elsewhere the guard polls the
+       process table, and waits for the end of a pipe that descendants inherit.
+    """
+
+    def __init__(self, channel: socket.socket) -> None:
+        self._channel = channel
+        self._adopts = adopt_orphans()
+        self._descendants = Descendants()
+        self._code: int | None = None  # of the command, once it has exited
+        self._terminate_at = self._kill_at = self._notice_at = NEVER
+        self._terminated = False
+
+    def run(self, command_line: list[str], fence: str) -> int:
+        """Run the job until no process of it is left, and return the command's exit code as a shell does."""
+        wakeups, wake = os.pipe()
+        os.set_blocking(wake, False)
+        signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
+            if signal.getsignal(number) is not signal.SIG_IGN:  # the job inherits what is ignored, as under nohup
+                signal.signal(number, lambda *_: self._obey(TERMINATE))
+        witness, inherited = os.pipe()
+        os.set_inheritable(inherited, not self._adopts)
+        if (command := os.fork()) == 0:
+            _execute(command_line, fence)
+        os.close(inherited)
+        with contextlib.suppress(OSError):
+            os.setpgid(0, 0)
+        signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # it may print from the background
+        watched = {self._channel.fileno(), wakeups, witness}
+        while self._reap(command) or (not self._adopts and (self._descendants.refresh() or witness in watched)):
+            self._act(command_line[0])
+            is_idle = self._adopts and min(self._terminate_at, self._notice_at) == NEVER
+            for ready in select.select(watched, [], [], None if is_idle else POLL_SECONDS)[0]:
+                data = b""
+                with contextlib.suppress(ConnectionError):
+                    data = os.read(ready, 1)
+                if not data:
+                    watched.remove(ready)
+                if ready == self._channel.fileno():
+                    self._obey(data or KILL)
+        assert self._code is not None
+        return 128 - self._code if self._code < 0 else self._code
+
+    def _obey(self, order: bytes) -> None:
+        now = time.monotonic()
+        self._terminate_at = min(self._terminate_at, now + GRACE_SECONDS if order == INTERRUPT else now)
+        if order == KILL:
+            self._kill_at = min(self._kill_at, now + GRACE_SECONDS)
+
+    def _reap(self, command: int) -> bool:
+        """Reap the children that have exited. Return whether any is left."""
+        try:
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] == command and self._code is None:
+                    self._code = os.waitstatus_to_exitcode(ended[1])
+                    self._notice_at = time.monotonic() + NOTICE_SECONDS
+        except ChildProcessError:
+            return False
+        if not self._adopts:
+            self._descendants.refresh()
+        return True
+
+    def _act(self, program: str) -> None:
+        now = time.monotonic()
+        if now >= self._kill_at:
+            self._descendants.kill()
+        elif self._code is not None and self._terminate_at != NEVER:
+            self._descendants.terminate()
+        elif now >= self._terminate_at and not self._terminated:  # only once: the command may start its clean-up
+            self._terminated = True
+            self._descendants.terminate()
+        if now >= self._notice_at:
+            self._notice_at = NEVER
+            pids = ", ".join(str(process.pid) for process in sorted(self._descendants.refresh())) or "unknown"
+            _say(f"{program} has exited; holding the lock until the processes it started have too (pid {pids})")
+
+
+def _execute(command_line: list[str], fence: str) -> NoReturn:
+    try:
+        for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them
+            signal.signal(number, signal.SIG_DFL)
+        _prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGTERM)  # in case both the guard and `rayraft lock` are killed
+        os.execvpe(command_line[0], command_line, {**os.environ, "RAYRAFT_FENCE": fence})
+    except (OSError, ValueError) as error:
+        _say(f"{command_line[0]}: {getattr(error, 'strerror', error)}")
+    finally:
+        os._exit(127)
+
+
+def _say(message: str) -> None:
+    with contextlib.suppress(OSError):  # the terminal may be gone
+        os.write(2, os.fsencode(f"rayraft lock: {message}\n"))
+
+
+def main() -> int:
+    channel = socket.socket(fileno=int(sys.argv[1]))
+    channel.set_inheritable(False)
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # no traceback for Ctrl-C while the lock is awaited
+    with channel.makefile("rb", buffering=0) as stream:
+        line = stream.readline()
+    code = JobGuard(channel).run(sys.argv[2:], bytes.fromhex(line.decode()).decode()) if line.endswith(b"\n") else 1
+    with contextlib.suppress(OSError):
+        channel.send(FINISHED)
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

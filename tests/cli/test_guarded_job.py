@@ -1,0 +1,159 @@
+"""The process in whose name `rayraft lock` holds its lock outlives every process of the job."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+import rayraft
+from rayraft.cli import job_guard
+from rayraft.cli.guarded_job import GUARD, guarded_job
+from rayraft.client.identity import has_ended, process_name
+from tests.macos.support import ROOT, without_linux
+from tests.ray.support import wait_until
+
+# `rayraft lock` without a group. SIGUSR1 makes it lose the lock.
+LOCK = """
+import os, signal, sys, threading, types
+import rayraft
+from rayraft.cli import guarded_job
+if not hasattr(os, "waitid"):  # the guard loads sitecustomize too
+    guarded_job.GUARD[1:3] = []
+held = types.SimpleNamespace(fence="coord/lock/a:7", lost=threading.Event())
+signal.signal(signal.SIGUSR1, lambda *_: held.lost.set())
+with guarded_job.guarded_job(sys.argv[1:]) as job:
+    print(rayraft.this_process(), flush=True)
+    code = job.run(held)
+    print("released", flush=True)
+sys.exit(code)
+"""
+# A daemon in a session of its own that survives SIGTERM, until a line arrives on descriptor 3.
+DAEMON = """
+import os, signal
+os.setsid()
+signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"terminated\\n"))
+os.write(1, b"%d\\n" % os.getpid())
+os.read(3, 1)
+"""
+SCRIPT = 'exec 3<&0; "$0" -S -c "$1" & '
+pytestmark = pytest.mark.timeout(60)
+
+
+class Locked:
+    """A running `rayraft lock`, whose job has started a daemon."""
+
+    def __init__(self, front: subprocess.Popen[str]) -> None:
+        self.front = front
+        self.holder = self.line()
+        self.guard = int(self.holder.split("/")[1])
+        self.daemon = process_name(int(self.line()))
+
+    def line(self) -> str:
+        assert self.front.stdout is not None
+        return self.front.stdout.readline().strip()
+
+    def end_daemon(self) -> None:
+        assert self.front.stdin is not None
+        self.front.stdin.close()
+
+
+Start = Callable[..., Locked]
+
+
+@pytest.fixture
+def start() -> Iterator[Start]:
+    with contextlib.ExitStack() as stack:
+
+        def start(then: str = "wait", *, linux: bool = True) -> Locked:
+            command = [sys.executable, "-c", LOCK, "sh", "-c", SCRIPT + then, sys.executable, DAEMON]
+            environment = {**os.environ, "PYTHONPATH": str(ROOT)} if linux else without_linux()
+            front = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
+                text=True, env=environment, start_new_session=True,
+            )  # fmt: skip
+            return Locked(stack.enter_context(front))
+
+        yield start
+
+
+@pytest.mark.parametrize("linux", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_the_lock_is_held_until_background_processes_have_exited(start: Start, linux: bool) -> None:
+    locked = start("exit 7", linux=linux)
+    assert locked.front.stderr is not None
+    assert "holding the lock until" in locked.front.stderr.readline()
+    assert locked.front.poll() is None
+    locked.end_daemon()
+    assert (locked.line(), locked.front.wait()) == ("released", 7)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("linux", [True, False])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_stops_all_descendants_before_the_release(start: Start, number: int, linux: bool) -> None:
+    locked = start("sleep 1; echo ready; wait", linux=linux)  # without adoption the guard must first see the daemon
+    assert locked.line() == "ready"
+    os.killpg(locked.front.pid, number)
+    assert locked.line() == "terminated"
+    locked.front.send_signal(number)  # a second one does not cut the wait short
+    locked.end_daemon()
+    assert (locked.line(), locked.front.wait()) == ("released", 128 + number)
+
+
+@pytest.mark.parametrize("kill", [pytest.param(os.kill, marks=pytest.mark.long), os.killpg])
+def test_the_holder_outlives_the_job_when_rayraft_lock_is_killed(start: Start, kill: Callable[..., None]) -> None:
+    locked = start()
+    kill(locked.front.pid, signal.SIGKILL)
+    assert locked.line() == "terminated"
+    assert has_ended(locked.holder) is False
+    locked.end_daemon()
+    wait_until(lambda: has_ended(locked.holder))
+    assert has_ended(locked.daemon)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cause", ["killed", "lost", "guard killed"])
+def test_a_process_that_ignores_sigterm_is_killed_when_the_lock_cannot_be_kept(start: Start, cause: str) -> None:
+    locked = start()
+    victim = locked.guard if cause == "guard killed" else locked.front.pid
+    os.kill(victim, signal.SIGUSR1 if cause == "lost" else signal.SIGKILL)
+    assert locked.line() == "terminated"
+    assert locked.line() == ("" if cause == "killed" else "released")
+    assert has_ended(locked.daemon)
+    assert locked.front.wait() != 0
+
+
+@pytest.mark.parametrize(
+    ("command", "code", "output"),
+    [
+        (["sh", "-c", "echo $RAYRAFT_FENCE; exit 3"], 3, "a lock:7\n"),
+        (["sh", "-c", "kill -9 $$"], 137, ""),
+        (["sh", "-c", "yes | head -1"], 0, "y\n"),  # SIGPIPE is not ignored
+        (["no-such-program"], 127, "rayraft lock: no-such-program: No such file or directory\n"),
+    ],
+)
+def test_the_guard_passes_on_the_exit_code(command: list[str], code: int, output: str) -> None:
+    near, far = socket.socketpair()
+    with near, far:
+        near.sendall(b"a lock:7".hex().encode() + b"\n")
+        done = subprocess.run(
+            [*GUARD, str(far.fileno()), *command],
+            pass_fds=[far.fileno()], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        )  # fmt: skip
+        assert (done.returncode, done.stdout, near.recv(1)) == (code, output, job_guard.FINISHED)
+
+
+def test_no_job_starts_without_the_lock(tmp_path: Path) -> None:
+    before = rayraft.this_process()
+    with guarded_job(["touch", str(tmp_path / "ran")]):
+        holder = rayraft.this_process()
+    assert has_ended(holder)
+    assert rayraft.this_process() == before
+    assert not (tmp_path / "ran").exists()
