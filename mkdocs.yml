@@ -13,12 +13,14 @@ nav:
       - first-steps.md
       - classes.md
       - calls.md
+      - shell.md
       - coordination.md
       - flows.md
       - flow-workers.md
       - upgrades.md
       - members.md
       - deploy.md
+      - macos.md
       - memory.md
       - shards.md
       - failures.md

@@ -8,6 +8,7 @@ import resource
 from collections.abc import Sequence
 
 MAX_LIMIT = 1 << 20  # Linux's default ceiling; some containers have a hard limit of a billion
+MACOS_LIMIT = 10_240  # macOS reports no hard limit, but may refuse more than this
 RESERVED = 512  # for RocksDB (up to 256 tables, and its logs), snapshots, peers and the runtime
 HEADROOM = 256  # stay unused, for what opens between two checks
 _OPEN = "/proc/self/fd"
@@ -16,9 +17,11 @@ _OPEN = "/proc/self/fd"
 def raise_limit() -> None:
     """Raise the soft limit on open files to the hard limit. Child processes inherit it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft < min(hard, MAX_LIMIT):
-        with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid it
-            resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, MAX_LIMIT), hard))
+    for wanted in (min(hard, MAX_LIMIT), min(hard, MACOS_LIMIT)):
+        if soft < wanted:
+            with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid it
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                return
 
 
 def limit() -> int:

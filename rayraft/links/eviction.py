@@ -11,6 +11,7 @@ import functools
 import logging
 import socket
 import struct
+import sys
 import threading
 import time
 from collections.abc import Collection, Iterator
@@ -30,6 +31,8 @@ _LAST_DATA_RECEIVED = struct.Struct("52xI")  # in ``struct tcp_info``: milliseco
 def protect_descriptors() -> None:
     """Raise the limit on open files, and bound the connections of the servers that listen in this process now."""
     descriptors.raise_limit()
+    if sys.platform != "linux":  # eviction needs /proc and TCP_INFO
+        return
     ports = {port for sock, port in _tcp_sockets() if _is_listening(sock)}
     if ports:
         threading.Thread(target=_monitor, args=(ports,), name="rayraft-descriptors", daemon=True).start()

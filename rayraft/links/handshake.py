@@ -20,6 +20,13 @@ KEY_BYTES = 32
 SILENT_SECONDS = 5  # a connection ends when the other machine has confirmed nothing for so long
 # An idle connection is probed after 2, 3 and 4 seconds, and ends only if all three probes are lost.
 KEEPALIVE_IDLE_SECONDS, KEEPALIVE_INTERVAL_SECONDS = 2, 1
+_TCP_OPTIONS = {  # each is set where the system has it
+    "TCP_KEEPIDLE": KEEPALIVE_IDLE_SECONDS,
+    "TCP_KEEPALIVE": KEEPALIVE_IDLE_SECONDS,  # its name on macOS
+    "TCP_KEEPINTVL": KEEPALIVE_INTERVAL_SECONDS,
+    "TCP_KEEPCNT": (SILENT_SECONDS - KEEPALIVE_IDLE_SECONDS) // KEEPALIVE_INTERVAL_SECONDS,
+    "TCP_USER_TIMEOUT": SILENT_SECONDS * 1000,  # the default is minutes; it overrides the count
+}
 _HELLO = struct.Struct("<8s32sHHQ")
 _PEER_TAG = b"raftpeer"  # begins the nonce of a peer, where older versions ignore it
 HELLO_BYTES, PROOF_BYTES = _HELLO.size, 32
@@ -45,9 +52,9 @@ def prepare(sock: socket.socket) -> None:
     with contextlib.suppress(OSError):  # the connection has ended, which its user will notice
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_SECONDS)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_SECONDS)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_SECONDS * 1000)  # the default is minutes
+        for name, value in _TCP_OPTIONS.items():
+            if (option := getattr(socket, name, None)) is not None:
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def new_key() -> bytes:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import select
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -16,6 +15,7 @@ from rayraft.links import descriptors
 from rayraft.links.eviction import warn_of_limit
 from rayraft.links.frames import BrokenFrame, Frame, FrameReader, FrameWriter, scratch
 from rayraft.links.handshake import LinkRefused, Speaker, accept, prepare
+from rayraft.links.poller import READABLE, WRITABLE, new_poller
 
 log = logging.getLogger("rayraft")
 MAX_GREETINGS = 64  # handshakes at once; one more ends the oldest, that of a peer last
@@ -26,7 +26,6 @@ BACKLOG = 256  # connections that the system keeps until they are accepted
 # A processor takes longer to wake up than most answers take, above all that of a virtual machine, which serves others
 # meanwhile.
 SPIN_SECONDS, BUSY_SECONDS, LONGEST_GAP = 0.0003, 0.002, 0.01
-_WRITABLE = select.EPOLLOUT
 
 
 def listen(host: str, ports: range = range(1)) -> socket.socket:
@@ -89,7 +88,7 @@ class Hub:
         on_open: Callable[[Connection], None] = lambda _: None,
     ) -> None:
         self._on_open, self._on_frames, self._on_end = on_open, on_frames, on_end
-        self._epoll = select.epoll()
+        self._poller = new_poller()
         self._handlers: dict[int, Connection | Callable[[], None]] = {}  # by file descriptor
         self._scratch = scratch()
         self._connections: set[Connection] = set()
@@ -114,12 +113,12 @@ class Hub:
         self._register(listener, self._accept)
 
     def _register(self, sock: socket.socket, handler: Connection | Callable[[], None]) -> None:
-        self._epoll.register(sock.fileno(), select.EPOLLIN)
+        self._poller.register(sock.fileno(), READABLE)
         self._handlers[sock.fileno()] = handler
 
     def _unregister(self, sock: socket.socket) -> None:
         del self._handlers[sock.fileno()]
-        self._epoll.unregister(sock.fileno())
+        self._poller.unregister(sock.fileno())
 
     @property
     def connections(self) -> int:
@@ -155,7 +154,7 @@ class Hub:
             timeout_s = 0.0
         if self._greetings or self._accepts_from:
             timeout_s = min(timeout_s, self._expire_handshakes())
-        poll = self._epoll.poll
+        poll = self._poller.poll
         found = poll(0)
         if not found and timeout_s > 0:
             if spins and self._gap < BUSY_SECONDS:
@@ -180,10 +179,10 @@ class Hub:
         if connection.ended:
             return
         try:
-            if events & _WRITABLE and connection.writer.flush():
-                self._epoll.modify(connection.sock, select.EPOLLIN)
+            if events & WRITABLE and connection.writer.flush():
+                self._poller.modify(connection.sock.fileno(), READABLE)
             frames: list[Frame] = []
-            if events & ~_WRITABLE:
+            if events & ~WRITABLE:
                 reader, sock = connection.reader, connection.sock
                 frames = reader.read(sock, self._scratch)
                 while not frames and reader.fills:  # read as much of a large frame as has arrived
@@ -200,7 +199,7 @@ class Hub:
 
     def watch_writing(self, connection: Connection) -> None:
         """Send the rest of a connection's bytes as soon as its socket accepts more."""
-        self._epoll.modify(connection.sock, select.EPOLLIN | select.EPOLLOUT)
+        self._poller.modify(connection.sock.fileno(), READABLE | WRITABLE)
 
     def _end(self, connection: Connection) -> None:
         if connection in self._connections:
@@ -282,4 +281,4 @@ class Hub:
             connection.sock.close()
         for sock in (*self._greetings, self._bell, self._ear, *([self._listener] if self._listener else [])):
             sock.close()
-        self._epoll.close()
+        self._poller.close()

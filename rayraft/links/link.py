@@ -16,6 +16,7 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from rayraft.links.frames import FrameReader, FrameWriter, Kind, scratch
+from rayraft.links.poller import READABLE, WRITABLE, new_poller
 
 log = logging.getLogger("rayraft")
 Done: TypeAlias = Callable[[bytes | BaseException], None]
@@ -24,7 +25,7 @@ Done: TypeAlias = Callable[[bytes | BaseException], None]
 # of the leader: the connection of a process that was killed may end later than the next one leads.
 WAIT_SECONDS = 0.005
 MAX_WAITING_BYTES = 64 << 20  # above this, the other side is stuck and gets no more calls
-NOTHING, READ, BOTH = 0, select.EPOLLIN, select.EPOLLIN | select.EPOLLOUT  # what the `LinkThread` does on a link
+NOTHING, READ, BOTH = 0, READABLE, READABLE | WRITABLE  # what the `LinkThread` does on a link
 
 
 class LinkLost(ConnectionError):
@@ -185,36 +186,36 @@ class LinkThread:
 
     def __init__(self) -> None:
         self.links: dict[int, Link] = {}  # by file descriptor
-        self._epoll = select.epoll()
+        self._poller = new_poller()
         threading.Thread(target=self._run, name="rayraft-links", daemon=True).start()
 
     def add(self, link: Link) -> None:
         self.links[link.fd] = link
-        self._epoll.register(link.fd, READ)
+        self._poller.register(link.fd, READ)
 
     def remove(self, link: Link) -> None:
         """Forget a link. Call this before its socket is closed, because the next socket may get the same number."""
         self.links.pop(link.fd, None)
-        self._epoll.unregister(link.fd)
+        self._poller.unregister(link.fd)
 
     def watch(self, link: Link, events: int) -> None:
         """Read from a link whenever something arrives; or also send the bytes that wait; or leave it to a caller."""
         if link.lost:
             return
         try:  # `contextlib.suppress` would take longer than the rest
-            self._epoll.modify(link.fd, events)
+            self._poller.modify(link.fd, events)
         except OSError:  # the link was lost just now
             return
 
     def _run(self) -> None:
         while True:
-            for number, events in self._epoll.poll():
+            for number, events in self._poller.poll():
                 link = self.links.get(number)
                 if link is None:
                     continue
-                if events & select.EPOLLOUT:
+                if events & WRITABLE:
                     link.flush()
-                if events & ~select.EPOLLOUT:
+                if events & ~WRITABLE:
                     link.read()
 
 

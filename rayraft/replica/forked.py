@@ -62,6 +62,7 @@ class Copy:
     def __init__(self, pid: int, pipe: int) -> None:
         self.pid = pid
         self.pipe = pipe  # where the result comes out
+        self._reaped = False  # by `waitpid`, after which the pid may stand for another process
         self._handle: int | None = None  # unlike the pid, it never stands for another process
         with contextlib.suppress(AttributeError, OSError):  # not on every system
             self._handle = os.pidfd_open(pid)
@@ -85,7 +86,7 @@ class Copy:
     def wait(self, seconds: float) -> bytes:
         """Wait for the result and end the copy. Raise CopyFailed, also if it takes longer than ``seconds``."""
         said = select.poll()
-        said.register(self.pipe)
+        said.register(self.pipe, select.POLLIN)
         try:
             said.poll(seconds * 1000)
             result = self.result()
@@ -97,7 +98,7 @@ class Copy:
 
     def has_ended(self) -> bool:
         try:
-            return self._wait(os.WNOHANG | os.WNOWAIT) is not None
+            return self._wait(block=False)
         except ChildProcessError:  # it was reaped too
             return True
 
@@ -117,13 +118,19 @@ class Copy:
 
     def _reap(self) -> None:
         with contextlib.suppress(ChildProcessError):  # the kernel has reaped it
-            self._wait(0)
+            self._wait(block=True)
         _copies.discard(self)
 
-    def _wait(self, options: int) -> os.waitid_result | None:
+    def _wait(self, *, block: bool) -> bool:
+        """Return whether the copy has ended. Only ``block`` reaps it, where the system allows that."""
+        if not hasattr(os, "waitid"):  # macOS
+            if not self._reaped and os.waitpid(self.pid, 0 if block else os.WNOHANG)[0]:
+                self._reaped = True
+            return self._reaped
+        options = os.WEXITED if block else os.WEXITED | os.WNOHANG | os.WNOWAIT
         if self._handle is not None:
-            return os.waitid(os.P_PIDFD, self._handle, os.WEXITED | options)
-        return os.waitid(os.P_PID, self.pid, os.WEXITED | options)
+            return os.waitid(os.P_PIDFD, self._handle, options) is not None
+        return os.waitid(os.P_PID, self.pid, options) is not None
 
 
 def fork_fits(extra: int = 0) -> bool:
@@ -198,7 +205,15 @@ def any_copy() -> bool:
 def _end_with(node: int) -> None:
     if _prctl is not None:
         _prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
+    else:
+        threading.Thread(target=_exit_when_orphaned, args=(node,), name="rayraft-orphan", daemon=True).start()
     _check_parent(node)  # it may have ended before that took effect
+
+
+def _exit_when_orphaned(node: int) -> None:
+    while os.getppid() == node:
+        time.sleep(POLL_EVERY)
+    os._exit(0)
 
 
 def _check_parent(node: int) -> None:

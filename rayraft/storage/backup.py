@@ -91,7 +91,7 @@ class BackupWriter:
 def verify_backup(path: Path) -> BackupHeader:
     """Read the whole file, and return what it holds. Raises DamagedBackup."""
     with open_backup(path) as (header, file):
-        with contextlib.suppress(OSError):  # pipes and some file systems cannot do this
+        with contextlib.suppress(OSError, AttributeError):  # pipes, some file systems and macOS cannot do this
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_SEQUENTIAL)
         try:
             start = file.tell()

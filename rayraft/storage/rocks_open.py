@@ -130,6 +130,8 @@ def extend_wal(path: Path) -> None:
     A sync has to commit the file system's journal if the file has grown, which takes up to three times as long. `tail`
     cuts off the zeros behind the last write before the log is opened again.
     """
+    if not hasattr(os, "posix_fallocate"):  # macOS
+        return
     with contextlib.suppress(OSError):  # a full disk is noticed by the next write
         newest = max((name for name in os.listdir(path) if name.endswith(".log")), key=lambda name: (len(name), name))
         with open(path / newest, "r+b", buffering=0) as file:

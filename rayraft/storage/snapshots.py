@@ -53,7 +53,7 @@ class _GivingWay(io.BufferedWriter):
         if self._unsynced >= _SYNC_EVERY:
             self._unsynced = 0
             self.flush()
-            os.fdatasync(self.fileno())
+            getattr(os, "fdatasync", os.fsync)(self.fileno())
         return written
 
 
@@ -133,7 +133,8 @@ class FileSnapshotStore:
         Raises DamagedSnapshot, or NoSnapshot when there is none.
         """
         with self._open(meta) as file, disk_errors(self._path(meta)):
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            if hasattr(os, "posix_fadvise"):
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             verify_snapshot(file, meta, str(self._path(meta)))
 
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:

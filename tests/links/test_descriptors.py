@@ -101,7 +101,7 @@ def test_a_hub_without_descriptors_pauses_accepting() -> None:
         hub.accept_at(full, new_key(), ME)  # type: ignore[arg-type]
         hub.poll(30.0)
         assert attempts
-        assert not hub._epoll.poll(0), "the waiting connection no longer wakes the hub"
+        assert not hub._poller.poll(0), "the waiting connection no longer wakes the hub"
         hub.close()
 
 

@@ -20,7 +20,7 @@ def test_who_rings_while_an_earlier_ring_is_heard_keeps_nobody_from_ringing_late
     hub.wake()
     hub.poll(10.0)
     hub._ear = ear
-    assert not hub._epoll.poll(0), "both were heard"
+    assert not hub._poller.poll(0), "both were heard"
     hub.wake()
-    assert hub._epoll.poll(0)
+    assert hub._poller.poll(0)
     hub.close()

@@ -104,7 +104,6 @@ def check_that_a_copy_holds_no_connection(directory: Path) -> None:
         theirs.close()
 
 
-@pytest.mark.skipif(forked._prctl is None, reason="only Linux ends a child with its parent")
 def test_a_copy_ends_with_its_node() -> None:
     check_that_a_copy_ends_with_its_node()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import Field, dataclass, field, fields, replace
@@ -153,10 +154,12 @@ class Plan:
         return self.value_size or PUT_BYTES
 
     def check(self, sections: Iterable[str]) -> None:
-        """Raise BadConfiguration if a section would have more writers than records: each needs one of its own."""
+        """Raise BadConfiguration if a section cannot run here, or would have more writers than records."""
         writers = dict.fromkeys(("callers", "coroutines", "anatomy"), self.callers)
         writers["peers"] = max(self.callers, self.in_flight)
         for section in sections:
+            if section in ("idle", "memory", "writes") and sys.platform != "linux":
+                raise BadConfiguration(f"section {section} needs Linux, not {sys.platform}: choose other sections")
             needed = writers.get(section, self.in_flight)
             found = self.peer_records if section == "peers" else self.put_records
             if found < needed:

@@ -8,6 +8,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import resource
+import sys
 import threading
 from itertools import accumulate
 from typing import Final
@@ -177,6 +179,8 @@ def writable(directory: str) -> int:
 
 
 def resident_bytes() -> int:
-    """Return the memory that this process uses."""
+    """Return the memory that this process uses. On macOS it is the peak."""
+    if sys.platform != "linux":
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     with open("/proc/self/statm") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -69,7 +69,7 @@ def set_niceness(niceness: int) -> bool:
         os.setpriority(os.PRIO_PROCESS, 0, niceness)
     except OSError:
         return False
-    for thread in os.listdir("/proc/self/task"):
+    for thread in os.listdir("/proc/self/task") if sys.platform == "linux" else ():  # elsewhere threads share it
         with contextlib.suppress(ProcessLookupError):  # it has ended meanwhile
             os.setpriority(os.PRIO_PROCESS, int(thread), niceness)
     return True

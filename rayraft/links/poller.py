@@ -1,0 +1,63 @@
+"""Waits for many sockets at once: with epoll on Linux, and with poll elsewhere."""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import socket
+from typing import Final
+
+READABLE: Final = select.POLLIN  # epoll uses the same bits
+WRITABLE: Final = select.POLLOUT
+
+
+class PortablePoller:
+    """The part of `select.epoll` that links use. One thread polls; changes by other threads take effect at once."""
+
+    def __init__(self) -> None:
+        # Each mask is in a list, so that `modify` needs no lock and cannot bring back an unregistered descriptor.
+        self._masks: dict[int, list[int]] = {}
+        self._polling = False
+        self._wake, self._wakeups = socket.socketpair()
+        self._wake.setblocking(False)
+
+    def register(self, descriptor: int, events: int) -> None:
+        self._masks[descriptor] = [events]
+        self._interrupt()
+
+    def modify(self, descriptor: int, events: int) -> None:
+        if (mask := self._masks.get(descriptor)) is None:
+            raise FileNotFoundError(f"descriptor {descriptor} is not registered")
+        mask[0] = events
+        self._interrupt()
+
+    def unregister(self, descriptor: int) -> None:
+        del self._masks[descriptor]
+        self._interrupt()
+
+    def _interrupt(self) -> None:
+        if self._polling:
+            with contextlib.suppress(OSError):  # it is full of wakeups, or closed
+                self._wake.send(b"!")
+
+    def poll(self, timeout_s: float | None = None) -> list[tuple[int, int]]:
+        """Return the ready descriptors with their events. After a change it may return early, with none."""
+        self._polling = True  # before the copy: a change is either in it, or interrupts the wait
+        masks, poll = self._masks.copy(), select.poll()
+        poll.register(self._wakeups, READABLE)
+        for descriptor, (events,) in masks.items():
+            if events:
+                poll.register(descriptor, events)
+        ready = dict(poll.poll(None if timeout_s is None else timeout_s * 1000))
+        self._polling = False
+        if ready.pop(self._wakeups.fileno(), 0):
+            self._wakeups.recv(4096)
+        return [(each, events) for each, events in ready.items() if self._masks.get(each) is masks[each]]
+
+    def close(self) -> None:
+        self._wake.close()
+        self._wakeups.close()
+
+
+def new_poller() -> select.epoll | PortablePoller:
+    return select.epoll() if hasattr(select, "epoll") else PortablePoller()

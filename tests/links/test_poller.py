@@ -1,0 +1,45 @@
+"""The poller of systems without epoll behaves as epoll does."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from rayraft.links.poller import READABLE, WRITABLE, PortablePoller, new_poller
+
+
+@pytest.fixture(params=[new_poller, PortablePoller])
+def poller(request: pytest.FixtureRequest) -> Iterator[Any]:
+    with closing(request.param()) as made:
+        yield made
+
+
+def test_only_the_events_asked_for_are_reported(poller: Any) -> None:
+    near, far = socket.socketpair()
+    with near, far:
+        poller.register(near.fileno(), READABLE)
+        assert poller.poll(0) == []
+        far.send(b"!")
+        for events in (READABLE, READABLE | WRITABLE, 0):
+            poller.modify(near.fileno(), events)
+            assert poller.poll(0) == ([(near.fileno(), events)] if events else [])
+        poller.unregister(near.fileno())
+        with pytest.raises(FileNotFoundError):
+            poller.modify(near.fileno(), READABLE)
+        assert poller.poll(0) == []
+
+
+def test_a_change_reaches_a_thread_that_is_polling() -> None:
+    near, far = socket.socketpair()
+    with near, far, closing(PortablePoller()) as poller, ThreadPoolExecutor(1) as pool:
+        poller.register(near.fileno(), READABLE)
+        polling = pool.submit(lambda: poller.poll(60) or poller.poll(0))
+        while not poller._polling:
+            assert not polling.done()
+        poller.modify(near.fileno(), WRITABLE)
+        assert polling.result(30) == [(near.fileno(), WRITABLE)]

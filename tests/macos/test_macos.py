@@ -1,0 +1,73 @@
+"""rayraft without the calls that only Linux has. `site/sitecustomize.py` removes them."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.macos.site.sitecustomize import LINUX_ONLY
+from tests.macos.support import ROOT, without_linux
+
+ONLY_NAMES = {"outside.py"}  # a table of the functions that commands must not call
+IMPORT_ALL = """
+import importlib, pkgutil, rayraft
+for module in pkgutil.walk_packages(rayraft.__path__, "rayraft."):
+    if not module.name.endswith("__main__"):
+        importlib.import_module(module.name)
+from rayraft.lab.bench.figures import surroundings
+assert surroundings()["cores"]
+"""
+
+
+def python(*arguments: str) -> None:
+    done = subprocess.run(
+        [sys.executable, *arguments], env=without_linux(), cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    )
+    assert done.returncode == 0, done.stdout.decode()
+
+
+def test_a_file_that_uses_a_call_of_linux_checks_for_it() -> None:
+    """This finds the calls on paths that the other tests do not take."""
+    call = re.compile("|".join(rf"\b{module.__name__}\.(?:{names})\b" for module, names in LINUX_ONLY.items()))
+    unchecked = {}
+    for file in (ROOT / "rayraft").rglob("*.py"):
+        text = file.read_text()
+        for found in call.finditer(text) if "chaos" not in file.parts and file.name not in ONLY_NAMES else ():
+            module = found[0].partition(".")[0]
+            if not re.search(rf"hasattr\({module}, |sys\.platform|suppress\(.*AttributeError", text):
+                unchecked[file.name] = found[0]
+    assert not unchecked
+
+
+@pytest.mark.long
+def test_every_module_can_be_imported() -> None:
+    python("-c", IMPORT_ALL)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "tests",
+    [
+        "tests/links/test_hub.py tests/links/test_link.py",
+        "tests/replica/test_forked.py",
+        "tests/storage/test_snapshots.py tests/storage/test_backup.py",
+        "tests/client/test_identity.py -k 'another or other_machines'",
+    ],
+)
+def test_the_tests_of_a_layer_pass(tests: str) -> None:
+    python("-m", "pytest", "-q", "-m", "not slow and not long", *shlex.split(tests))
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_a_local_group_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAY_TMPDIR", os.environ.get("RAY_TMPDIR", tempfile.gettempdir()))  # socket paths must be short
+    monkeypatch.setenv("TMPDIR", str(tmp_path))  # snapshots do not queue behind those of other tests
+    python("-m", "tests.macos.local_group", str(tmp_path))
