@@ -10,6 +10,7 @@ from typing import BinaryIO
 import msgspec
 
 from rayraft.machine.calls import encode_call, encode_tracebacks
+from rayraft.machine.code.modules import KEYVALUE
 from rayraft.machine.depth import make_room
 from rayraft.machine.guard import QueryGuard
 from rayraft.machine.moment import MOMENT
@@ -107,11 +108,15 @@ class ReplicatedMachine:
         MOMENT.time = self.sessions.time
         self.machine.restore(stream)
 
-    def scan_packet(self, prefix: str) -> bytes:
-        """Return a packet with a call of the object's query ``scan``, or nothing if it has none."""
+    def scan_packet(self, prefix: str, *, exact: bool) -> bytes:
+        """Return a packet with a call of the object's query ``scan``, or nothing if it has none.
+
+        With ``exact`` only the key ``prefix`` itself is needed. In a `KeyValue` it is the first one.
+        """
         if self.machine.methods.get("scan", True):
             return b""
-        return pack([for_every(encode_call("scan", (prefix,), {}), self.services.shard.last)])
+        args = (prefix, 1) if exact and self.machine.cls.__module__ == KEYVALUE else (prefix,)
+        return pack([for_every(encode_call("scan", args, {}), self.services.shard.last)])
 
     @property
     def guard(self) -> QueryGuard | None:

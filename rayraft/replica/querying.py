@@ -130,7 +130,8 @@ class Querying:
             return question
         machine, results = self._replica.machine.machine, None
         try:
-            if self._slow or job.resent:
+            # Searching the bytes is far cheaper than decoding each call.
+            if job.resent or (self._slow and any(name.encode() in question.packet for name in self._slow)):
                 job.methods = job.methods or _methods_in(question.packet)
             if job.methods and self._is_suspect(job):
                 machine.calls_in(question.packet)
@@ -160,7 +161,8 @@ class Querying:
         if not (job.resent and self._forks) or self._replica.machine.guard is None:
             return False
         now = self._replica.clock()
-        return any(self._cleared.get(method, now) <= now for method in job.methods)
+        methods = job.methods.intersection(self._replica.machine.machine.methods)
+        return any(self._cleared.get(method, now) <= now for method in methods)
 
     def _has_room(self) -> bool:
         return sum(job.spool is not None for job in self.jobs.values()) < MAX_SPOOLS
@@ -251,6 +253,7 @@ class Querying:
             self._close_spool(job)
 
     def _learn(self, methods: frozenset[str], report: bytes) -> None:
+        methods = methods.intersection(self._replica.machine.machine.methods)
         if report == _SLOW and len(methods) == 1:  # among several, the cheap ones must not be blamed
             self._slow |= methods
         elif report == _QUICK:

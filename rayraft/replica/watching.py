@@ -90,7 +90,7 @@ class Watching:
         position, process = self._services.feed.last, process_of(poll)
         if not self._services.shard.has_topics_of(poll):
             return reply(Status.ELSEWHERE)
-        if not (packet := self._machine.scan_packet(poll.topic)):
+        if not (packet := self._machine.scan_packet(poll.topic, exact=poll.exact)):
             return self._encode_news(poll, position, [], b"")
         return Question(packet, around=around_state(self._home, position, self._trust(process) if process else None))
 

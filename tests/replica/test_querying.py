@@ -176,6 +176,16 @@ def test_a_large_initial_state_of_a_watch_is_followed_by_every_change(monkeypatc
         assert len(sizes) > 5
 
 
+def test_a_watch_of_one_key_does_not_read_those_that_begin_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(oversized, "MAX_REPLY", 10_000)
+    with forking(rayraft.KeyValue) as (_, kv):
+        kv.put_many({**ITEMS, "key": 1})
+        with rayraft.watch(kv, key="key") as watch:
+            assert watch.next(PATIENCE).value == 1
+        with rayraft.watch(kv, "key") as watch, pytest.raises(rayraft.QueryAborted, match="larger than the limit"):
+            watch.next(PATIENCE)
+
+
 def test_a_slow_query_holds_up_neither_commands_nor_other_queries(tmp_path: Path) -> None:
     with forking(Reports, limit=0.05) as (group, reports):
         reports.add(3)
