@@ -17,6 +17,7 @@ nav:
       - coordination.md
       - flows.md
       - flow-workers.md
+      - applications.md
       - upgrades.md
       - members.md
       - deploy.md

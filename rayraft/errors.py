@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from concurrent.futures import CancelledError
+from concurrent import futures
 
 
 class RayraftError(Exception):
@@ -72,7 +72,7 @@ class FlowStopped(RayraftError):
     """A workflow run cannot continue: its code does not match its history, or its workers keep crashing."""
 
 
-class FlowTimeout(RayraftError, CancelledError):
+class FlowTimeout(RayraftError, futures.CancelledError):
     """A workflow run was cancelled because it exceeded its timeout.
 
     It is no TimeoutError, which `Flow.result` raises while the run is still in progress.

@@ -25,7 +25,8 @@ from rayraft.machine.shards import Elsewhere
 
 FORKED = (
     "this process was forked from one that uses Ray, and Ray does not work in a forked process: start it with the "
-    "'spawn' method instead"
+    "'spawn' or 'forkserver' method instead, or connect only after the fork. Under gunicorn --preload, call "
+    "rayraft.connect in the application's lifespan or in the post_fork hook, not at import"
 )
 CLOSED = "the handle was closed before the call had its answer"
 ONLY_A_PART = (

@@ -60,8 +60,8 @@ class Task(Holding):
         return finished
 
     def give_back(self) -> None:
-        """Let somebody else do the work."""
-        self._end("leave")
+        """Let another worker do the work. It goes to the end of the line, and does not count as a failure."""
+        self._end("decline" if "decline" in self._mailbox.coordinator._group.commands else "leave")
 
     def _fail(self, error: BaseException) -> None:
         """Give the task back. If its work has failed, say so; Ctrl-C and the like are no fault of the task."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import pickle
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -20,7 +22,7 @@ from rayraft.machine.arguments import SealedArguments
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.client import values
 from rayraft.ray.client.sharing import close_shared, shared_access
-from rayraft.ray.context import is_ray_client
+from rayraft.ray.context import is_ray_client, ray_is_up
 from rayraft.ray.names import (
     NAMESPACE,
     Groups,
@@ -43,7 +45,7 @@ from rayraft.ray.operate.places import record_members
 from rayraft.ray.operate.rolling import Progress, ignore
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import forget_records
-from rayraft.ray.session import find_ray
+from rayraft.ray.session import find_ray, use_parents_cluster
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.supervision import Supervision
 from rayraft.replica.administration import PreferLeaders
@@ -357,6 +359,20 @@ class Passed:
 
     def access(self) -> Access:
         return shared_access(self.name, self.config)
+
+
+def _reduce_for_child(passed: Passed) -> tuple[Any, ...]:
+    """Send the address of this Ray cluster along to a child process. Stored handles must not have it."""
+    address = ray.get_runtime_context().gcs_address if ray_is_up() and not is_ray_client() else ""
+    return _from_parent, (pickle.dumps(passed), address)
+
+
+def _from_parent(passed: bytes, address: str) -> Any:
+    use_parents_cluster(address)
+    return pickle.loads(passed)
+
+
+ForkingPickler.register(Passed, _reduce_for_child)
 
 
 def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:

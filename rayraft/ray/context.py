@@ -13,7 +13,7 @@ from rayraft.errors import ClientClosed
 CONNECT_SECONDS = 5.0
 
 _forked = False
-_ending = False
+_ending = _was_connected = False
 
 
 def refuse_a_fork() -> None:
@@ -38,8 +38,13 @@ def ray_is_up() -> bool:
 
 def ray_goes_down(*, over: bool = False) -> None:
     """Note that Ray's shutdown begins in this process, or that it is over: then Ray may be started again."""
-    global _ending
-    _ending = not over
+    global _ending, _was_connected
+    _ending, _was_connected = not over, True
+
+
+def was_connected() -> bool:
+    """Return whether this process has shut Ray down, or was forked from one that uses it."""
+    return _was_connected or _forked
 
 
 def shut_down() -> ClientClosed:

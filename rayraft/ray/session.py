@@ -12,12 +12,14 @@ from typing import Any
 import ray
 
 from rayraft.errors import NoSuchGroup, RayraftError
-from rayraft.ray.context import check_reachable, is_ray_client, refuse_a_fork
+from rayraft.ray.context import check_reachable, is_ray_client, refuse_a_fork, was_connected
+from rayraft.ray.embedding import connecting, init_ray, keeping_variables
 from rayraft.ray.ground import SESSION
 from rayraft.ray.operate.actors import QUICK_DEATHS
 
 log = logging.getLogger("rayraft")
 OBJECT_STORE_BYTES = 256 << 20  # rayraft keeps nothing there
+_parents_address = ""
 
 
 class NoRayCluster(RayraftError):
@@ -37,6 +39,15 @@ def ray_session(
         yield
         return
     address = address or os.environ.get("RAY_ADDRESS") or ("local" if local else "auto")
+    with keeping_variables([*QUICK_DEATHS, "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "RAY_USAGE_STATS_ENABLED"]):
+        _begin_session(address, local, runtime_env)
+        try:
+            yield
+        finally:
+            ray.shutdown()
+
+
+def _begin_session(address: str, local: bool, runtime_env: dict[str, Any] | None) -> None:
     if not local:
         os.environ.update(QUICK_DEATHS)  # an operator looks at what has died
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")  # or Ray prints a warning
@@ -47,7 +58,7 @@ def ray_session(
     try:
         check_reachable(address)
         # Without the lines about workers that died: they are killed on purpose.
-        ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, **options)
+        init_ray(address=address, log_to_driver=False, **options)
     except (OSError, ValueError, RuntimeError) as error:  # OSError: every ConnectionError
         if type(error).__name__ == "AuthenticationError":  # of newer versions of Ray
             raise NoRayCluster(f"the Ray cluster has refused this program: {error}") from error
@@ -55,32 +66,49 @@ def ray_session(
         raise NoRayCluster(
             f"no Ray cluster {where}: start one with `ray start --head`, or name one with --address HOST:PORT"
         ) from error
-    try:
-        yield
-    finally:
-        ray.shutdown()
 
 
 def find_ray(group: str) -> None:
     """Connect to a Ray cluster that runs; a new one would not have ``group``. Raises NoSuchGroup."""
     refuse_a_fork()
-    if not is_connected():
-        try:
-            if (address := os.environ.get("RAY_ADDRESS", "")) == "local":
-                raise ConnectionError("RAY_ADDRESS=local asks for a new one")
-            try:
-                check_reachable(address)
-            except OSError as error:
-                raise ConnectionError(f"nothing answers at RAY_ADDRESS={address}: {error}") from None
-            ray.init(address="auto", logging_level=logging.ERROR, log_to_driver=True)
-        except (OSError, ValueError, RuntimeError) as error:  # OSError: every ConnectionError
-            reason, *_ = " ".join(str(error).split()).split(". ")
-            raise NoSuchGroup(
-                f"this process is connected to no Ray cluster, so it cannot find the group {group!r} ({reason}): where "
-                "one runs, call ray.init(address=...) first or set RAY_ADDRESS. rayraft.start(...) starts a Ray of its "
-                "own where none runs, and resumes the group from its data_dir"
-            ) from None
+    with connecting:
+        if not is_connected():
+            _connect_to_running(group)
     ensure_ray()
+
+
+def _connect_to_running(group: str) -> None:
+    try:
+        if (address := _parents_address or os.environ.get("RAY_ADDRESS", "")) == "local":
+            raise ConnectionError("RAY_ADDRESS=local asks for a new one")
+        try:
+            check_reachable(address)
+        except OSError as error:
+            raise ConnectionError(
+                f"nothing answers at {'' if _parents_address else 'RAY_ADDRESS='}{address}: {error}"
+            ) from None
+        init_ray(address=_parents_address or "auto", log_to_driver=True)
+    except (OSError, ValueError, RuntimeError) as error:  # OSError: every ConnectionError
+        reason, *_ = " ".join(str(error).split()).split(". ")
+        raise NoSuchGroup(
+            f"this process is connected to no Ray cluster, so it cannot find the group {group!r} ({reason}): where "
+            "one runs, call ray.init(address=...) first or set RAY_ADDRESS. rayraft.start(...) starts a Ray of its "
+            "own where none runs, and resumes the group from its data_dir"
+        ) from None
+
+
+def use_parents_cluster(address: str) -> None:
+    """Note the Ray cluster of the process that has sent this one a handle."""
+    global _parents_address
+    _parents_address = address
+
+
+def find_ray_for_handle(group: str) -> None:
+    """Connect for a handle that came from another process, unless this one has left Ray. Raises NoSuchGroup."""
+    if not was_connected():
+        with connecting:
+            if not is_connected():
+                find_ray(group)
 
 
 def is_connected() -> bool:
@@ -110,5 +138,7 @@ def ensure_ray() -> None:
             "this driver is connected through Ray Client (ray://), which makes some 500 calls a second: run what sends "
             "many commands as a Ray task or actor"
         )
-    elif not ray.is_initialized():
-        ray.init(logging_level=logging.ERROR, log_to_driver=True)
+        return
+    with connecting:
+        if not ray.is_initialized():
+            init_ray(log_to_driver=True)

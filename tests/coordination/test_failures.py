@@ -110,6 +110,21 @@ def test_death_and_hanging_count_as_failures(group: Solo, processes: Processes, 
     assert kept[1].lost.wait(PATIENCE)
 
 
+def test_work_that_is_given_back_starves_no_other_work(processes: Processes) -> None:
+    _, ann = processes.new()
+    jobs, parts = rayraft.Queue(ann, "jobs"), rayraft.Progress(ann, "parts", items="abc")
+    for value in "abc":
+        jobs.put(value, id=value)
+    for take, name in ((jobs.take, "id"), (parts.take, "key")):
+        seen = ""
+        for _ in range(5):
+            with take() as work:
+                seen += getattr(work, name)
+                if seen[-1] == "a":
+                    work.give_back()
+        assert seen == "abcaa"
+
+
 def test_what_is_no_fault_of_the_job_is_no_failure(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs", attempts=1)

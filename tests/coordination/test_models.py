@@ -219,7 +219,7 @@ class Programs(RuleBasedStateMachine):
             assert self.call(job.done)
         else:
             job.give_back()
-            self.model = sorted([*self.model, (value, attempts)])
+            self.model.append((value, attempts))
 
     @rule(place=places)
     def work_on(self, place: int) -> None:

@@ -474,7 +474,9 @@ def workflows() -> None:
             ray.kill(ray.get_actor(actor["name"], namespace=actor["namespace"]), no_restart=True)
     time.sleep(5)
     group.snapshot()
-    group.keep("real workflow runs that wait, have failed or are done: see programs/orders")
+    group("leave", "m/1/a#1")
+    expected = describe(group.handle, "Coordinator") | {"outcomes": group.outcomes, "has_other_clients": True}
+    keep(group.name, group.name, "real workflow runs that wait, have failed or are done: see programs/orders", expected)
 
 
 def worker_pools() -> None:

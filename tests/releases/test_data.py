@@ -146,8 +146,13 @@ def check_members(group: StoredGroup, found: dict[str, Any]) -> None:
 
 def check_digests(group: StoredGroup, found: dict[str, Any]) -> None:
     # d27a0d8 reported digests of the state with the clients' sessions, later versions of the state alone.
-    whole = {str(node): replica.machine.digest().hex() for node, replica in group.replicas.items()}
-    state = {str(node): replica.machine.machine.digest().hex() for node, replica in group.replicas.items()}
+    replicas = {  # from b13eb54 on, a witness reports none
+        node: replica
+        for node, replica in group.replicas.items()
+        if str(node) in found["digests"] or node not in found["witnesses"]
+    }
+    whole = {str(node): replica.machine.digest().hex() for node, replica in replicas.items()}
+    state = {str(node): replica.machine.machine.digest().hex() for node, replica in replicas.items()}
     assert found["digests"] in (whole, state), (
         "the hash of an equal state is another one: logs hold the hashes that nodes have compared, and one that opens "
         "an older log would take itself for wrong"
@@ -166,7 +171,8 @@ def check_repeated_requests(group: StoredGroup, found: dict[str, Any]) -> None:
         group.until(lambda answers=answers: answers)
         assert Status(answers[0][0]) is Status.OK
         for result in decode_results(answers[0][1:]):
-            assert outcome_of(lambda result=result: unwrap(result)) in found["outcomes"]
+            outcome = outcome_of(lambda result=result: unwrap(result))
+            assert outcome in found["outcomes"] or found.get("has_other_clients")
 
 
 def check_state(group: StoredGroup, found: dict[str, Any]) -> None:

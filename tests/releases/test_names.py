@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import inspect
+import json
 import pickletools
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from tests.releases.calls import HERE
+from tests.releases.names import FILE, derive, fields_of
 from tests.releases.support import Disk, Sample, samples
 
 NAMES = {
@@ -205,6 +210,47 @@ def test_names_between_versions_are_defined_where_they_were(module: str) -> None
     """An older process reads what a newer one sends, so each name must be defined there, not only imported."""
     found = {name: getattr(importlib.import_module(module), name).__module__ for name in BETWEEN_VERSIONS[module]}
     assert found == dict.fromkeys(BETWEEN_VERSIONS[module], module)
+
+
+def _find(name: str) -> Any:
+    module, _, qualname = name.partition(":")
+    return functools.reduce(getattr, qualname.split("."), importlib.import_module(module))
+
+
+def broken_promises(stored: dict[str, Any]) -> Iterator[str]:
+    """Yield what the processes and the data of a release expect of this code, and do not get."""
+    for kind, names in stored.items():
+        for name in names:
+            try:
+                found = _find(name)
+            except (ImportError, AttributeError):
+                yield f"{name} is gone"
+                continue
+            if kind != "imported" and found.__module__ != name.partition(":")[0]:
+                yield f"{name} pickles as {found.__module__}, which the release cannot import"
+            if kind == "records by name" and not {*names[name]} <= {*fields_of(found)}:
+                yield f"{name} has lost a field"
+            if kind == "records by position" and fields_of(found)[: len(names[name])] != names[name]:
+                yield f"the fields of {name} have another order"
+
+
+@pytest.mark.parametrize("path", sorted(HERE.glob(f"*/{FILE}")), ids=lambda path: path.parent.name)
+def test_the_derived_names_of_a_release_are_kept(path: Path) -> None:
+    assert not [*broken_promises(json.loads(path.read_text()))]
+
+
+def test_every_derived_name_is_stored_for_later_versions() -> None:
+    stored = [json.loads(path.read_text()) for path in HERE.glob(f"*/{FILE}")]
+    new = [name for kind, names in derive().items() for name in names if all(name not in each[kind] for each in stored)]
+    assert not new, "commit, then run `python -m tests.releases.names` (docs/promises.md)"
+
+
+def test_a_renamed_record_or_field_is_noticed() -> None:
+    stored = {"records by name": {"rayraft.ray.spec:NodeSpec": ["former"]}, "imported": ["rayraft.machine.moment:then"]}
+    assert [*broken_promises(stored)] == [
+        "rayraft.ray.spec:NodeSpec has lost a field",
+        "rayraft.machine.moment:then is gone",
+    ]
 
 
 @pytest.mark.parametrize("module", ["damage", "disks", "group", "machines"])

@@ -6,6 +6,7 @@ Their states stay equal.
 from __future__ import annotations
 
 import random
+import secrets
 from fractions import Fraction
 from typing import Any, BinaryIO
 
@@ -209,7 +210,7 @@ class Dicey(Wallet):
     @classmethod
     def __rayraft_migrate__(cls, old: Purse) -> Dicey:
         new = cls()
-        new.total = id(old)
+        new.total = secrets.randbits(128)
         return new
 
 

@@ -12,7 +12,7 @@ from rayraft.lab.simulation import simulate
 from rayraft.lab.simulation.plan import Fault
 from rayraft.lab.simulation.workers import Worker
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.coordination.flows import Flows
+from rayraft.machine.coordination.flows import Scheduling
 from rayraft.machine.coordination.locks import Line
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.feed import Feed
@@ -130,16 +130,18 @@ def who_is_cut_off_does_not_notice_it(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_run_of_a_dead_worker_stays_pending(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Flows, "_set_back", lambda self, name, ticket, error: False)
+    patch.setattr(Scheduling, "_set_back", lambda self, name, ticket, error: False)
 
 
 def a_run_sleeps_for_ever(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Flows, "wake", lambda self, desk: [*self._rested()])
+    patch.setattr(Scheduling, "wake", lambda self, desk: [*self._rested()])
 
 
 def the_next_worker_begins_a_run_anew(patch: pytest.MonkeyPatch) -> None:
-    offer = Flows._offer
-    patch.setattr(Flows, "_offer", lambda self, name, desk: self.runs[name].steps.clear() or offer(self, name, desk))
+    offer = Scheduling._offer
+    patch.setattr(
+        Scheduling, "_offer", lambda self, name, desk: self.runs[name].steps.clear() or offer(self, name, desk)
+    )
 
 
 # What each breaks, and a seed that shows it.

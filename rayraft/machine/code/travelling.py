@@ -1,12 +1,11 @@
 """Let classes of a script or a notebook travel by value.
 
-Importing this module makes two things of `functools` picklable by value: `cached_property`, which holds a lock before
-Python 3.12, and functions with `lru_cache`, which pickle only knows by name.
+Importing this module teaches cloudpickle, and not pickle, two things of `functools`: `cached_property`, which holds a
+lock before Python 3.12, and functions with `lru_cache`, which it only knows by name.
 """
 
 from __future__ import annotations
 
-import copyreg
 import io
 import sys
 import threading
@@ -25,10 +24,6 @@ def _reduce(member: cached_property[Any]) -> tuple[Any, ...]:
     return cached_property, (member.func,), attributes
 
 
-if sys.version_info < (3, 12):
-    copyreg.pickle(cached_property, _reduce)
-
-
 @pickled_as("rayraft.machine.travelling")
 def make_cached(function: Callable[..., Any], maxsize: int | None, typed: bool) -> Any:
     return lru_cache(maxsize, typed)(function)
@@ -42,7 +37,10 @@ def _reduce_cached(cached: Any) -> str | tuple[Any, ...]:
     return make_cached, (cached.__wrapped__, settings["maxsize"], settings["typed"])
 
 
-copyreg.pickle(type(lru_cache(_reduce_cached)), _reduce_cached)
+REDUCERS: dict[type, Any] = {type(lru_cache(_reduce_cached)): _reduce_cached}
+if sys.version_info < (3, 12):
+    REDUCERS[cached_property] = _reduce
+cloudpickle.Pickler.dispatch_table.update(REDUCERS)
 
 
 _registering = threading.RLock()  # cloudpickle has one list of the modules that travel by value

@@ -387,6 +387,16 @@ class Coordinator:
         """Leave. A job or a part that the ticket has goes back as if it had not been taken."""
         return self._give_back(ticket, None, begun=False) or self.leave(ticket)
 
+    @command
+    def decline(self, ticket: str) -> bool:
+        """Give back a job or a part, which goes to the end of the line. Return whether the ticket was known."""
+        name = self._where(ticket)
+        if not isinstance(jobs := self._places.get(name), Jobs):
+            return self.leave(ticket)
+        jobs.decline(ticket, self)
+        self._settle(name)
+        return True
+
     def _give_back(self, ticket: str, error: str | None, *, begun: bool = True) -> bool:
         """Return whether the ticket is that of a job, a part or a run."""
         name = self._where(ticket)

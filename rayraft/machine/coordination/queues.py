@@ -22,7 +22,7 @@ class Jobs(Retrying):
     """The jobs of one queue.
 
     1. A job waits, rests, was set aside, is taken under one ticket, or is finished.
-    2. The oldest job is taken first. One that comes back has its old place, and after a rest the last one.
+    2. The oldest job is taken first. One that comes back has its old place; after a backoff or `decline` the last one.
     3. Nobody waits for a job while there is one, nor for room while there is some.
     4. An id is that of one job at a time, and of no job that was done lately.
     """
@@ -176,6 +176,12 @@ class Jobs(Retrying):
         self._hand_out(coord)
         self._admit(coord)
 
+    def decline(self, ticket: str, coord: Coordinator) -> None:
+        """Give a job back behind all others, so that a worker which cannot do it gets the next one."""
+        if ticket in self.taken:
+            self.taken[ticket] = self._last_in_line(self.taken[ticket])
+        self.leave(ticket, coord)
+
     def wake(self, coord: Coordinator) -> None:
         for number in self._rested():
             heappush(self.order, self._last_in_line(number) if number in self.failures else number)
@@ -185,7 +191,8 @@ class Jobs(Retrying):
         """Give a job a new number, behind all others. What people call it stays."""
         self.last += 1
         self.jobs[self.last] = self.jobs.pop(number)
-        self.failures[self.last] = self.failures.pop(number)
+        if number in self.failures:
+            self.failures[self.last] = self.failures.pop(number)
         self._name(self.last, self.names.pop(number, number))
         return self.last
 

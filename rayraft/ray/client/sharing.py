@@ -26,6 +26,7 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.context import require_ray
 from rayraft.ray.names import find_nodes
+from rayraft.ray.session import find_ray_for_handle
 
 
 @dataclass(slots=True)
@@ -48,8 +49,9 @@ def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, K
     """Return the shared client and hold it open, even if it was idle for `ClientConfig.linger`; or create one.
 
     Raises NoSuchGroup; NoQuorum if Ray's head does not answer for ``timeout_s`` seconds; ClientClosed if this process
-    is not connected to Ray.
+    has left Ray.
     """
+    find_ray_for_handle(group)
     require_ray()
     deadline = time.monotonic() + timeout_s
     with _lock:

@@ -7,6 +7,7 @@ from ray.actor import ActorHandle
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
 from rayraft.machine.arguments import close_argument, refuse_argument
+from rayraft.machine.code.travelling import REDUCERS
 from rayraft.machine.foreign import ForeignClass
 
 _REFERENCE = (
@@ -26,6 +27,7 @@ def _exists(group: PlacementGroup) -> bool:
 
 def teach() -> None:
     """Tell the encoding of calls what to do with Ray's objects."""
+    ray.cloudpickle.CloudPickler.dispatch_table.update(REDUCERS)  # a user's class is an argument of its nodes
     refuse_argument(ray.ObjectRef, _REFERENCE)
     refuse_argument(ray.ObjectRefGenerator, _REFERENCE)
     name = "the actor's name, and find it with ray.get_actor(name)"

@@ -1,0 +1,61 @@
+"""Connects to Ray on behalf of a host program, and gives that program its process-wide state back."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import faulthandler
+import logging
+import os
+import signal
+import threading
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import ray
+
+_SIGACTION_BYTES = 512  # more than the struct has on any platform; it is saved and restored without being read
+connecting = threading.RLock()  # request threads of a server may all connect at once
+
+
+def init_ray(**options: Any) -> None:
+    """Call `ray.init`, which also takes SIGTERM, ``breakpoint()``, the fault handler and the level of its logger."""
+    ray_log = logging.getLogger("ray")
+    level = logging.ERROR if ray_log.level in (logging.NOTSET, logging.INFO) else ray_log.level  # INFO is Ray's default
+    had_faulthandler = faulthandler.is_enabled()
+    with _keeping_sigterm(), keeping_variables(["PYTHONBREAKPOINT"]):
+        try:
+            ray.init(logging_level=level, **options)
+        finally:
+            if not had_faulthandler:
+                faulthandler.disable()
+
+
+@contextlib.contextmanager
+def keeping_variables(names: Iterable[str]) -> Iterator[None]:
+    """Restore these environment variables when the context ends."""
+    before = {name: os.environ.get(name) for name in names}
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            os.environ.pop(name, None) if value is None else os.environ.update({name: value})
+
+
+@contextlib.contextmanager
+def _keeping_sigterm() -> Iterator[None]:
+    """Restore the program's own handler. Without one Ray's stays: it exits in order, so open commands are awaited.
+
+    Ray replaces the handler twice, in Python and in C++. Only ``sigaction`` undoes the latter from any thread.
+    """
+    handler, is_main = signal.getsignal(signal.SIGTERM), threading.current_thread() is threading.main_thread()
+    libc, action = ctypes.CDLL(None), ctypes.create_string_buffer(_SIGACTION_BYTES)
+    is_saved = libc.sigaction(signal.SIGTERM, None, action) == 0
+    try:
+        yield
+    finally:
+        if handler is not signal.SIG_DFL:
+            if is_main and handler is not None:
+                signal.signal(signal.SIGTERM, handler)
+            if is_saved:
+                libc.sigaction(signal.SIGTERM, action, None)

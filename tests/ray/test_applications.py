@@ -1,0 +1,201 @@
+"""rayraft inside a host program: web servers, their signals, and multiprocessing."""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import textwrap
+import urllib.request
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+import rayraft
+from tests.docs.pages import blocks
+from tests.ray.support import wait_until
+
+Start = Callable[..., rayraft.Handle]
+PAGE = Path(__file__).parents[2] / "docs" / "applications.md"
+FILES = {block.title: block.text for block in blocks(PAGE) if block.title}
+SERVERS = [line for block in blocks(PAGE) if block.language == "sh" for line in block.text.splitlines()]
+PATIENCE = 120.0
+
+
+def in_the_cluster() -> dict[str, str]:
+    return {**os.environ, "RAY_ADDRESS": ray.get_runtime_context().gcs_address}
+
+
+HOST = """
+    import faulthandler, logging, os, signal, sys, threading
+    import rayraft
+
+    def state():
+        root = logging.getLogger()
+        return {
+            "handlers": [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)],
+            "hooks": [sys.excepthook, threading.excepthook, faulthandler.is_enabled()],
+            "limits": [sys.getrecursionlimit(), sys.getswitchinterval(), threading.stack_size(), os.nice(0)],
+            "logging": [root.level, [*root.handlers], logging.getLogger("ray").level],
+            **os.environ,
+        }
+
+    stopped = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopped.set())
+    logging.getLogger("ray").setLevel(logging.WARNING)
+    before = state()
+    connect = lambda: rayraft.connect("kv").put("state", "serving")
+    if sys.argv[1] == "main":
+        connect()
+    else:
+        threads = [threading.Thread(target=connect) for _ in range(3)]
+        [thread.start() for thread in threads], [thread.join() for thread in threads]
+    after = state()
+    assert not (changed := [name for name in before | after if before.get(name) != after.get(name)]), changed
+    os.kill(os.getpid(), signal.SIGTERM)
+    assert stopped.wait(60)
+    rayraft.connect("kv").put("state", "finished")
+"""
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+@pytest.mark.parametrize("thread", ["main", "others"])
+def test_connecting_leaves_the_process_as_it_was(start_group: Start, thread: str) -> None:
+    kv = start_group(rayraft.KeyValue, "kv", nodes=1)
+    environment = {name: value for name, value in in_the_cluster().items() if name != "PYTHONBREAKPOINT"}
+    command = [sys.executable, "-c", textwrap.dedent(HOST), thread]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert "SIGTERM received" not in done.stderr
+    assert "Traceback" not in done.stderr
+    assert kv.get("state") == "finished"
+
+
+def test_importing_does_not_change_what_pickle_does() -> None:
+    program = (
+        "import functools, pickle, rayraft\n@functools.cache\ndef f(): ...\nassert pickle.loads(pickle.dumps(f)) is f"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def count_under(lock: rayraft.Lock, kv: rayraft.Handle) -> Any:
+    with lock:
+        return kv.increment("done")
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_a_child_process_connects_by_itself(start_group: Start, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    lock = rayraft.Lock(start_group(rayraft.Coordinator, "coord", nodes=1), "count")
+    kv = start_group(rayraft.KeyValue, "kv", nodes=1)
+    monkeypatch.setenv("RAY_ADDRESS", "local")  # it names no cluster, so only the handle can
+    with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as pool:
+        assert [pool.submit(count_under, lock, kv).result(PATIENCE) for _ in range(2)] == [1, 2]
+
+
+# --- the examples of the manual ---------------------------------------------------------------------------------------
+
+SLOW_ENDPOINT = """
+
+@app.post("/slow")
+async def slow() -> int:
+    import asyncio
+
+    await app.state.visits.put.remote("slow", "begun")
+    while await app.state.visits.get.remote("slow") != "go on":
+        await asyncio.sleep(0.01)
+    return await app.state.visits.increment.remote("home")
+"""
+
+
+def post(port: int, path: str) -> Any:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(
+        urllib.request.Request(f"http://127.0.0.1:{port}{path}", method="POST"), timeout=PATIENCE
+    ) as answer:
+        return json.load(answer)
+
+
+def listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return free.getsockname()[1]
+
+
+@contextmanager
+def serving(command: str, directory: Path, port: int) -> Iterator[subprocess.Popen[str]]:
+    program, *arguments = shlex.split(command.replace("--workers 4", "--workers 1"))
+    pytest.importorskip(program)
+    arguments += ["--port", str(port)] if program == "uvicorn" else ["--bind", f"127.0.0.1:{port}"]
+    with (directory / "log").open("w") as log:
+        options = {"cwd": directory, "env": in_the_cluster(), "stderr": log, "start_new_session": True}
+        with subprocess.Popen([sys.executable, "-m", program, *arguments], **options) as server:
+            try:
+                yield server
+            finally:
+                if server.poll() is None:
+                    os.killpg(server.pid, signal.SIGKILL)
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+@pytest.mark.parametrize("command", SERVERS, ids=lambda command: command.split()[0])
+def test_a_server_finishes_its_request_after_sigterm(start_group: Start, tmp_path: Path, command: str) -> None:
+    kv, port = start_group(rayraft.KeyValue, "visits", nodes=1), free_port()
+    (tmp_path / "web.py").write_text(FILES["web.py"] + SLOW_ENDPOINT)
+    with serving(command, tmp_path, port) as server, ThreadPoolExecutor() as pool:
+        wait_until(lambda: listens(port) or server.poll() is not None, timeout_s=PATIENCE, what="the server")
+        assert post(port, "/visits/home") == 1
+        slow = pool.submit(post, port, "/slow")
+        wait_until(lambda: kv.get("slow") == "begun", timeout_s=PATIENCE, what="a request in flight")
+        server.terminate()
+        wait_until(lambda: "Shutting down" in (tmp_path / "log").read_text(), timeout_s=PATIENCE, what="the shutdown")
+        kv.put("slow", "go on")
+        assert slow.result() == 2
+        assert server.wait(PATIENCE) in (0, -signal.SIGTERM)  # uvicorn raises the signal again when it is done
+    assert "Application shutdown complete" in (tmp_path / "log").read_text()
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_connecting_before_gunicorn_forks_names_the_fix(start_group: Start, tmp_path: Path) -> None:
+    start_group(rayraft.KeyValue, "visits", nodes=1)
+    (tmp_path / "web.py").write_text(FILES["web.py"] + '\nearly = rayraft.connect("visits")\n')
+    with serving(SERVERS[1], tmp_path, free_port()):
+        wait_until(lambda: "post_fork" in (tmp_path / "log").read_text(), timeout_s=PATIENCE, what="the advice")
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_the_serve_example_counts_visits(start_group: Start, tmp_path: Path) -> None:
+    pytest.importorskip("ray.serve")
+    kv, port = start_group(rayraft.KeyValue, "visits", nodes=1), free_port()
+    driver = f"""
+import urllib.request
+serve.start(http_options={{"host": "127.0.0.1", "port": {port}}})
+try:
+    serve.run(app)
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({{}}))
+    assert [opener.open("http://127.0.0.1:{port}/home").read() for _ in range(2)] == [b"1", b"2"]
+finally:
+    serve.shutdown()
+"""
+    (program := tmp_path / "serving.py").write_text(FILES["serving.py"] + driver)
+    subprocess.run([sys.executable, program], env=in_the_cluster(), check=True)
+    assert kv.get("/home") == 2
