@@ -174,7 +174,8 @@ class Programs(RuleBasedStateMachine):
                 patch.setattr("rayraft.coordination.mailbox.this_process", lambda name=name_of_process: name)
                 Mailbox.of(handle)
         self.jobs = [rayraft.Queue(handle, name, maxsize=3) for handle in self.handles]
-        self.model: list[tuple[int, int]] = []  # value, attempts: in the order of their values
+        self.model: list[tuple[int, int]] = []  # value, attempts: in the order of the line
+        self.turns: list[int] = []  # the values, in the order in which they last joined the end of the line
         self.taken: list[tuple[int, Any, int, int]] = []  # place, job, value, attempts
         self.next = 0
         self.work = [rayraft.Progress(handle, name, items=range(6)) for handle in self.handles]
@@ -193,6 +194,7 @@ class Programs(RuleBasedStateMachine):
         if len(self.model) < 3:
             self.call(self.jobs[place].put, self.next, block=False)
             self.model.append((self.next, 0))
+            self.turns.append(self.next)
             self.next += 1
         else:
             with pytest.raises(queue.Full):
@@ -220,6 +222,7 @@ class Programs(RuleBasedStateMachine):
         else:
             job.give_back()
             self.model.append((value, attempts))
+            self.turns.sort(key=lambda each: each == value)
 
     @rule(place=places)
     def work_on(self, place: int) -> None:
@@ -262,7 +265,8 @@ class Programs(RuleBasedStateMachine):
         self.group.do(lambda: self.group.replica.processes_ended([self.names[place]]))
         self.group.do(lambda: self.group.replica.turn(self.group.now()))
         self.group.do(self.group.replica.liveness.over.clear)
-        self.model = sorted([*self.model, *((value, tries) for at, _, value, tries in self.taken if at == place)])
+        self.model += [(value, tries) for at, _, value, tries in self.taken if at == place]
+        self.model.sort(key=lambda job: self.turns.index(job[0]))
         self.taken = [one for one in self.taken if one[0] != place]
         self.todo += [part.key for at, part in self.parts if at == place]
         self.parts = [one for one in self.parts if one[0] != place]
@@ -338,15 +342,8 @@ def the_dead_inherit(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Coordinator, "_process_ended", mutant)
 
 
-def a_job_goes_to_the_end(patch: pytest.MonkeyPatch) -> None:
-    def mutant(self: Jobs, ticket: str, desk: Any, *_: Any, **__: Any) -> None:
-        if (number := self.taken.pop(ticket, None)) is not None:
-            self.last += 1
-            self.jobs[self.last] = self.jobs.pop(number)
-            self.order.append(self.last)
-        desk.end(ticket)
-
-    patch.setattr(Jobs, "leave", mutant)
+def a_declined_job_keeps_its_place(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Jobs, "decline", Jobs.leave)
 
 
 def a_part_is_forgotten(patch: pytest.MonkeyPatch) -> None:
@@ -367,7 +364,7 @@ def test_the_model_of_lines_finds_a_planted_bug(plant: Callable[..., None], monk
         run_machine(Lines, examples=300, steps=30)
 
 
-@pytest.mark.parametrize("plant", [a_job_goes_to_the_end, a_part_is_forgotten])
+@pytest.mark.parametrize("plant", [a_declined_job_keeps_its_place, a_part_is_forgotten])
 def test_the_model_of_programs_finds_a_planted_bug(
     plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch, group: Solo
 ) -> None:

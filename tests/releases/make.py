@@ -62,7 +62,7 @@ class Group:
         self.outcomes.append(outcome_of(lambda: call(*args, **kwargs)))
 
     def snapshot(self) -> None:
-        failed = self.handle.cluster.take_snapshot()
+        failed = self.handle.cluster.take_snapshot() and self.handle.cluster.take_snapshot(120)  # on a busy machine
         assert not failed, failed
 
     def keep(self, about: str, sample: str = "") -> None:

@@ -26,12 +26,14 @@ NAMES = {
     "rayraft.client.trace": ["Trace"],
     "rayraft.client.transactions": ["transaction"],
     "rayraft.client.watch": ["Change", "Watch", "watch"],
+    "rayraft.coordination.flow": ["Flow"],
     "rayraft.coordination.ledger": ["Part", "Progress"],
     "rayraft.coordination.locks": ["Election", "Held", "Leader", "Lock", "Semaphore"],
     "rayraft.coordination.meetings": ["Barrier", "Latch"],
     "rayraft.coordination.outcomes": ["rebuild_error"],
+    "rayraft.coordination.pauses": ["receive", "sleep"],
     "rayraft.coordination.queues": ["Job", "Queue"],
-    "rayraft.coordination.steps": ["StepFunction"],
+    "rayraft.coordination.steps": ["StepFunction", "step", "this_step", "wait"],
     "rayraft.coordination.tasks": ["Failure"],
     "rayraft.errors": [
         "BadCall",
@@ -47,6 +49,7 @@ NAMES = {
         "DirectoryInUse",
         "DiskFailed",
         "DiskFull",
+        "FlowStopped",
         "GroupExists",
         "LockLost",
         "LostDisk",
@@ -67,6 +70,7 @@ NAMES = {
         "WrongDirectory",
         "WrongVersion",
     ],
+    "rayraft.lab.bench.benchmark": ["benchmark"],
     "rayraft.machine.calls": ["Pickled", "Raised"],
     "rayraft.machine.classes": ["Upgraded"],
     "rayraft.machine.coordination.coordinator": ["Coordinator"],
@@ -212,6 +216,11 @@ def test_names_between_versions_are_defined_where_they_were(module: str) -> None
     assert found == dict.fromkeys(BETWEEN_VERSIONS[module], module)
 
 
+RETIRED = {
+    "rayraft.raft.ready:RaftConfig": {"check_quorum", "pre_vote"}
+}  # before 6081178; older processes use their defaults
+
+
 def _find(name: str) -> Any:
     module, _, qualname = name.partition(":")
     return functools.reduce(getattr, qualname.split("."), importlib.import_module(module))
@@ -228,7 +237,7 @@ def broken_promises(stored: dict[str, Any]) -> Iterator[str]:
                 continue
             if kind != "imported" and found.__module__ != name.partition(":")[0]:
                 yield f"{name} pickles as {found.__module__}, which the release cannot import"
-            if kind == "records by name" and not {*names[name]} <= {*fields_of(found)}:
+            if kind == "records by name" and {*names[name]} - {*fields_of(found)} - RETIRED.get(name, set()):
                 yield f"{name} has lost a field"
             if kind == "records by position" and fields_of(found)[: len(names[name])] != names[name]:
                 yield f"the fields of {name} have another order"
