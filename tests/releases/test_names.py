@@ -33,6 +33,7 @@ NAMES = {
     "rayraft.coordination.outcomes": ["rebuild_error"],
     "rayraft.coordination.pauses": ["receive", "sleep"],
     "rayraft.coordination.queues": ["Job", "Queue"],
+    "rayraft.coordination.replay.classes": ["known_class"],
     "rayraft.coordination.steps": ["StepFunction", "step", "this_step", "wait"],
     "rayraft.coordination.tasks": ["Failure"],
     "rayraft.errors": [
