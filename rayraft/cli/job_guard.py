@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple, NoReturn
 
 GRACE_SECONDS: Final = 5.0  # from SIGTERM to SIGKILL; a lost lock is granted again after 9 s at the earliest
-POLL_SECONDS: Final = 0.1
+POLL_SECONDS: Final = 0.25
 NOTICE_SECONDS: Final = 1.0  # after the command's exit, until it says which processes it waits for
 NEVER: Final = float("inf")
 # Orders, one byte each, which follow the line with the fence. The end of the stream counts as KILL.
@@ -126,7 +126,8 @@ class JobGuard:
         wakeups, wake = os.pipe()
         os.set_blocking(wake, False)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-        signal.signal(signal.SIGCHLD, lambda *_: None)
+        # Where it polls, the exit of each `ps` would wake it for the next one.
+        signal.signal(signal.SIGCHLD, (lambda *_: None) if self._adopts else signal.SIG_DFL)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             if signal.getsignal(number) is not signal.SIG_IGN:  # the job inherits what is ignored, as under nohup
                 signal.signal(number, lambda *_: self._obey(TERMINATE))

@@ -72,8 +72,8 @@ Start = Callable[..., Locked]
 def start() -> Iterator[Start]:
     with contextlib.ExitStack() as stack:
 
-        def start(then: str = "wait", *, linux: bool = True) -> Locked:
-            command = [sys.executable, "-c", LOCK, "sh", "-c", SCRIPT + then, sys.executable, DAEMON]
+        def start(then: str = "wait", *, first: str = ":", linux: bool = True) -> Locked:
+            command = [sys.executable, "-c", LOCK, "sh", "-c", f"{first}; {SCRIPT}{then}", sys.executable, DAEMON]
             environment = {**os.environ, "PYTHONPATH": str(ROOT)} if linux else without_linux()
             front = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
@@ -98,8 +98,7 @@ def test_the_lock_is_held_until_background_processes_have_exited(start: Start, l
 @pytest.mark.parametrize("linux", [True, False])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_stops_all_descendants_before_the_release(start: Start, number: int, linux: bool) -> None:
-    locked = start("sleep 1; echo ready; wait", linux=linux)  # without adoption the guard must first see the daemon
-    assert locked.line() == "ready"
+    locked = start("until wait; do :; done", first="trap : TERM INT", linux=linux)
     os.killpg(locked.front.pid, number)
     assert locked.line() == "terminated"
     locked.front.send_signal(number)  # a second one does not cut the wait short

@@ -37,7 +37,7 @@ def main(data: Path) -> None:
     kv.cluster.shutdown()
 
     kv = rayraft.start(Probed, name="kv", data_dir=data / "kv", supervise=False)
-    assert kv.get_many(["large", "after"]) == {"large": large, "after": "the kill"}
+    assert kv.scan() == [("after", "the kill"), ("large", large)]
     kv.cluster.shutdown()
 
     sharded = rayraft.start(Probed, name="sharded", nodes=1, shards=2, data_dir=data / "sharded", supervise=False)
