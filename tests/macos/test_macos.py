@@ -57,6 +57,7 @@ def test_every_module_can_be_imported() -> None:
     [
         "tests/links/test_hub.py tests/links/test_link.py",
         "tests/replica/test_forked.py",
+        "tests/replica/test_querying.py",
         "tests/storage/test_snapshots.py tests/storage/test_backup.py",
         "tests/client/test_identity.py -k 'another or other_machines'",
     ],
