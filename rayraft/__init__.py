@@ -65,6 +65,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command, query
 from rayraft.machine.moment import after, after_end, cancel, emit, new_token, now
 from rayraft.machine.parting import by_key
+from rayraft.machine.typed import Replicated
 from rayraft.ray.cluster import Cluster, forget
 from rayraft.ray.connecting import connect
 from rayraft.ray.placement import Placement
@@ -124,6 +125,7 @@ __all__ = [
     "QueryAborted",
     "Queue",
     "RayraftError",
+    "Replicated",
     "Result",
     "Schedule",
     "Semaphore",

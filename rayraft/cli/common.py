@@ -23,6 +23,7 @@ from rich.markup import escape
 import rayraft
 from rayraft.console import make_console, table
 from rayraft.errors import BadConfiguration, RayraftError
+from rayraft.machine.user_class import plain_class
 from rayraft.ray.settings import SIZES, bad_size
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -128,9 +129,10 @@ def find_class(path: str) -> type:
             f"{path!r} gives no class ({type(error).__name__}: {error}): write it as package.module:Class. A module "
             "that is a program too does its work below `if __name__ == '__main__':`, or has the class in another file"
         ) from error
-    if not isinstance(found, type):
-        raise BadConfiguration(f"{path!r} is not a class: write it as package.module:Class")
-    return found
+    try:
+        return plain_class(found)
+    except BadConfiguration:
+        raise BadConfiguration(f"{path!r} is not a class: write it as package.module:Class") from None
 
 
 def import_from_here() -> None:

@@ -8,7 +8,7 @@ from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
 from functools import cached_property
 from types import TracebackType
-from typing import Any, NoReturn, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig, check_timeout
@@ -21,6 +21,11 @@ from rayraft.errors import BadCall, BadConfiguration, ClientClosed
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call, encode_fenced
 from rayraft.machine.shards import ONLY_HERE, for_every
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+    from rayraft.ray.typed import ClusterOfHandle
 
 log = logging.getLogger("rayraft")
 DEFAULT_TIMEOUT_S = 30.0
@@ -161,9 +166,9 @@ class Handle:
         return self._group.name
 
     @cached_property
-    def cluster(self) -> Any:
+    def cluster(self) -> ClusterOfHandle:
         """The `Cluster` of the group, with which you look after its nodes: ``status()``, ``shutdown()`` and more."""
-        return self._group.operator()
+        return self._group.operator()  # type: ignore[no-any-return]
 
     def options(
         self,
@@ -173,7 +178,7 @@ class Handle:
         max_staleness_s: float | None = None,
         fence: Any = None,
         trace: bool | Callable[[Trace], Any] | None = None,
-    ) -> Handle:
+    ) -> Self:
         """Return a handle of the same object with other settings. Those that are not given stay as they are.
 
         ``read`` is which state queries see:
@@ -227,13 +232,13 @@ class Handle:
         """
         self._access.close()
 
-    def __enter__(self) -> Handle:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    async def __aenter__(self) -> Handle:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -251,14 +256,16 @@ class Handle:
             return TracedCommand(self, name, self._trace)
         return Method(self, name, is_command=is_command)
 
-    def __setattr__(self, name: str, value: Any) -> None:
-        if not (name.startswith("_") or callable(value)):  # tests may replace a method by a function of their own
-            raise no_attribute_to_set(self.name, name)
-        super().__setattr__(name, value)
+    if not TYPE_CHECKING:  # so that type checkers report these mistakes, too
 
-    def __getitem__(self, _: Any) -> NoReturn:
-        """Refuse ``handle[key]``, and iteration, for which Python calls this too."""
-        raise not_a_container(self.name, self._group.queries)
+        def __setattr__(self, name: str, value: Any) -> None:
+            if not (name.startswith("_") or callable(value)):  # tests may replace a method by a function of their own
+                raise no_attribute_to_set(self.name, name)
+            super().__setattr__(name, value)
+
+        def __getitem__(self, _: Any) -> NoReturn:
+            """Refuse ``handle[key]``, and iteration, for which Python calls this too."""
+            raise not_a_container(self.name, self._group.queries)
 
     def __dir__(self) -> list[str]:
         return sorted({*super().__dir__(), *self._group.commands, *self._group.queries})

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from math import inf
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
 from msgspec import Struct, field
 
@@ -20,6 +20,13 @@ from rayraft.client.trouble import Trouble, own
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.arguments import PLAIN
 from rayraft.machine.calls import decode_results, unwrap
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    Value = typing_extensions.TypeVar("Value", covariant=True, default=Any)
+else:
+    Value = TypeVar("Value", covariant=True)  # it takes a default only from Python 3.13 on
 
 WITHDRAWN = b""  # takes the place of a call that was withdrawn before it was sent; no encoded call is empty
 SLACK = 0.005  # seconds by which a timeout may come late, so that coroutines can share its timer
@@ -296,7 +303,7 @@ class Packet(Struct, eq=False):
         return self._decoded
 
 
-class Result(metaclass=ShowsHowToWait):
+class Result(Generic[Value], metaclass=ShowsHowToWait):
     """The result of one call, which may still be on its way. ``handle.method.remote(...)`` returns it at once.
 
     ``result.result()`` waits for the value, ``await result`` does so in a coroutine, and ``result.done()`` says whether
@@ -319,7 +326,7 @@ class Result(metaclass=ShowsHowToWait):
         """Whether there will be no answer."""
         return self._packet.error is not None
 
-    def result(self, timeout_s: float | None = None, *, timeout: None = None) -> Any:
+    def result(self, timeout_s: float | None = None, *, timeout: None = None) -> Value:
         """Wait for the call to end and return what the method returned, or raise what it raised.
 
         Args:
@@ -345,9 +352,9 @@ class Result(metaclass=ShowsHowToWait):
             timeout_s = self._timeout_s if timeout_s is None else timeout_s
             if not packet.wait(timeout_s):
                 packet.give_up((self._position,) if timeout_s >= self._timeout_s else (), timeout_s)
-        return packet.outcome(self._position)
+        return packet.outcome(self._position)  # type: ignore[no-any-return]
 
-    def __await__(self) -> Generator[Any, None, Any]:
+    def __await__(self) -> Generator[Any, None, Value]:
         """Return or raise the same as `result`, without blocking the event loop."""
         packet, timeout_s = self._packet, self._timeout_s
         packet.check_sent()
@@ -365,15 +372,17 @@ class Result(metaclass=ShowsHowToWait):
                     packet.stop_awaiting(loop, arrival)
             if not arrived:
                 packet.give_up((self._position,), timeout_s)
-        return packet.outcome(self._position)
+        return packet.outcome(self._position)  # type: ignore[no-any-return]
 
     # --- common mistakes, answered with what to write instead ---------------------------------------------------------
 
-    def __getattr__(self, name: str) -> NoReturn:
-        raise no_such_attribute(name)
+    if not TYPE_CHECKING:  # so that type checkers report these mistakes, too
 
-    def __call__(self, *_: Any, **__: Any) -> NoReturn:
-        raise BadCall(f"a rayraft Result is not a function: {HOW_TO_WAIT}")
+        def __getattr__(self, name: str) -> NoReturn:
+            raise no_such_attribute(name)
+
+        def __call__(self, *_: Any, **__: Any) -> NoReturn:
+            raise BadCall(f"a rayraft Result is not a function: {HOW_TO_WAIT}")
 
     def __reduce__(self) -> NoReturn:
         raise BadCall(

@@ -19,15 +19,15 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from types import FunctionType
-from typing import Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-import cloudpickle
 import msgspec
 
 from rayraft.errors import BadCall, CommandFailed, StateDiverged
 from rayraft.machine.calls import Call, decode_call, encode_call
 from rayraft.machine.code.class_state import ClassState, explain
 from rayraft.machine.code.classes import unpack_class
+from rayraft.machine.code.travelling import dumps_visiting
 from rayraft.machine.depth import make_room, saved
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.moment import MOMENT
@@ -42,7 +42,11 @@ from rayraft.machine.requests import (
     request_commands,
     request_header,
 )
+from rayraft.machine.user_class import plain_class
 from rayraft.raft.types import Entry, EntryKind
+
+if TYPE_CHECKING:
+    from rayraft.ray.typed import ClassOf
 
 PARTS = 32  # digests per pass: each pass searches one such part of the log, where the pass before found a difference
 WrittenCall: TypeAlias = "tuple[str, Sequence[Any]] | tuple[str, Sequence[Any], dict[str, Any]]"
@@ -177,7 +181,11 @@ def _short(value: Any, limit: int = 80) -> str:
 
 
 def check_determinism(
-    machine: type, calls: Sequence[WrittenCall], *, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    machine: ClassOf[Any],
+    calls: Sequence[WrittenCall],
+    *,
+    args: Sequence[Any] = (),
+    kwargs: dict[str, Any] | None = None,
 ) -> None:
     """Check in your own tests that a class is deterministic: make the same ``calls`` in two fresh processes.
 
@@ -186,11 +194,11 @@ def check_determinism(
     in the class, and when the object is different after it was saved and restored, as snapshots do it. Raises BadCall
     for a call that cannot be made: there is no such method, or it takes other arguments.
     """
-    marks = marked_methods(machine)
+    marks = marked_methods(machine := plain_class(machine))
     planned = _parse_calls(machine, marks, calls)
     commands = {number: encode_call(*call) for number, call in enumerate(planned, 1) if marks[call.method].is_command}
     entries = [_entry(number, command) for number, command in commands.items()]
-    found = first_difference(cloudpickle.dumps((machine, tuple(args), kwargs or {})), Evidence(b"", entries))
+    found = first_difference(dumps_visiting((machine, tuple(args), kwargs or {})), Evidence(b"", entries))
     if found is not None:
         what, then = f"{machine.__name__}.__init__", "made the object"
         if found.step:

@@ -6,13 +6,18 @@ from collections.abc import Iterable, Mapping
 from heapq import merge
 from itertools import islice
 from operator import itemgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sortedcontainers import SortedList
 
 from rayraft.machine.marks import any_time, command, query
 from rayraft.machine.moment import after, after_end, cancel, emit, ordered
 from rayraft.machine.sealed import number, same
+
+if TYPE_CHECKING:
+    from rayraft.machine.typed import HandleMembers
+else:
+    HandleMembers = object  # nodes of earlier versions run this text, too
 
 _STRINGS = frozenset({str})
 
@@ -31,7 +36,7 @@ def _in_order(
     return list(islice(merge(*answers, key=itemgetter(0), reverse=reverse), limit))
 
 
-class KeyValue:
+class KeyValue(HandleMembers):
     """Strings to any value that can be pickled. Keys are kept sorted for `scan`.
 
     A key of a subclass of `str` (of numpy, or of an enumeration) is taken as the plain string.

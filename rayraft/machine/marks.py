@@ -5,19 +5,21 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.code import travelling as travelling  # makes a class with cached properties fit to travel
 from rayraft.machine.routes import Merge, Route
+from rayraft.machine.user_class import MARK, check_state_is_visible, plain_class
+
+if TYPE_CHECKING:
+    from rayraft.machine.typed import MarkDecorator, MarkedMethod, Parameters, Returned
 
 Method = TypeVar("Method", bound=Callable[..., Any])
-_MARK = "__rayraft__"
 # Names that handles and batches have themselves: a method of the class could not be called by them.
 RESERVED_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
 _NOT_PLAIN = (staticmethod, classmethod, property)
 _NOT_AT_ONCE = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
-_CONTAINERS = (dict, list, set, frozenset, tuple, str, bytes, bytearray, int, float)
 
 
 class Mark:
@@ -42,13 +44,13 @@ def route_of(mark: Mark) -> Route | None:
 
 def any_time(method: Method) -> Method:
     """Let a command for every group reach it also while keys move between them: it does no harm twice, or too late."""
-    mark = getattr(method, _MARK)
+    mark = getattr(method, MARK)
     mark.route = replace(mark.route, any_time=True)
     return method
 
 
 @overload
-def command(method: Method) -> Method: ...
+def command(method: Callable[Concatenate[Any, Parameters], Returned]) -> MarkedMethod[Parameters, Returned]: ...
 @overload
 def command(
     *,
@@ -57,16 +59,16 @@ def command(
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
     merge: Merge | None = None,
-) -> Callable[[Method], Method]: ...
+) -> MarkDecorator: ...
 def command(
-    method: Method | None = None,
+    method: Any = None,
     *,
     atomic: bool = False,
     key: str | None = None,
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
     merge: Merge | None = None,
-) -> Method | Callable[[Method], Method]:
+) -> Any:
     """Mark a method that changes the object. Each call is ordered, stored by a majority and applied once on every node.
 
     The method must be deterministic: it may depend on nothing but the object and its arguments. No clock, no random
@@ -94,7 +96,7 @@ def command(
 
 
 @overload
-def query(method: Method) -> Method: ...
+def query(method: Callable[Concatenate[Any, Parameters], Returned]) -> MarkedMethod[Parameters, Returned]: ...
 @overload
 def query(
     *,
@@ -102,15 +104,15 @@ def query(
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
     merge: Merge | None = None,
-) -> Callable[[Method], Method]: ...
+) -> MarkDecorator: ...
 def query(
-    method: Method | None = None,
+    method: Any = None,
     *,
     key: str | None = None,
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
     merge: Merge | None = None,
-) -> Method | Callable[[Method], Method]:
+) -> Any:
     """Mark a method that only reads. It sees the newest state and takes no entry of the log. It must change nothing.
 
     The arguments are those of `command`.
@@ -123,7 +125,7 @@ def _marker(is_command: bool, atomic: bool, *routing: Any) -> Callable[[Method],
     def mark(method: Method) -> Method:
         if isinstance(method, _NOT_PLAIN):
             raise BadConfiguration(_must_be_plain(getattr(method, "__name__", "what is marked")))
-        setattr(method, _MARK, Mark(is_command, atomic, Route.of(method, *routing) if callable(method) else None))
+        setattr(method, MARK, Mark(is_command, atomic, Route.of(method, *routing) if callable(method) else None))
         return method
 
     return mark
@@ -134,13 +136,7 @@ def marked_methods(cls: type) -> dict[str, Mark]:
 
     Raises BadConfiguration if there is no command, or a marked method cannot be called through a handle.
     """
-    if not inspect.isclass(cls):
-        raise BadConfiguration(f"a class is needed, not {cls!r}: pass the class itself, not an object of it")
-    if issubclass(cls, _CONTAINERS) or cls.__reduce__ is not object.__reduce__:
-        raise BadConfiguration(
-            f"{cls.__name__} keeps its state where snapshots cannot find it: keep containers in attributes, and use "
-            "__getstate__ and __setstate__ rather than __reduce__"
-        )
+    check_state_is_visible(cls := plain_class(cls))
     found: dict[str, Mark] = {}
     for name in dir(cls):
         mark, function = _mark_of(cls, name), inspect.getattr_static(cls, name, None)
@@ -163,7 +159,7 @@ def _mark_of(cls: type, name: str) -> Mark | None:
     for base in cls.__mro__:
         member = vars(base).get(name)
         function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
-        mark = getattr(function, _MARK, None)
+        mark = getattr(function, MARK, None)
         if isinstance(mark, Mark):
             return mark
     return None

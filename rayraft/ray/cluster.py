@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import ray
 
@@ -19,6 +19,7 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Access, Handle, PartHandle
 from rayraft.client.waiting import ANSWER_SECONDS
 from rayraft.errors import BadConfiguration, GroupExists, NoSuchGroup, WrongVersion
 from rayraft.machine.arguments import SealedArguments
+from rayraft.machine.user_class import plain_class
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.client import values
 from rayraft.ray.client.sharing import close_shared, shared_access
@@ -51,6 +52,9 @@ from rayraft.ray.supervision import Supervision
 from rayraft.replica.administration import PreferLeaders
 from rayraft.storage.backup import BackupHeader
 from rayraft.versions import stored_with
+
+if TYPE_CHECKING:
+    from rayraft.ray.typed import ClassOf
 
 LAST_LAP_SECONDS = 5.0  # for nodes that are behind to catch up before all are ended
 STOP_SECONDS = 10.0  # for a node to close its disk
@@ -209,7 +213,7 @@ class Cluster(GroupActors):
     # --- the class, and the size --------------------------------------------------------------------------------------
 
     @sets_deadline
-    def upgrade(self, machine: type, *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
+    def upgrade(self, machine: ClassOf[Any], *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
         """Replace the class while the group serves, and return its version: 1 after the first upgrade.
 
         Calls that were made before run on the old class, later ones on the new one, on every node alike. The new class
@@ -225,7 +229,7 @@ class Cluster(GroupActors):
         """
         self.look_again()
         upgrade = repairing.upgrade_stuck if repairing.is_stuck(self.quick_reports()) else upgrades.upgrade
-        version = upgrade(self, machine, without_absent=without_absent)
+        version = upgrade(self, plain_class(machine), without_absent=without_absent)
         self._learn_methods(newest_of(self.reports()))
         return version
 

@@ -2,16 +2,32 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, Any, overload
+
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.errors import NoSuchGroup
+from rayraft.errors import BadConfiguration, NoSuchGroup
+from rayraft.machine.marks import marked_methods
+from rayraft.machine.user_class import plain_class
 from rayraft.ray import cluster
 from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.session import is_connected
 from rayraft.ray.spread.cluster import connect_sharded
 
+if TYPE_CHECKING:
+    from rayraft.machine.typed import Instance
+    from rayraft.ray.typed import ClassOf
 
-def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
+
+@overload
+def connect(name: str, *, timeout_s: float = ..., config: ClientConfig | None = ...) -> Handle: ...
+@overload
+def connect(
+    name: str, machine: ClassOf[Instance], *, timeout_s: float = ..., config: ClientConfig | None = ...
+) -> Instance: ...
+def connect(
+    name: str, machine: Any = None, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None
+) -> Any:
     """Return a handle to an object that runs, from any program, task, actor or notebook of the Ray cluster.
 
     If this process is not connected to Ray, it connects to the cluster at RAY_ADDRESS or to one on this machine. It
@@ -19,11 +35,31 @@ def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientCo
 
     Args:
         name: The name that `rayraft.start` was given.
+        machine: The group's class, which gives the handle its type. It is not sent to the group.
         timeout_s: How long calls of the handle wait at most.
         config: See `ClientConfig`.
 
-    Raises NoSuchGroup, and NoQuorum if none of its nodes answers.
+    Raises NoSuchGroup, NoQuorum if none of its nodes answers, and BadConfiguration if ``machine`` is another class.
     """
+    cls = None if machine is None else plain_class(machine)
+    return checked_as(cls, _find(name, timeout_s, config))
+
+
+def checked_as(cls: type | None, handle: Handle) -> Handle:
+    """Return the handle, unless its group has no command in common with the class.
+
+    Other differences are allowed: during a deployment a client may be newer or older than its group.
+    """
+    if cls is not None and handle._group.commands.isdisjoint(marked_methods(cls)):
+        handle.close()
+        raise BadConfiguration(
+            f"{handle.name!r} does not run {cls.__name__}: its commands are "
+            f"{', '.join(sorted(handle._group.commands))}. Check the name, or connect without a class"
+        )
+    return handle
+
+
+def _find(name: str, timeout_s: float, config: ClientConfig | None) -> Handle:
     try:
         return cluster.connect(name, timeout_s=timeout_s, config=config)
     except NoSuchGroup:

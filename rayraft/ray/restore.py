@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import cloudpickle
 
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, StorageError
 from rayraft.machine.parting import check_parts
+from rayraft.machine.user_class import plain_class
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import is_shard, number_of
@@ -29,12 +30,15 @@ from rayraft.ray.starting import bring_up
 from rayraft.spread.resharding import stored
 from rayraft.storage.backup import BackupHeader, open_backup
 
+if TYPE_CHECKING:
+    from rayraft.ray.typed import ClassOf
+
 _AGAIN = "empty the new group's directories on every machine, and restore the backup again"
 
 
 def restore(
     path: str | Path,
-    machine: type | None = None,
+    machine: ClassOf[Any] | None = None,
     *,
     name: str,
     shards: int | None = None,
@@ -70,6 +74,7 @@ def restore(
     spread = path.is_dir() or shards is not None or path == backup_files(path.parent, 1)[0]
     if machine is None:
         machine, args, kwargs = _class_in(header, path)
+    machine = plain_class(machine)
     voters = tuple(range(1, nodes + 1))
     configuration = Configuration(voters=voters, witnesses=voters[nodes - witnesses :])
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -34,12 +34,16 @@ from rayraft.ray.supervisor import ensure_supervisor
 from rayraft.spread.handle import ShardedHandle
 from rayraft.spread.resharding import stored
 
+if TYPE_CHECKING:
+    from rayraft.machine.typed import Instance
+    from rayraft.ray.typed import ClassOf
+
 log = logging.getLogger("rayraft")
 GRACE_SECONDS = 10.0  # for what follows when a group is up: one that is stuck may have taken all the time
 
 
 def start(
-    machine: type,
+    machine: ClassOf[Instance],
     *,
     name: str,
     shards: int | None = None,
@@ -56,14 +60,15 @@ def start(
     start_timeout_s: float = 120.0,
     upgrade: bool | None = None,
     create: bool = True,
-) -> Handle:
+) -> Instance:
     """Start a group that keeps one object of your class, and return a handle to call it through.
 
     Founds the group if it is new, resumes it if its data is there, and connects to it if it runs already.
     ``handle.cluster.found`` says which of these it was. Returns when the group serves.
 
     Args:
-        machine: Your class, with methods marked by `rayraft.command` and `rayraft.query`.
+        machine: Your class, with methods marked by `rayraft.command` and `rayraft.query`. Type checkers take the
+            handle for an instance of it; see `Replicated`. ``@ray.remote`` on the class is ignored.
         name: The name of the group in the Ray cluster.
         shards: Spread the object over so many groups, each with nodes of its own, for more commands a second. Then the
             methods must say which group a call goes to, see `command`. None: as many as there are, and a new object is
@@ -101,7 +106,7 @@ def start(
     rules = placement_of(placement, allow_colocated=allow_colocated)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, upgrade=upgrade, create=create)
-    return bring_up(options, shards)
+    return cast("Instance", bring_up(options, shards))
 
 
 def bring_up(options: StartOptions, shards: int | None) -> Handle:

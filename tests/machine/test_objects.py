@@ -179,7 +179,7 @@ def test_a_class_without_a_command_or_an_object_in_its_place_is_refused() -> Non
 @pytest.mark.parametrize("base", [dict, list, set, str, int, bytes, deque])
 def test_a_class_that_is_a_container_is_refused(base: type) -> None:
     cls = type("Mine", (base,), {"touch": command(lambda self: None)})
-    assert "keep containers in attributes" in refusal_of(cls)
+    assert cls.__base__.__name__ in refusal_of(cls)
 
 
 def test_a_method_that_waits_or_yields_is_refused() -> None:

@@ -318,7 +318,7 @@ def test_a_supervisor_s_patience_is_a_span_or_none(name: str) -> None:
         (NoCommand, {}, "no method marked"),
         (Reserved, {}, "batch"),
         (Waits, {}, "plain method"),
-        (Mapping, {}, "keep containers in attributes"),
+        (Mapping, {}, "Mapping is a subclass of dict"),
     ],
 )
 def test_bad_arguments_are_named_before_anything_starts(

@@ -77,7 +77,8 @@ def run_demo(plan: Plan, out: Path, console: Console) -> list[Outcome]:
     )
     with plan.group(stage, plan.records, every=1) as target:
         reports, leader = target.handle.cluster.status(), target.handle.cluster.leader()
-        processes = ", ".join(f"node {node} is process {report.pid}" for node, report in sorted(reports.items()))
+        pids = {node: report.pid for node, report in reports.items() if not isinstance(report, Exception)}
+        processes = ", ".join(f"node {node} is process {pid}" for node, pid in sorted(pids.items()))
         stage.say(f"[green]✓[/] {processes}; node {leader} leads")
         stage.say(f"[green]✓[/] {plan.records:,} records of {plan.put_bytes:,} bytes loaded")
         durations = dict.fromkeys(plan.workloads, plan.seconds)

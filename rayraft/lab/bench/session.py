@@ -104,7 +104,7 @@ def store(disks: Disks, cls: type = KeyValue, **options: Any) -> Iterator[Handle
     """Start a new group with options of `start`. Shut it down at the end, and delete its data unless that is kept."""
     with disks.directory() as directory:
         name = f"bench-{secrets.token_hex(4)}"
-        handle = start(cls, name=name, data_dir=directory, **{"allow_colocated": True, **options})
+        handle: Handle = start(cls, name=name, data_dir=directory, **{"allow_colocated": True, **options})
         try:
             yield handle
         finally:

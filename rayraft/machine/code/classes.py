@@ -24,7 +24,6 @@ from types import ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-import cloudpickle
 import msgspec
 
 from rayraft.errors import ClassNotLoadable, UpgradeFailed
@@ -146,7 +145,7 @@ def pack_class(cls: type) -> bytes:
     own = {base.__module__ for base in cls.__mro__ if base.__module__.partition(".")[0] == package != "rayraft"}
     try:
         with by_value(sorted(own)):
-            whole = cloudpickle.dumps(cls, 5)
+            whole = dumps_visiting(cls)
     except Exception as error:
         errors.append(error)
     if not named and not whole:

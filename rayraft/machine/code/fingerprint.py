@@ -13,6 +13,7 @@ from rayraft.machine.arguments import PLAIN
 from rayraft.machine.code.functions import codes_in, functions_of, outer_values, parse, used_globals
 from rayraft.machine.code.modules import MAIN, Source, from_import
 from rayraft.machine.digest import digest_of
+from rayraft.machine.user_class import without_ray_remote
 from rayraft.versions import pickled_as
 
 Part: TypeAlias = tuple[str, str]  # (hash of a function or value, hash of the text that makes the value)
@@ -166,6 +167,7 @@ class _ClassWalk:
 
         What the user wrote becomes a part of its own; what somebody else wrote counts by its name only.
         """
+        value = without_ray_remote(value)
         if isinstance(value, ModuleType):
             return self._note_module(value, user)
         if type(value) in PLAIN:

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from typing import Any, TypeAlias, TypeVar
 
 from rayraft.errors import BadConfiguration
+from rayraft.machine.user_class import plain_class
 from rayraft.versions import pickled_as
 
 Cls = TypeVar("Cls", bound=type)
@@ -25,8 +26,8 @@ def formerly(*names: str) -> Callable[[Cls], Cls]:
     former = [_split(name) for name in names]
 
     def mark(cls: Cls) -> Cls:
-        setattr(cls, _MARK, former)
-        here.update(dict.fromkeys(former, cls))
+        setattr(plain := plain_class(cls), _MARK, former)
+        here.update(dict.fromkeys(former, plain))
         return cls
 
     return mark

@@ -12,10 +12,12 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cached_property, lru_cache
+from operator import getitem
 from typing import Any
 
 import cloudpickle
 
+from rayraft.machine.user_class import without_ray_remote
 from rayraft.versions import pickled_as
 
 
@@ -61,11 +63,13 @@ def by_value(modules: Iterable[str]) -> Iterator[None]:
                 cloudpickle.unregister_pickle_by_value(module)
 
 
-def dumps_visiting(value: Any, visit: Callable[[Any], tuple[Any, ...] | None]) -> bytes:
+def dumps_visiting(value: Any, visit: Callable[[Any], tuple[Any, ...] | None] = lambda _: None) -> bytes:
     """Pickle as cloudpickle does. ``visit`` gets all but plain values and containers, and may say how to reduce one."""
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, obj: Any) -> Any:
+            if (plain := without_ray_remote(obj)) is not obj:
+                return getitem, ((plain,), 0)
             return visit(obj) or super().reducer_override(obj)
 
     stream = io.BytesIO()

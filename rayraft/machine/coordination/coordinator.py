@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
@@ -18,12 +18,17 @@ from rayraft.machine.coordination.workflows import Submission, Workflows
 from rayraft.machine.marks import command, query
 from rayraft.machine.moment import after, after_end, cancel, emit, now
 
+if TYPE_CHECKING:
+    from rayraft.machine.typed import HandleMembers
+else:
+    HandleMembers = object  # nodes of earlier versions run this text, too
+
 Kind = TypeVar("Kind", bound=NamedPlace)
 Answer = TypeVar("Answer")
 ELECTION = "election/"  # the names of lines whose holder is announced begin with this
 
 
-class Coordinator:
+class Coordinator(HandleMembers):
     """Locks, semaphores, elections, queues, ledgers, barriers and latches: thousands of them, by name, in one group.
 
     ``rayraft.start(rayraft.Coordinator, name="coord", ...)`` starts it. Programs do not call its methods. They use

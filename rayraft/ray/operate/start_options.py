@@ -9,14 +9,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
-
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S
 from rayraft.errors import BadConfiguration
 from rayraft.machine.code.classes import attach_sources
+from rayraft.machine.code.travelling import dumps_visiting
 from rayraft.machine.code.unpicklable import pickles, stays_behind
 from rayraft.machine.marks import marked_methods
+from rayraft.machine.user_class import plain_class
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import describe
 from rayraft.ray.names import SHARD_DIRECTORY, check_group_name, shard_name
@@ -61,7 +61,7 @@ class StartOptions:
 
 
 def check_arguments(
-    cls: type,
+    cls: Any,
     name: str,
     nodes: int,
     witnesses: int,
@@ -76,7 +76,7 @@ def check_arguments(
     settings = settings or Settings()
     if not isinstance(settings, Settings):
         raise BadConfiguration(f"settings must be made by rayraft.Settings(...), not {settings!r}")
-    marked_methods(cls)
+    marked_methods(cls := plain_class(cls))
     check_group_name(name)
     directory = _directory(data_dir)
     if not isinstance(nodes, int) or nodes not in range(1, MAX_NODES + 1):
@@ -97,7 +97,7 @@ def check_arguments(
         directory="",
         config=settings.replica_config(1),
         # With the text of the user's modules: the group keeps it, and applies its log by that.
-        machine=attach_sources(_packed(cls, args, kwargs or {}), cls, tuple(args), dict(kwargs or {})),
+        machine=attach_sources(pickled_founding(cls, args, kwargs or {}), cls, tuple(args), dict(kwargs or {})),
         fsync=settings.fsync,
         niceness=settings.niceness,
         links=settings.links and settings.channels,
@@ -117,7 +117,7 @@ def _directory(data_dir: object) -> Path:
     return Path(data_dir).expanduser().resolve()
 
 
-def _packed(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+def pickled_founding(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
     """Return the pickled (class, args, kwargs) for the nodes. Raises BadConfiguration."""
     if not isinstance(args, Sequence) or isinstance(args, (str, bytes)) or not isinstance(kwargs, Mapping):
         raise BadConfiguration(
@@ -125,7 +125,7 @@ def _packed(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
             "args=(value,)"
         )
     try:
-        data: bytes = cloudpickle.dumps((cls, tuple(args), dict(kwargs)))
+        data = dumps_visiting((cls, tuple(args), dict(kwargs)))
     except Exception as error:
         parts = {"args": args, "kwargs": kwargs}
         at_fault = (name for name in parts if not pickles(parts[name]))

@@ -18,6 +18,7 @@ from rayraft.machine.marks import marked_methods, route_of
 from rayraft.machine.moving import TABLE
 from rayraft.machine.routes import MAX_SHARDS, Route
 from rayraft.machine.table import Table
+from rayraft.machine.user_class import plain_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster, Found, Passed, end_supervisor, find_cluster
 from rayraft.ray.names import find_nodes, list_groups, number_of, shard_name, shards_in
@@ -310,7 +311,7 @@ class ShardedCluster:
         Raises as `Cluster.upgrade`. The groups before the one that failed have the new class then: mend the reason, and
         upgrade again.
         """
-        check_routes(machine, len(self.numbers))
+        check_routes(plain_class(machine), len(self.numbers))
         return max([group.upgrade(machine, without_absent=without_absent, timeout_s=timeout_s) for group in self])
 
     def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> dict[int, BackupHeader]:

@@ -1,0 +1,59 @@
+"""What may be given as the class of a group."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+from rayraft.errors import BadConfiguration
+
+MARK = "__rayraft__"  # the attribute of a command or query
+_BUILTINS = (dict, list, set, frozenset, tuple, str, bytes, bytearray, int, float)
+_RAY_WRAPPERS = frozenset({"ActorClass", "ActorOptionWrapper", "ActorHandle"})
+
+
+def plain_class(given: Any) -> type:
+    """Return the class that the user wrote, also from under ``@ray.remote``. Raises BadConfiguration."""
+    if inspect.isclass(given):
+        return given
+    if not _is_ray_wrapper(given):
+        raise BadConfiguration(f"a class is needed, not {given!r}: pass the class itself, not an object of it")
+    if inspect.isclass(original := getattr(type(given), "__ray_actor_class__", None)):
+        return original
+    raise BadConfiguration(
+        f"the class cannot be taken from this {type(given).__name__} of @ray.remote: pass the class without calling "
+        ".options() or .remote() on it, or remove @ray.remote. rayraft creates the actors itself"
+    )
+
+
+def without_ray_remote(value: Any) -> Any:
+    """Return the class if the value is a replicated class under ``@ray.remote``; otherwise the value.
+
+    Methods that name their own class find Ray's wrapper under that name. On the nodes they get the class.
+    """
+    original = None if isinstance(value, type) else getattr(type(value), "__ray_actor_class__", None)
+    if not isinstance(original, type) or not _is_ray_wrapper(value):
+        return value
+    members = (member for base in original.__mro__ for member in vars(base).values())
+    return original if any(inspect.isfunction(member) and hasattr(member, MARK) for member in members) else value
+
+
+def _is_ray_wrapper(value: Any) -> bool:
+    return any(base.__name__ in _RAY_WRAPPERS for base in type(value).__mro__)
+
+
+def check_state_is_visible(cls: type) -> None:
+    """Raise BadConfiguration if objects of the class have state that a snapshot would miss."""
+    if builtin := next((base.__name__ for base in _BUILTINS if issubclass(cls, base)), None):
+        raise BadConfiguration(
+            f"{cls.__name__} is a subclass of {builtin}, and snapshots save only an object's attributes, so the "
+            f"contents of the {builtin} would be lost. Remove the base class and keep the data in an attribute: "
+            f"self.data = {builtin}() in __init__"
+        )
+    owner = next(base for base in cls.__mro__ if "__reduce__" in vars(base))
+    if vars(owner)["__reduce__"] is not object.__reduce__:
+        cause = "defines __reduce__" if owner is cls else f"inherits __reduce__ from {owner.__name__}"
+        raise BadConfiguration(
+            f"{cls.__name__} {cause}, which snapshots do not call, so its state would be lost. Keep the state in "
+            "attributes, or define __getstate__ and __setstate__ instead"
+        )

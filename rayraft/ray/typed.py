@@ -1,0 +1,33 @@
+"""For type checkers only: the types of ``handle.cluster`` and of a class that is given to `rayraft.start`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from typing import Any, TypeAlias
+
+    from ray.actor import ActorClass
+
+    from rayraft.machine.table import Table
+    from rayraft.machine.typed import Instance
+    from rayraft.ray.cluster import Cluster
+
+    ClassOf: TypeAlias = type[Instance] | ActorClass[Instance]
+
+    class ClusterOfHandle(Cluster):
+        """A `Cluster` with what `ShardedCluster` adds: whether an object is sharded is known only at run time."""
+
+        found: Any  # a `Found`, or one for each shard
+
+        @property
+        def numbers(self) -> range: ...
+
+        @property
+        def groups(self) -> dict[int, Cluster]: ...
+
+        def table(self) -> Table: ...
+
+        def rebalance(self, *, timeout_s: float = ...) -> int: ...
+
+        def reshard(self, shards: int, **options: Any) -> None: ...  # type: ignore[override]

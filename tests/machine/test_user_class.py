@@ -1,0 +1,128 @@
+"""What is accepted as the class of a group: Ray's actor classes are, and a refusal names its cause."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+import rayraft
+from rayraft.cli.common import find_class
+from rayraft.machine.marks import marked_methods
+from rayraft.machine.user_class import plain_class
+
+MODULE = """
+import dataclasses
+
+import ray
+
+import rayraft
+
+
+@dataclasses.dataclass
+class Total:
+    value: int
+
+
+@ray.remote(num_cpus=1)
+class Counter:
+    STEP = 1
+
+    def __init__(self):
+        self.total = Total(0)
+
+    @rayraft.command
+    def add(self, times: int = 1):
+        self.total.value += times * Counter.STEP
+        return self.total
+"""
+
+
+@ray.remote
+class Counter:
+    STEP = 1
+
+    def __init__(self) -> None:
+        self.value = 0
+
+    @rayraft.command
+    def add(self) -> int:
+        self.value += Counter.STEP
+        return self.value
+
+
+def test_the_class_under_ray_remote_is_found() -> None:
+    assert plain_class(Counter)().add() == 1
+    assert find_class(f"{__name__}:Counter") is plain_class(Counter)
+
+
+def test_formerly_may_stand_above_ray_remote() -> None:
+    assert rayraft.formerly("old_actors.Counter")(Counter) is Counter
+    assert vars(plain_class(Counter))["__rayraft_formerly__"] == [("old_actors", "Counter")]
+
+
+@pytest.mark.parametrize("wrapper", [Counter.options(num_cpus=2), type("ActorClass", (), {})()], ids=["options", "new"])
+def test_a_wrapper_without_the_class_is_refused_with_its_cause(wrapper: Any) -> None:
+    with pytest.raises(rayraft.BadConfiguration, match=r"remove @ray\.remote"):
+        plain_class(wrapper)
+
+
+@pytest.mark.parametrize(
+    ("base", "cause"),
+    [
+        (dict, r"Store is a subclass of dict.*self\.data = dict\(\)"),
+        (OrderedDict, "Store is a subclass of dict"),
+        (list, "Store is a subclass of list"),
+        (deque, "Store inherits __reduce__ from deque"),
+    ],
+)
+def test_a_refused_base_class_is_named(base: type, cause: str) -> None:
+    with pytest.raises(rayraft.BadConfiguration, match=cause):
+        marked_methods(type("Store", (base,), {"put": rayraft.command(lambda self: None)}))
+
+
+@pytest.mark.long
+def test_the_determinism_of_an_actor_class_is_checked() -> None:
+    rayraft.check_determinism(Counter, [("add", ())])
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_an_actor_class_is_started_resumed_upgraded_and_restored(
+    start_group: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def load(text: str) -> Any:
+        (tmp_path / "actor_counter.py").write_text(text)
+        monkeypatch.delitem(sys.modules, "actor_counter", raising=False)
+        importlib.invalidate_caches()
+        return importlib.import_module("actor_counter")
+
+    def start(module: Any) -> Any:
+        return start_group(module.Counter, name="actor", nodes=1, data_dir=tmp_path / "data")
+
+    monkeypatch.syspath_prepend(tmp_path)
+    counter = start(module := load(MODULE))
+    assert counter.add() == module.Total(1)
+    counter.cluster.shutdown()
+
+    counter = start(module := load(MODULE))
+    assert counter.add(2) == module.Total(3)
+    assert counter.cluster.status()[1].version == 0, "the class has not been edited"
+
+    module = load(MODULE.replace("STEP = 1", "STEP = 100"))
+    assert counter.cluster.upgrade(module.Counter) == 1
+    assert counter.add().value == 103
+    counter.cluster.backup(tmp_path / "backup")
+    counter.cluster.shutdown()
+
+    copy = rayraft.restore(tmp_path / "backup", module.Counter, name="copy", nodes=1, data_dir=tmp_path / "copy")
+    try:
+        assert copy.add().value == 203
+    finally:
+        copy.cluster.shutdown()
