@@ -14,6 +14,8 @@ nav:
       - classes.md
       - calls.md
       - shell.md
+      - testing.md
+      - typing.md
       - coordination.md
       - flows.md
       - flow-workers.md

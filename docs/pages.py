@@ -18,7 +18,7 @@ INTERFACE = {
     "Calls": ["Handle", "Batch", "Result"],
     "Classes": [
         *("command", "query", "now", "after", "after_end", "cancel", "emit", "new_token"),
-        *("by_key", "formerly", "check_determinism", "KeyValue", "iterate"),
+        *("by_key", "formerly", "check_determinism", "Replicated", "KeyValue", "iterate"),
     ],
     "Locks, queues and watches": [
         *("Coordinator", "Lock", "Semaphore", "Election", "Queue", "Progress", "Barrier", "Latch"),
@@ -28,6 +28,7 @@ INTERFACE = {
         *("Flow", "step", "wait", "as_completed", "wait_first", "this_step", "sleep", "receive"),
         *("continue_as_new", "Flows", "Schedule"),
     ],
+    "Testing": ["testing.Sandbox"],
     "Measuring": ["benchmark"],
     "What functions return": ["BackupHeader", "Held", "Leader", "Job", "Part", "Failure", "Watch", "Change", "Trace"],
 }

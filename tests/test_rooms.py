@@ -39,6 +39,7 @@ MAY_IMPORT = {
     "lab": set[str](),
     "chaos": {"lab"},  # an old place, for the tests of users
 }
+MAY_IMPORT["testing"] = MAY_IMPORT["ray"] | {"ray"}  # for the checks of `start`, which call nothing of Ray
 MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "console", "rayraft"}
 
 

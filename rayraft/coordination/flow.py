@@ -6,7 +6,6 @@ import copy
 import inspect
 import logging
 import sys
-import time
 import weakref
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
@@ -28,6 +27,7 @@ from rayraft.coordination.replay.children import ChildResult, child_result, reco
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import CODELESS, Call, PackedCode, pack_code
 from rayraft.coordination.replay.execution import TakenRun
+from rayraft.coordination.replay.hosts import host_for
 from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workshop
@@ -261,7 +261,7 @@ class Flow(Structure):
         The workers have the Ray runtime environment of this process. With a ``delay`` the run begins so many seconds
         later, or at that moment. A run that exists keeps its arguments, and gets this version of the code.
         """
-        check_delay(delay := seconds_until(delay))
+        check_delay(delay := seconds_until(delay, host_for(self._coordinator)))
         scope = SCOPE.get()
         parent = scope.run if isinstance(scope, Branch) else None
         yield from recorded(self, "start", lambda: self._start(*self._pack(parent, must=True), delay, parent))
@@ -270,7 +270,8 @@ class Flow(Structure):
 
     def _start(self, code: PackedCode, signature: bytes, delay: float, parent: TakenRun | None) -> Steps[None]:
         group, modules = self._coordinator, code.modules.digest if has_lifecycle(self._coordinator) else ""
-        ensure_workers = Either(lambda: workshop.ensure_workers(group, *filter(None, [modules])))
+        host = host_for(group)
+        ensure_workers = Either(lambda: host.ensure_workers(group, *filter(None, [modules])))
         pools = _pools.setdefault(group, {})
 
         def send(data: bytes, *submission: Any) -> Steps[Any]:
@@ -278,7 +279,7 @@ class Flow(Structure):
                 if (pool := pools.get(modules)) is None:  # before the run: this process may end between the two
                     pool = pools[modules] = yield ensure_workers
                 rest = () if pool == SHARED_POOL and not submission else (pool, *submission)
-                if (answer := (yield Calling(group.begin_run, self.name, data, time.time(), delay, *rest))) != CLOSED:
+                if (answer := (yield Calling(group.begin_run, self.name, data, host.now(), delay, *rest))) != CLOSED:
                     return answer
                 pools.pop(modules, None)
 
@@ -381,7 +382,7 @@ class Flow(Structure):
         if "lacks_workers" in group._group.queries and not isinstance(SCOPE.get(), Branch):
             with suppress(Exception):  # the caller must not repeat a command that has taken effect
                 if (yield Calling(group.lacks_workers, self.name)):
-                    yield in_thread(partial(workshop.restore_workers, group)).within(RESTORE_SECONDS)
+                    yield in_thread(partial(host_for(group).restore_workers, group)).within(RESTORE_SECONDS)
 
     @both
     def status(self) -> Steps[dict[str, Any]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
@@ -14,6 +13,7 @@ from rayraft.client.waiting import wait
 from rayraft.coordination.flow import Flow, require_lifecycle
 from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.outcomes import files_of, remove_files
+from rayraft.coordination.replay.hosts import host_for
 from rayraft.coordination.replay.worker import has_lifecycle
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
@@ -92,7 +92,7 @@ class Flows:
         """
         group, age = self._coordinator, _seconds("older_than", older_than, 0)
         require_lifecycle(group, "bulk deletion of runs")
-        before, count = time.time() - age, 0
+        before, count = host_for(group).now() - age, 0
         runs = self.list(prefix, state=_states(state, FINISHED) or FINISHED)
         while page := [*islice(runs, PAGE)]:
             old = {name: run for name, run in page if not run["cleaning_up"] and (not age or run["since"] <= before)}

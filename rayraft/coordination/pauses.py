@@ -14,6 +14,7 @@ from rayraft.coordination.journal import Branch
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.execution import WAIT, Claim, Suspension
 from rayraft.coordination.replay.history import HistoryEntry
+from rayraft.coordination.replay.hosts import DEFAULT_HOST, RunHost
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.coordination.steps import scope_of
 from rayraft.errors import BadCall
@@ -31,10 +32,10 @@ class _Function(Both[..., Any]):
         return self._name
 
 
-def seconds_until(when: float | timedelta | datetime) -> float:
+def seconds_until(when: float | timedelta | datetime, host: RunHost) -> float:
     """Return the seconds of a duration, or until a moment."""
     if isinstance(when, datetime):
-        return max(0.0, when.timestamp() - time.time())
+        return max(0.0, when.timestamp() - host.now())
     return when.total_seconds() if isinstance(when, timedelta) else when
 
 
@@ -49,7 +50,7 @@ def _deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Bra
     run = scope.run
     claim = run.claim(scope, name, shown, {}, has_effect=False)
     if claim.entry is None:
-        run.record(claim.outcome(True, pickled(time.time() + span)))
+        run.record(claim.outcome(True, pickled(run.host.now() + span)))
     return claim.branch, RecordedResult(claim).deliver(claim.branch).get()
 
 
@@ -61,9 +62,10 @@ def sleep(
 
     With a `datetime` it sleeps until then. In a coroutine write ``await rayraft.sleep.remote(days=3)``.
     """
-    span, minutes, hours, days = (_checked("sleep", each) for each in (seconds_until(seconds), minutes, hours, days))
-    span = _checked("sleep", span + 60 * (minutes + 60 * (hours + 24 * days)))
     scope = scope_of("sleep")
+    span = seconds_until(seconds, scope.run.host if isinstance(scope, Branch) else DEFAULT_HOST)
+    span, minutes, hours, days = (_checked("sleep", each) for each in (span, minutes, hours, days))
+    span = _checked("sleep", span + 60 * (minutes + 60 * (hours + 24 * days)))
     if not isinstance(scope, Branch):
         yield Either(lambda: time.sleep(span), lambda: asyncio.sleep(span))
         return
@@ -73,11 +75,11 @@ def sleep(
 
     def in_loop() -> Any:
         loop = run.loops.get(asyncio.get_running_loop())
-        return asyncio.sleep(until - time.time()) if loop is None else loop.sleep_until(key, until)
+        return run.host.sleep_until(until) if loop is None else loop.sleep_until(key, until)
 
     run.pauses[key] = Suspension(until)
     try:
-        yield Either(lambda: run.wait(branch, lambda: time.time() >= until, key, until), in_loop)
+        yield Either(lambda: run.wait(branch, lambda: run.host.now() >= until, key, until), in_loop)
     finally:
         del run.pauses[key]
 
@@ -93,7 +95,7 @@ def receive(timeout: float | timedelta | datetime | None = None) -> Steps[Any]:
         raise BadCall("rayraft.receive() is for the function of a rayraft.Flow, outside of its steps")
     run, until = scope.run, None
     if timeout is not None:
-        span = _checked("receive", seconds_until(timeout))
+        span = _checked("receive", seconds_until(timeout, run.host))
         scope, until = _deadline(scope, "receive", span, *(() if isinstance(timeout, datetime) else (span,)))
     claim = run.claim(scope, "receive", (), {}, has_effect=False)
     inbox, result = run.inbox, RecordedResult(claim)

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-import rayraft
+import rayraft.testing
 from rayraft import errors
 from rayraft.ray.spread.cluster import ShardedCluster
 from tests.docs.pages import PAGES, ROOT, anchors, links, prose, rows

@@ -76,7 +76,11 @@ def _attempts(
             longest = max(LONGEST_REST, step.interval_seconds)
             delay = min(longest, step.interval_seconds * step.backoff_rate ** min(failures + deaths - 1, 100))
         if delay:
-            yield Either(partial(pause, delay), partial(asyncio.sleep, delay))
+            until = run.backoffs[claim.key] = run.host.now() + delay
+            try:
+                yield Either(partial(pause, delay), partial(run.host.sleep_until, until))
+            finally:
+                del run.backoffs[claim.key]
 
 
 def entry_for(
@@ -220,7 +224,7 @@ class InPlace:
 
     def _pause(self, seconds: float) -> None:
         run, branch = self._run, self._claim.branch
-        until = time.time() + seconds
+        until = run.host.now() + seconds
         run.wait(branch, lambda: run.awaits_cancellation(branch), until=until)
         run.cancel_at(branch, self._claim.key, is_live=run.awaits_cancellation(branch))
 
@@ -338,7 +342,7 @@ class _Body:
 def call_remotely(step: StepFunction[Any, Any], claim: Claim, args: Any, kwargs: Any) -> StepResult:
     run, result = claim.branch.run, RecordedResult(claim)
     if claim.entry is None:
-        call = RemoteCall.capture(step, args, kwargs, run.classes)
+        call = RemoteCall.capture(step, args, kwargs, run.classes, run.host)
         is_held = run.awaits_cancellation(claim.branch)
         kind = EFFECT if run.cancel_reason and not is_held and not run.root.is_cancelled else STEP
         cancelled = claim.outcome(False, pack_error(asyncio.CancelledError())) if kind == STEP else None

@@ -26,6 +26,7 @@ from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.failures import DEADLINE, Failures, is_cleaning_up
 from rayraft.coordination.replay.history import REUSED, UNCHECKED, History, HistoryEntry
+from rayraft.coordination.replay.hosts import host_for
 from rayraft.coordination.replay.identity import CallHash, FirstCallKeys, Inputs, call_hash, call_text, thread_hash
 from rayraft.coordination.replay.inbox import Inbox
 from rayraft.coordination.replay.runtime import workshop
@@ -102,6 +103,8 @@ class TakenRun(Holding):
         self.open: dict[str, Operation] = {}
         self.pauses: dict[str, Suspension] = {}
         self.deadlines: dict[str, float] = {}  # of asyncio's timers, as times of day
+        self.backoffs: dict[str, float] = {}  # by key, the time of day at which a failed step is attempted again
+        self.host = host_for(mailbox.coordinator)
         self.unasked: dict[Any, None] = {}  # each `StepResult` that nobody has waited for
         self._inbox: Inbox | None = None
         self.root_cancelled = Arrival()
@@ -415,7 +418,7 @@ class TakenRun(Holding):
                 return True
             self.check()
             self.cancel_at(branch, position)
-            if (left := POLL_SECONDS if until is None else until - time.time()) <= 0:
+            if (left := POLL_SECONDS if until is None else self.host.wait_for(until)) <= 0:
                 return False
             patience = self.time_to_suspend(began)
             if patience <= 0 and (running_loop() is None or len(asyncio.all_tasks()) == 1):
@@ -436,7 +439,7 @@ class TakenRun(Holding):
             operation = self.open.get(awaited)
             self.cancel_at(branch, key, is_live=False)
             position = "" if operation is not None and operation.kind == EFFECT else key
-            if self.wait(branch, is_ready, position, None if timeout is None else time.time() + timeout):
+            if self.wait(branch, is_ready, position, None if timeout is None else self.host.now() + timeout):
                 return False
             self.record(HistoryEntry(key, f"timeout({timeout:g})"))
         self.failures.note(error, branch, key)
@@ -469,7 +472,7 @@ class TakenRun(Holding):
         is_busy = self.jobs or any(thread.is_alive() for thread in [*self.threads]) or not self.history.is_settled
         if is_busy or len(self.open) > len(self.pauses) or {*self.open} - {*self.pauses}:
             return max(patience, 0.01)
-        if pause.until is not None and pause.until - time.time() <= patience:
+        if pause.until is not None and pause.until - self.host.now() <= patience:
             return max(patience, 0.01)
         return idle_since + patience - time.monotonic() if pause.listens else 0.0
 
@@ -490,7 +493,7 @@ class TakenRun(Holding):
                     entry = HistoryEntry(key + DEADLINE, "deadline", data=repr(due).encode())
                     yield from self._commit(self.history.number(entry), None)
             until = 0.0 if is_due else pause.until
-            yield from self.send(self.coordinator.pause_run, until, pause.listens, time.time(), *extra)
+            yield from self.send(self.coordinator.pause_run, until, pause.listens, self.host.now(), *extra)
 
         return self.stopped(then())
 

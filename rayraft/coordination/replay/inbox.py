@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -39,21 +38,25 @@ class Inbox:
 
     async def receive(self, receiver: HistoryEntry, until: float | None) -> bool:
         """Record the next message for a receiver. Return False if there is none before the time of day ``until``."""
-        if until is None or not self._turn.locked():
-            await self._turn.acquire()
-        else:
-            try:
-                await asyncio.wait_for(self._turn.acquire(), until - time.time())
-            except asyncio.TimeoutError:
-                return False
+        if not await self._take_turn(until):
+            return False
+        host = self._run.host
         try:
             while not self._give(receiver):
-                limit = None if until is None else max(0.0, until - time.time())
-                if not await wait_async(self._fetch(limit)) and until is not None and time.time() >= until:
+                limit = None if until is None else host.wait_for(until)
+                if not await wait_async(self._fetch(limit)) and until is not None and host.now() >= until:
                     return False
             return True
         finally:
             self._turn.release()
+
+    async def _take_turn(self, until: float | None) -> bool:
+        if until is None or not self._turn.locked():
+            return await self._turn.acquire()
+        while left := self._run.host.wait_for(until):
+            with suppress(asyncio.TimeoutError):
+                return await asyncio.wait_for(self._turn.acquire(), left)
+        return False
 
     def _give(self, receiver: HistoryEntry) -> bool:
         with self._lock:

@@ -207,7 +207,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         key, _ = run.decision(branch)
         run.history.unclaimed.pop(key + DEADLINE, None)
         stored = run.history.entries.get(key + DEADLINE)  # its time went on while the run was suspended
-        run.deadlines[key] = until = time.time() + when - self.time() if stored is None else float(stored.data)
+        run.deadlines[key] = until = run.host.now() + when - self.time() if stored is None else float(stored.data)
         timer = _Timer(when, callback, args, self, context)
 
         def deliver() -> None:
@@ -242,7 +242,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             nonlocal handle
             if waiter.is_void() or self._run.stop is not None:
                 return
-            if (left := until - time.time()) > 0:  # in parts, because the clock may be set meanwhile
+            if (left := self._run.host.wait_for(until)) > 0:  # in parts, because the clock may be set meanwhile
                 handle = self._real_timer(min(left, 60.0), arm)
             else:
                 self._run.record_soon(HistoryEntry(key, "timer"))

@@ -14,6 +14,7 @@ from rayraft.client.waiting import in_thread
 from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
 from rayraft.coordination.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback
 from rayraft.coordination.replay.classes import Classes, ClassPickler, external
+from rayraft.coordination.replay.hosts import DEFAULT_HOST, RunHost
 from rayraft.coordination.replay.identity import FirstCallKeys
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workshop
@@ -73,9 +74,11 @@ class RemoteCall(NamedTuple):
     externals: list[Any]  # what the pickles refer to: other steps, and what the cluster serializes
 
     @classmethod
-    def capture(cls, step: StepFunction[Any, Any], args: Any, kwargs: Any, classes: Classes) -> RemoteCall:
+    def capture(
+        cls, step: StepFunction[Any, Any], args: Any, kwargs: Any, classes: Classes, host: RunHost = DEFAULT_HOST
+    ) -> RemoteCall:
         externals: list[Any] = []
-        is_remote = workshop.has_cluster()
+        is_remote = host.has_cluster()
         target: Any = step.function
         if is_remote and step.owner is not None:  # ``self`` is an argument, and no task may see what another did to it
             target, args = target.__func__, (step.owner, *args)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import sys
-import time
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
@@ -27,6 +26,7 @@ from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import CODELESS, Call
 from rayraft.coordination.replay.execution import TakenRun
 from rayraft.coordination.replay.failures import causes_of
+from rayraft.coordination.replay.hosts import host_for
 from rayraft.coordination.replay.identity import FirstCallKeys
 from rayraft.coordination.replay.loop import replay_loops
 from rayraft.coordination.replay.remote import call_here
@@ -57,7 +57,8 @@ def join(group: Handle, name: str, limit: float | None, *more: Any, command: str
     def make(ticket: str, answer: Any) -> Any:
         return TakenRun(Mailbox.of(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
 
-    return (yield from request(group, command, RUNS, limit, name, time.time(), *more, make=make, suffix=NOTIFIED))
+    now = host_for(group).now()
+    return (yield from request(group, command, RUNS, limit, name, now, *more, make=make, suffix=NOTIFIED))
 
 
 def serve(group: Handle, limit: float | None, ticket: str = "") -> TakenRun | None:

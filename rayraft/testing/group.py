@@ -1,0 +1,140 @@
+"""A group in a sandbox: what its handles know of it, and their clients."""
+
+from __future__ import annotations
+
+import secrets
+import threading
+from dataclasses import replace
+from functools import cached_property
+from typing import Any, NoReturn
+
+from rayraft.client.client import Client
+from rayraft.client.config import ClientConfig
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Access, Handle
+from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError, StateDiverged
+from rayraft.machine.arguments import SealedArguments
+from rayraft.machine.marks import marked_methods
+from rayraft.testing.blueprint import Blueprint
+from rayraft.testing.clock import SandboxClock
+from rayraft.testing.node import LIFETIME, LocalNode, as_node
+from rayraft.testing.workers import LocalWorkers
+
+CLOSED = "the sandbox of this handle is closed: use a handle only in the test that has started its object"
+_open: dict[str, LocalGroup] = {}  # by the key that stands for it in a pickled handle
+
+
+class LocalGroup:
+    """Is the `Group` of its handles, also of those that were pickled."""
+
+    def __init__(self, name: str, blueprint: Blueprint, clock: SandboxClock, *, verify: bool) -> None:
+        marks = marked_methods(blueprint.cls)
+        self.name, self.blueprint = name, blueprint
+        self.commands = frozenset(method for method, mark in marks.items() if mark.is_command)
+        self.queries = frozenset(marks) - self.commands
+        self.sealed: SealedArguments = vars(blueprint.cls).get("__rayraft_sealed__", {})
+        self.verifies = verify and not blueprint.is_builtin
+        self.run_host = LocalWorkers(clock, self.connect)
+        self._key = secrets.token_hex(8)
+        self._lock = threading.RLock()
+        self._clients: list[Client] = []
+        self._accesses: list[Access] = []
+        self.node = LocalNode(blueprint, clock, self._disconnect)
+        _open[self._key] = self
+
+    def connect(self, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
+        """Return a handle with a client of its own."""
+        return Handle(self._new_access(config or ClientConfig(), shared=False), self, timeout_s)
+
+    def _new_access(self, config: ClientConfig, *, shared: bool) -> Access:
+        with self._lock:
+            client = self._shared_client[0] if shared else self._new_client(config)
+            self._accesses.append(access := Access(lambda _: (client, client.hold()), config, shared=shared))
+        return access
+
+    def _new_client(self, config: ClientConfig) -> Client:
+        if self.node.gone is not None:
+            raise self.node.gone
+        self._clients.append(client := Client(self.node, replace(config, session_ttl=LIFETIME)))
+        return client
+
+    @cached_property
+    def _shared_client(self) -> tuple[Client, object]:
+        """The client of all handles that were pickled, and what keeps it open."""
+        client = self._new_client(ClientConfig())
+        return client, client.hold()
+
+    @cached_property
+    def observer(self) -> Handle | None:
+        """A handle with which the sandbox looks at workflow runs, if this is a coordinator."""
+        return self.connect() if "begin_run" in self.commands else None
+
+    def operator(self) -> LocalCluster:
+        return LocalCluster(self.name)
+
+    def passed(self, config: ClientConfig) -> LocalGroup:
+        return self
+
+    def access(self) -> Access:
+        return self._new_access(ClientConfig(), shared=True)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _find, (self._key, self.name)
+
+    def restart(self) -> None:
+        with as_node():
+            try:
+                self.node.restart(verify=self.verifies)
+            except StateDiverged:
+                self.verifies = False  # it is reported once
+                raise
+
+    def close(self) -> None:
+        """Disconnect all handles, stop the node, and verify its log. Raises StateDiverged."""
+        has_failed = self.node.gone is not None
+        for access in [*self._accesses]:
+            if access.mailbox is not None:  # so that holders of locks and runs learn of it
+                access.close()
+        self.node.stop(closed := ClientClosed(CLOSED))
+        self._disconnect(closed)
+        self.run_host.join()
+        self.blueprint.lint()
+        with as_node():
+            try:
+                if self.verifies and not has_failed:
+                    self.node.verify()
+            finally:
+                self.blueprint.reset_class()
+                del _open[self._key]
+
+    def _disconnect(self, reason: RayraftError) -> None:
+        with self._lock:
+            clients = [*self._clients]
+        for client in clients:
+            client.close(reason)
+
+
+def _find(key: str, name: str) -> LocalGroup:
+    if key not in _open:
+        raise NoSuchGroup(
+            f"this handle of {name!r} comes from a rayraft.testing.Sandbox, and works only in that process while the "
+            "sandbox is open. To pass a handle to another process, start the object with rayraft.start"
+        )
+    return _open[key]
+
+
+class LocalCluster:
+    """``handle.cluster`` in a sandbox, where there are no machines to operate."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def shutdown(self, timeout_s: float = 30.0) -> None:
+        """Do nothing, so that an application's own cleanup can run: the group ends with its sandbox."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        raise BadCall(
+            f"cluster.{name} needs a Ray cluster, and {self.name!r} runs in a sandbox: use sandbox.restart() or "
+            "sandbox.advance(), or start the object with rayraft.start"
+        )

@@ -1,0 +1,203 @@
+"""The only node of a sandbox's group: a real replica on a disk in memory, driven by a thread of this process."""
+
+from __future__ import annotations
+
+import random
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import inf
+from queue import Empty, SimpleQueue
+
+from rayraft.client.endpoints import Done
+from rayraft.client.leader import View
+from rayraft.errors import BadConfiguration, RayraftError, StateDiverged
+from rayraft.machine.moment import MOMENT
+from rayraft.machine.requests import CommandBatch, Status, encode_batch, reply
+from rayraft.machine.steps import LeaderSteps
+from rayraft.raft.ready import RaftConfig
+from rayraft.raft.types import AnyMessage, Configuration, Entry, NodeId
+from rayraft.replica import Replica, ReplicaConfig
+from rayraft.replica.snapshotter import InlineSnapshotter
+from rayraft.storage.identity import new_cluster_id
+from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
+from rayraft.testing.blueprint import Blueprint
+from rayraft.testing.clock import SandboxClock
+
+NODE = 1
+LIFETIME = 9e8  # seconds of a sandbox's clock, 28 years, in which no session expires and no process is given up
+_ALL = sys.maxsize
+# Only `LocalNode.restart` takes snapshots, so that it can keep the entries that they replace.
+_CONFIG = ReplicaConfig(
+    RaftConfig(NODE, max_clock_drift=0.01), snapshot_entries=_ALL, snapshot_bytes=_ALL, silence=2 * LIFETIME
+)
+_applying = threading.RLock()  # `MOMENT` is one for the process, so one replica works at a time
+
+
+@contextmanager
+def as_node() -> Iterator[None]:
+    """Let this thread run replica code, and restore the process-wide state that this changes."""
+    with _applying:
+        limit, time = sys.getrecursionlimit(), MOMENT.time
+        try:
+            yield
+        finally:
+            MOMENT.time = time
+            if sys.getrecursionlimit() != limit:
+                sys.setrecursionlimit(limit)
+
+
+class LocalNode:
+    """Is the `Endpoints` of its clients and the `Transport` of its replica. The replica is used only in `as_node`."""
+
+    nodes = (NODE,)
+
+    def __init__(self, blueprint: Blueprint, clock: SandboxClock, on_failure: Callable[[RayraftError], None]) -> None:
+        self.gone: RayraftError | None = None
+        self._blueprint, self._clock, self._on_failure = blueprint, clock, on_failure
+        self._log, self._snapshots = MemoryLogStore(Configuration(voters=self.nodes)), MemorySnapshotStore()
+        self._entries: list[Entry] = []  # the log from its beginning, for `verify`
+        self._cluster_id = new_cluster_id()
+        self._downtime = 0.0  # which the log's time would otherwise lose against the sandbox's clock
+        self._inbox: SimpleQueue[Callable[[Replica], object]] = SimpleQueue()
+        with as_node():
+            self._boot()
+        self._thread = threading.Thread(target=self._main, name="rayraft-sandbox-node", daemon=True)
+        self._thread.start()
+
+    def _now(self) -> float:
+        return self._clock.monotonic() + self._downtime
+
+    def _boot(self) -> bytes:
+        """Start a replica from the disk. Return the digest of its snapshot, if there is one."""
+        self._replica = replica = Replica(
+            _CONFIG,
+            self._log,
+            self._snapshots,
+            InlineSnapshotter(self._snapshots),
+            self._blueprint.build(),
+            self,
+            rng=random.Random(NODE),
+            now=self._now() - 2 * _CONFIG.raft.election_timeout,  # after a restart it waits out its last lease
+            wall_clock=self._clock.now,
+            clock=self._now,
+            cluster_id=self._cluster_id,
+        )
+        digest = replica.machine.digest() if replica.recorded_snapshot.index else b""
+        self._turn()
+        replica.raft.campaign()
+        self._turn()
+        self._downtime += max(0.0, self._clock.now() - self._log_time() / 1000)
+        self._inbox.put(_nothing)
+        return digest
+
+    def _main(self) -> None:
+        timeout = 0.0
+        while self.gone is None:
+            try:
+                work = self._inbox.get(timeout=timeout)
+            except Empty:
+                work = _nothing
+            try:
+                with as_node():
+                    if self.gone is None:
+                        MOMENT.time = self._replica.machine.time  # a query may be answered at once
+                        work(self._replica)
+                        self._turn()
+                        timeout = min(max(0.0, self._replica.next_deadline - self._now()), 60.0)
+            except BaseException as error:  # a real node's process would end here
+                self.gone = error if isinstance(error, RayraftError) else RayraftError(f"the node failed: {error!r}")
+                self._on_failure(self.gone)
+
+    def _turn(self) -> None:
+        MOMENT.time = self._replica.machine.time
+        self._replica.turn(self._now())
+
+    def _log_time(self) -> int:
+        return self._replica.log_time.read(self._now())
+
+    # --- what a test does, in `as_node` -------------------------------------------------------------------------------
+
+    def next_timer(self) -> float:
+        """Return the seconds until the next call that `rayraft.after` has ordered."""
+        due = self._replica.machine.services.timers.next_due
+        return inf if due is None else max(0.0, (due - self._log_time()) / 1000)
+
+    def catch_up(self) -> None:
+        """Log the clock's time, which queries then see, and make calls that are due."""
+        replica = self._replica
+        self._turn()
+        replica.raft.propose([encode_batch(CommandBatch(self._log_time(), [], replica.log_time.founded, opened=True))])
+        self._turn()
+        self._inbox.put(_nothing)  # the thread's deadline has moved
+
+    def verify(self) -> None:
+        """Replay the log on a second object, and compare. Class attributes are those of the second one afterwards."""
+        self._keep_entries()
+        self._blueprint.verify(self._entries, self._replica.machine.digest())
+
+    def _keep_entries(self) -> None:
+        self._entries += self._log.entries(len(self._entries) + 1, self._replica.raft.log.applied + 1, _ALL)
+
+    def restart(self, *, verify: bool) -> None:
+        """Replace the replica by one that starts from a snapshot. Requests in flight are retried by their clients."""
+        old = self._replica
+        self.catch_up()
+        self._keep_entries()
+        old.compaction.order()
+        while old.compaction.saving:  # without turns, in which a timer could change the state
+            old.compaction.compact_if_due()
+        if old.compaction.error:
+            raise BadConfiguration(old.compaction.error)
+        before = old.machine.digest()
+        old.refuse_all(reply(Status.BUSY))
+        try:
+            if verify:
+                self.verify()
+        finally:
+            old.close()
+            restored = self._boot()
+        if verify and restored != before:
+            raise StateDiverged(
+                f"{self._blueprint.cls.__name__} has another state after it was restored from a snapshot. Look at what "
+                "its __getstate__ leaves out, and for an attribute that is not equal once it was pickled and unpickled"
+            )
+
+    def stop(self, reason: RayraftError) -> None:
+        with as_node():
+            self.gone = self.gone or reason
+            self._replica.close()
+        self._inbox.put(_nothing)
+        self._thread.join()
+
+    # --- Transport and Endpoints --------------------------------------------------------------------------------------
+
+    def send(self, messages: list[AnyMessage]) -> None:
+        """Do nothing: there are no peers."""
+
+    def refresh(self, delay_s: float = 0.0) -> None:
+        """Do nothing: the members never change."""
+
+    def close(self) -> None:
+        """Do nothing: a client has no connection."""
+
+    def submit(self, node: NodeId, request: bytes, done: Done) -> None:
+        self._inbox.put(lambda replica: replica.submit(request, done))
+
+    def submit_traced(self, node: NodeId, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]) -> None:
+        self.submit(node, request, done)
+
+    def query(self, node: NodeId, queries: bytes, done: Done) -> None:
+        self._inbox.put(lambda replica: replica.query(queries, done))
+
+    def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
+        self._inbox.put(lambda replica: replica.watch(poll, done))
+
+    def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
+        if leader != NODE:
+            self._inbox.put(lambda replica: done(View(replica.raft.term, NODE, self.nodes).encode()))
+
+
+def _nothing(replica: Replica) -> None:
+    """Only cause a turn."""

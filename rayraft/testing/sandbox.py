@@ -1,0 +1,217 @@
+"""`rayraft.testing.Sandbox`: replicated objects in the process of a test."""
+
+from __future__ import annotations
+
+import inspect
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from datetime import timedelta
+from math import inf
+from typing import TYPE_CHECKING, Any, cast, overload
+
+from rayraft.client.config import ClientConfig, check_timeout
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
+from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
+from rayraft.machine.marks import marked_methods
+from rayraft.machine.user_class import plain_class
+from rayraft.ray.connecting import checked_as
+from rayraft.ray.names import check_group_name
+from rayraft.ray.starting import start as start_on_ray
+from rayraft.testing.blueprint import Blueprint
+from rayraft.testing.clock import SandboxClock
+from rayraft.testing.group import CLOSED, LocalGroup
+from rayraft.testing.node import as_node
+
+if TYPE_CHECKING:
+    from rayraft.machine.typed import Instance
+    from rayraft.ray.typed import ClassOf
+
+MAX_YEARS = 25  # that the clock can advance in all; below `rayraft.testing.node.LIFETIME`
+SETTLE_SECONDS = 5.0  # for which `advance` waits for a step that is executing
+# Runs count as idle when they look so this often in a row: news may be on its way from one thread to another.
+QUIET_LOOKS, LOOK_SECONDS = 3, 0.002
+_DEPLOYMENT = frozenset(inspect.signature(start_on_ray).parameters) - {"shards"}
+
+
+class Sandbox:
+    """Runs replicated objects in this process, without Ray and without a disk.
+
+    ```python
+    with rayraft.testing.Sandbox() as sandbox:
+        kv = sandbox.start(rayraft.KeyValue)
+        kv.put("session", "ann", ttl=3600)
+        sandbox.advance(hours=1)
+    ```
+
+    Each object is a group of one real replica, with the handle and the serialization of a deployed one.
+    """
+
+    def __init__(self) -> None:
+        self._clock = SandboxClock()
+        self._groups: dict[str, LocalGroup] = {}
+        self._is_closed = False
+
+    def start(
+        self,
+        machine: ClassOf[Instance],
+        *,
+        name: str | None = None,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        verify: bool = True,
+        **deployment: Any,
+    ) -> Instance:
+        """Start an object, or connect to it if it runs, and return a handle, as `rayraft.start` does.
+
+        Args:
+            machine: Your class.
+            name: The name of the group. Default: the name of the class.
+            args: Arguments for ``__init__``.
+            kwargs: Keyword arguments for ``__init__``.
+            timeout_s: How long calls of the handle wait at most, in real time.
+            verify: Whether `restart` and `close` replay the log on a second object, and compare the two.
+            deployment: The other arguments of `rayraft.start`, such as ``nodes`` and ``data_dir``, which are ignored.
+                ``shards`` is refused.
+        """
+        self._check_open()
+        _check_deployment(deployment)
+        check_timeout(timeout_s)
+        marked_methods(cls := plain_class(machine))
+        check_group_name(name := cls.__name__ if name is None else name)
+        if (group := self._groups.get(name)) is None:
+            blueprint = Blueprint(cls, args, kwargs or {})
+            group = self._groups[name] = LocalGroup(name, blueprint, self._clock, verify=verify)
+        elif group.blueprint.cls is not cls:
+            raise GroupExists(
+                f"{name!r} runs another class in this sandbox, {group.blueprint.cls.__qualname__}: pass another name"
+            )
+        return cast("Instance", group.connect(timeout_s, getattr(deployment.get("settings"), "client", None)))
+
+    @overload
+    def connect(self, name: str, *, timeout_s: float = ..., config: ClientConfig | None = ...) -> Handle: ...
+    @overload
+    def connect(
+        self, name: str, machine: ClassOf[Instance], *, timeout_s: float = ..., config: ClientConfig | None = ...
+    ) -> Instance: ...
+    def connect(
+        self,
+        name: str,
+        machine: Any = None,
+        *,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        config: ClientConfig | None = None,
+    ) -> Any:
+        """Return a new handle of an object in this sandbox, as `rayraft.connect` does. Raises NoSuchGroup."""
+        check_timeout(timeout_s)
+        cls = None if machine is None else plain_class(machine)
+        return checked_as(cls, self._group(name).connect(timeout_s, config))
+
+    def restart(self, name: str | None = None) -> None:
+        """Restart the node of one object, or of all, from a snapshot. Handles, locks and watches go on working.
+
+        Raises StateDiverged if replaying the log or restoring the snapshot gives another state, and BadConfiguration
+        if the state cannot be pickled.
+        """
+        self._check_open()
+        for group in [*self._groups.values()] if name is None else [self._group(name)]:
+            group.restart()
+
+    def now(self) -> float:
+        """Return the sandbox's time of day: `time.time()` plus all that `advance` has skipped."""
+        return self._clock.now()
+
+    def advance(self, seconds: float | timedelta = 0, *, minutes: float = 0, hours: float = 0, days: float = 0) -> None:
+        """Move the clock of all objects and their workflows forward, and return when what was due has happened.
+
+        The clock stops at each timer on the way, so a periodic one fires as often as it would in real time. Before each
+        move, workflows run until they wait for a time or a message. A step gets 5 s for that, then the clock moves on.
+        """
+        self._check_open()
+        left = self._span(seconds, minutes, hours, days)
+        stuck: list[dict[str, int]] = []
+        while True:
+            due = self._settle(stuck)
+            with as_node():
+                step = min(due, self._next_timer()) - self.now()
+                if left <= 0 and step > 0:
+                    return
+                step = min(left, max(0.0, step))
+                self._clock.skipped += step
+                left -= step
+                for group in self._serving():
+                    group.node.catch_up()
+
+    def _serving(self) -> list[LocalGroup]:
+        return [group for group in self._groups.values() if group.node.gone is None]
+
+    def _next_timer(self) -> float:
+        """Return the time of day of the next timer of an object or a run."""
+        with as_node():
+            waits = [part.next_timer() for group in self._serving() for part in (group.node, group.run_host)]
+            return self.now() + min(waits, default=inf)
+
+    def _span(self, seconds: float | timedelta, minutes: float, hours: float, days: float) -> float:
+        parts = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds, minutes, hours, days
+        for part in parts:
+            if isinstance(part, bool) or not isinstance(part, (int, float)) or not part >= 0:
+                raise BadCall(
+                    f"advance takes a number from 0 on or a timedelta, not {part!r}: the clock cannot go back"
+                )
+        span = parts[0] + 60 * (minutes + 60 * (hours + 24 * days))
+        if self._clock.skipped + span > MAX_YEARS * 365.25 * 86400:
+            raise BadCall(f"the clock can advance by {MAX_YEARS} years in all, and {span:g} s more would exceed that")
+        return span
+
+    def _settle(self, stuck: list[dict[str, int]]) -> float:
+        """Wait until no workflow can go on without the clock or the test. Return the next timer's time of day.
+
+        That is read before the last look, so that a timer which fires after it is not skipped.
+        ``stuck`` is how they looked when this last timed out, so that a blocked step is waited for only once.
+        """
+        hosts = [(group.run_host, handle) for group in self._serving() if (handle := group.observer) is not None]
+        deadline, quiet, before = time.monotonic() + SETTLE_SECONDS, 0, None
+        while True:
+            due = self._next_timer()
+            looks = [host.progress(handle) for host, handle in hosts]
+            marks = [mark for _, mark in looks]
+            is_idle = marks == stuck or all(is_idle for is_idle, _ in looks)
+            quiet, before = quiet + 1 if is_idle and marks == before else 0, marks
+            if quiet == QUIET_LOOKS or not any(marks):
+                return due
+            if time.monotonic() > deadline:
+                stuck[:] = marks
+                return due
+            time.sleep(LOOK_SECONDS)
+
+    def close(self) -> None:
+        """Stop all objects and discard their data. Raises StateDiverged if replaying a log gives another state."""
+        groups, self._groups, self._is_closed = self._groups, {}, True
+        with ExitStack() as closing:  # all of them, whichever raises
+            for group in groups.values():
+                closing.callback(group.close)
+
+    def __enter__(self) -> Sandbox:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise ClientClosed(CLOSED)
+
+    def _group(self, name: str) -> LocalGroup:
+        self._check_open()
+        if name not in self._groups:
+            there = ", ".join(map(repr, self._groups)) or "none"
+            raise NoSuchGroup(f"this sandbox has no group {name!r} (it has: {there}): call sandbox.start first")
+        return self._groups[name]
+
+
+def _check_deployment(options: dict[str, Any]) -> None:
+    if options.pop("shards", None) is not None:
+        raise BadConfiguration("a sandbox runs an object as one group: leave out shards, or test with rayraft.start")
+    if unknown := sorted(options.keys() - _DEPLOYMENT):
+        raise BadConfiguration(f"start has no argument {unknown[0]!r}: pass those of __init__ in args or kwargs")

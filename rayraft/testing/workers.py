@@ -1,0 +1,119 @@
+"""Workflows in a sandbox: threads stand in for Ray's workers, and runs follow the sandbox's clock."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+
+from rayraft.client.handle import Handle
+from rayraft.coordination.flows import FINISHED, Flows
+from rayraft.coordination.replay.execution import WAIT, TakenRun
+from rayraft.coordination.replay.hosts import RunHost
+from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.worker import serve, work
+from rayraft.errors import CommandTimeout, LockLost, RayraftError
+from rayraft.machine.coordination.pools import SHARED_POOL
+from rayraft.testing.clock import SandboxClock
+
+RECHECK_SECONDS = 0.02  # after which a waiting run notices that the clock has advanced
+JOIN_SECONDS = 1.0  # for runs to unwind at the end; Python cannot interrupt a step that takes longer
+
+
+class LocalWorkers(RunHost):
+    """Executes the started runs of one coordinator, each in a thread."""
+
+    def __init__(self, clock: SandboxClock, connect: Callable[[], Handle]) -> None:
+        self._clock, self._connect = clock, connect
+        self._lock = threading.Lock()
+        self._server: threading.Thread | None = None
+        self._threads: list[threading.Thread] = []
+
+    def now(self) -> float:
+        return self._clock.now()
+
+    def wait_for(self, until: float) -> float:
+        return min(super().wait_for(until), RECHECK_SECONDS)
+
+    async def sleep_until(self, until: float) -> None:
+        while left := self.wait_for(until):
+            await asyncio.sleep(left)
+
+    def has_cluster(self) -> bool:
+        return False
+
+    def ensure_workers(self, coordinator: Handle, *modules: str) -> str:
+        with self._lock:
+            if self._server is None:
+                self._server = _in_thread("rayraft-sandbox-worker", self._serve, self._connect())
+        return SHARED_POOL
+
+    def restore_workers(self, coordinator: Handle) -> None:
+        self.ensure_workers(coordinator)
+
+    def _serve(self, coordinator: Handle) -> None:
+        with suppress(RayraftError):  # the sandbox is closed
+            while True:
+                with suppress(CommandTimeout, LockLost):  # the node stood at a breakpoint, or has restarted
+                    if (run := serve(coordinator, None)) is not None:
+                        running = filter(threading.Thread.is_alive, self._threads)
+                        self._threads = [*running, _in_thread(f"run {run.name}", _work, run)]
+
+    def join(self) -> None:
+        """Wait for the threads, after the group's clients were closed."""
+        deadline = time.monotonic() + JOIN_SECONDS
+        if self._server is not None:
+            self._server.join(JOIN_SECONDS)
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+
+    # --- for advancing the clock --------------------------------------------------------------------------------------
+
+    def _runs(self) -> list[TakenRun]:
+        """Return the runs that execute now, in a worker's thread or in one that has called `Flow.result`."""
+        return [run for run in [*workshop.runs] if run.host is self]
+
+    def next_timer(self) -> float:
+        """Return the seconds until the next timer of a run that is not suspended."""
+        now = self.now()
+        return min((until - now for run in self._runs() for until in _timers(run) if until > now), default=inf)
+
+    def progress(self, coordinator: Handle) -> tuple[bool, dict[str, int]]:
+        """Return whether all runs wait for a time, a message or each other, and a value that changes as they go on."""
+        counts, runs = Flows(coordinator).counts(), self._runs()
+        all_here = not counts.get("waiting") and counts.get("working", 0) <= len(runs)
+        is_idle = all_here and all(self._is_idle(run, coordinator) for run in runs)
+        return is_idle, counts | {run.ticket: run.history.version for run in runs}
+
+    def _is_idle(self, run: TakenRun, coordinator: Handle) -> bool:
+        operations, pauses, timers = {**run.open}, {**run.pauses}, _timers(run)
+        children = [name for key, name in [*run.awaited_runs.items()] if key not in run.history.entries]
+        if run.doing or run.stop is not None or not run.history.is_settled:
+            return False
+        if not run.backoffs and any(operation.kind != WAIT for operation in operations.values()):
+            return False  # with a backoff, the other steps may be waiting for that one's result
+        if any(pause.listens and key not in operations for key, pause in pauses.items()):  # it has its message
+            return False
+        states = [coordinator.runs(name, exact=True).get(name, {}).get("state") for name in children]
+        if any(state is None or state in FINISHED for state in states):
+            return False
+        return bool(timers or pauses or children) and min(timers, default=inf) > self.now()
+
+
+def _timers(run: TakenRun) -> list[float]:
+    pauses = [pause.until for pause in [*run.pauses.values()] if pause.until is not None]
+    return [*pauses, *run.deadlines.values(), *run.backoffs.values()]
+
+
+def _work(run: TakenRun) -> None:
+    with suppress(Exception):  # the group has the run's error
+        work(run)
+
+
+def _in_thread(name: str, target: Callable[..., None], *args: object) -> threading.Thread:
+    thread = threading.Thread(target=target, args=args, name=name, daemon=True)
+    thread.start()
+    return thread

@@ -1,0 +1,318 @@
+"""Objects, locks, queues and watches in a sandbox: the rules of a real group, restarts, and the clock."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import pickle
+import random
+import subprocess
+import sys
+import threading
+from collections import defaultdict
+from datetime import timedelta
+from importlib.metadata import entry_points
+from pathlib import Path
+from queue import Empty
+from typing import Any
+
+import pytest
+import ray
+
+import rayraft
+from rayraft.machine.moment import MOMENT
+from rayraft.testing import Sandbox, blueprint
+from tests.coordination.support import PATIENCE, Thread, until
+from tests.docs.pages import ROOT, blocks
+
+numbers = itertools.count()
+
+
+class Notes:
+    def __init__(self, items: list[Any] | None = None) -> None:
+        self.items = items or []
+        self.counts: dict[str, int] = defaultdict(int)
+
+    @rayraft.command
+    def add(self, item: Any) -> int:
+        self.items.append(item)
+        return len(self.items)
+
+    @rayraft.command
+    def tick(self, every: float) -> None:
+        self.items.append(rayraft.now())
+        rayraft.after(every, self.tick, every)
+
+    @rayraft.command
+    def add_from_outside(self) -> None:
+        self.items.append(next(numbers))
+
+    @rayraft.command
+    def add_lock(self) -> None:
+        self.items.append(threading.Lock())
+
+    @rayraft.query
+    def all(self) -> list[Any]:
+        return self.items
+
+    @rayraft.query
+    def count(self, key: str) -> tuple[int, int]:
+        return len(self.counts), self.counts[key]
+
+    @rayraft.query
+    def time(self) -> float:
+        return rayraft.now()
+
+
+# --- the rules of a real group ----------------------------------------------------------------------------------------
+
+
+def test_it_has_the_real_handle(sandbox: Sandbox) -> None:
+    async def add() -> int:
+        return await notes.add.remote("c")
+
+    notes = sandbox.start(Notes, args=(["a"],), nodes=3, data_dir="ignored")
+    assert type(notes) is rayraft.Handle
+    assert notes.add.remote("b").result() == 2
+    assert asyncio.run(add()) == 3
+    with notes.batch() as batch:
+        batch.add("d")
+    assert notes.options(trace=lambda _: None).add("e") == 5
+    for read in ("linearizable", "lease", "follower"):
+        assert sandbox.connect("Notes", Notes).options(read=read).all() == [*"abcde"]
+    assert sandbox.start(Notes).options(max_staleness_s=60).all() == [*"abcde"]
+
+
+def test_values_are_serialized(sandbox: Sandbox) -> None:
+    first, item = [0], [1]
+    notes = sandbox.start(Notes, args=(first,))
+    notes.add(item)
+    item.append(2)
+    notes.all().clear()
+    assert (first, notes.all()) == ([0], [0, [1]])
+    with pytest.raises(rayraft.BadCall):
+        notes.add(threading.Lock())
+    with pytest.raises(rayraft.BadConfiguration, match="args cannot be pickled"):
+        sandbox.start(Notes, name="other", args=(threading.Lock(),))
+
+
+def test_a_query_cannot_change_the_object(sandbox: Sandbox) -> None:
+    notes = sandbox.start(Notes)
+    assert [notes.count("a"), notes.count("b")] == [(0, 0), (0, 0)]
+
+
+@pytest.mark.parametrize("check", [Sandbox.restart, Sandbox.close])
+def test_a_command_that_is_not_deterministic_is_found(check: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(blueprint, "first_difference", lambda *_, **__: None)
+    with pytest.raises(rayraft.StateDiverged, match="log of Notes"), Sandbox() as sandbox:  # noqa: PT012
+        sandbox.start(Notes).add_from_outside()
+        check(sandbox)
+
+
+def test_the_warnings_of_start_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+    class Lottery:
+        @rayraft.command
+        def draw(self) -> None:
+            self.winner = random.random()
+
+    with Sandbox() as sandbox:
+        sandbox.start(Lottery)
+    assert "Lottery" in caplog.text
+
+
+def test_verification_can_be_turned_off(sandbox: Sandbox) -> None:
+    sandbox.start(Notes, verify=False).add_from_outside()
+    sandbox.restart()
+
+
+@pytest.mark.long
+def test_the_command_is_named() -> None:
+    class Dice:
+        @rayraft.command
+        def roll(self) -> None:
+            self.value = random.random()
+
+    with pytest.raises(rayraft.StateDiverged, match=r"roll\(\) .* is not deterministic"), Sandbox() as sandbox:
+        sandbox.start(Dice).roll()
+
+
+def test_a_restart_finds_state_that_cannot_be_saved(sandbox: Sandbox) -> None:
+    notes = sandbox.start(Notes, verify=False)
+    notes.add_lock()
+    with pytest.raises(rayraft.BadConfiguration, match="lock"):
+        sandbox.restart()
+    assert notes.add(1) == 2
+
+
+def test_a_restart_loses_what_a_snapshot_leaves_out(sandbox: Sandbox) -> None:
+    class Cached(Notes):
+        def __getstate__(self) -> Any:
+            return {"counts": self.counts}
+
+        def __setstate__(self, state: Any) -> None:
+            vars(self).update(state, items=[])
+
+    notes = sandbox.start(Cached)
+    notes.add(1)
+    sandbox.restart()
+    assert notes.all() == []
+
+
+def test_a_restart_finds_a_snapshot_that_changes_the_state() -> None:
+    class Forgetful(Notes):
+        def __setstate__(self, state: Any) -> None:
+            vars(self).update(state, items=[])
+
+    with pytest.raises(rayraft.StateDiverged, match="restored from a snapshot"), Sandbox() as sandbox:  # noqa: PT012
+        sandbox.start(Forgetful).add(1)
+        sandbox.restart()
+
+
+def test_an_actor_class_runs(sandbox: Sandbox) -> None:
+    @ray.remote
+    class Counter:
+        value = 0
+
+        @rayraft.command
+        def add(self) -> int:
+            self.value += 1
+            return self.value
+
+    assert [sandbox.start(Counter).add(), sandbox.connect("Counter", Counter).add()] == [1, 2]
+
+
+# --- restarts and the clock -------------------------------------------------------------------------------------------
+
+
+def test_commands_in_flight_are_applied_once_across_restarts(sandbox: Sandbox) -> None:
+    notes, results = sandbox.start(Notes), []
+    for number in range(20):
+        results.append(notes.add.remote(number))
+        sandbox.restart("Notes")
+    assert [result.result() for result in results] == [*range(1, 21)]
+
+
+def test_a_ttl_ends_when_the_clock_says_so(sandbox: Sandbox) -> None:
+    kv = sandbox.start(rayraft.KeyValue)
+    kv.put("key", 1, ttl=7200)
+    sandbox.advance(hours=1)
+    sandbox.restart()
+    assert kv.get("key") == 1
+    sandbox.advance(timedelta(hours=1))
+    assert kv.get("key") is None
+    sandbox.advance(days=3650)
+    assert kv.increment("the session lives") == 1
+
+
+def test_a_periodic_timer_fires_at_each_period(sandbox: Sandbox) -> None:
+    notes = sandbox.start(Notes)
+    notes.tick(3600)
+    began = sandbox.now()
+    sandbox.advance(days=1)
+    assert len(notes.all()) == 25
+    assert notes.time() >= began + 86399
+
+
+def test_a_lock_is_held_until_its_ttl_ends(sandbox: Sandbox) -> None:
+    coord = sandbox.start(rayraft.Coordinator)
+    forever, limited = rayraft.Lock(coord, "forever").acquire(), rayraft.Lock(coord, "limited", ttl=3600).acquire()
+    waiter = Thread(rayraft.Lock(sandbox.connect("Coordinator"), "limited").acquire)
+    sandbox.advance(minutes=30)
+    sandbox.restart()
+    assert not limited.lost.is_set()
+    sandbox.advance(days=30)
+    assert limited.lost.wait(PATIENCE)
+    assert waiter.result().token > limited.token
+    assert not forever.lost.is_set()
+    assert not rayraft.Lock(coord, "forever").acquire(timeout=0)
+
+
+def test_a_delayed_job_becomes_available(sandbox: Sandbox) -> None:
+    queue = rayraft.Queue(sandbox.start(rayraft.Coordinator), "mail")
+    queue.put("reminder", delay=86400)
+    with pytest.raises(Empty):
+        queue.get(timeout=0)
+    sandbox.advance(days=1)
+    assert queue.get(timeout=0) == "reminder"
+
+
+def test_a_watch_goes_on_across_a_restart(sandbox: Sandbox) -> None:
+    kv = sandbox.start(rayraft.KeyValue)
+    kv.put("a", 1)
+    changes = iter(rayraft.watch(kv, "a"))
+    assert next(changes).value == 1
+    sandbox.restart()
+    kv.put("a", 2)
+    assert next(changes).value == 2
+
+
+# --- isolation and mistakes -------------------------------------------------------------------------------------------
+
+
+def test_it_leaves_the_process_as_it_was() -> None:
+    class Shared:
+        items: list[int] = []  # noqa: RUF012
+
+        @rayraft.command
+        def add(self) -> int:
+            self.items.append(1)
+            return len(self.items)
+
+    before, method, threads = (sys.getrecursionlimit(), MOMENT.time), Shared.add, {*threading.enumerate()}
+    with Sandbox() as sandbox:
+        shared = sandbox.start(Shared)
+        shared.add()
+        sandbox.restart()
+        assert shared.add() == 2
+    assert (sys.getrecursionlimit(), MOMENT.time) == before
+    assert (Shared.items, Shared.add) == ([], method)
+    until(lambda: {*threading.enumerate()} <= threads)
+
+
+def test_sandboxes_are_independent(sandbox: Sandbox) -> None:
+    kv = sandbox.start(rayraft.KeyValue)
+    kv.put("key", 1, ttl=3600)
+    with Sandbox() as other:
+        copy = pickle.dumps(theirs := other.start(rayraft.KeyValue))
+        other.advance(days=1)
+        assert (kv.get("key"), pickle.loads(copy).count()) == (1, 0)
+    with pytest.raises(rayraft.ClientClosed, match="sandbox"):
+        theirs.count()
+    with pytest.raises(rayraft.NoSuchGroup, match="only in that process"):
+        pickle.loads(copy)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        (lambda sandbox: sandbox.advance(-1), "cannot go back"),
+        (lambda sandbox: sandbox.advance(days=float("nan")), "not nan"),
+        (lambda sandbox: sandbox.advance(days=10_000), "25 years"),
+        (lambda sandbox: sandbox.start(Notes, shards=2), "one group"),
+        (lambda sandbox: sandbox.start(Notes, items=[]), "args or kwargs"),
+        (lambda sandbox: sandbox.start(Notes, name="new", args=(1, 2)), "cannot be created"),
+        (lambda sandbox: sandbox.start(rayraft.KeyValue, name="Notes"), "another class"),
+        (lambda sandbox: sandbox.connect("notes"), "it has: 'Notes'"),
+        (lambda sandbox: sandbox.connect("Notes", rayraft.KeyValue), "does not run KeyValue"),
+        (lambda sandbox: sandbox.connect("Notes").cluster.scale(3), "needs a Ray cluster"),
+    ],
+)
+def test_a_mistake_is_explained(sandbox: Sandbox, mistake: Any, message: str) -> None:
+    sandbox.start(Notes)
+    with pytest.raises(rayraft.RayraftError, match=message):
+        mistake(sandbox)
+
+
+def test_pytest_loads_nothing_of_rayraft_unasked() -> None:
+    assert not [entry for entry in entry_points(group="pytest11") if "rayraft" in entry.value]
+
+
+@pytest.mark.long
+def test_the_documented_tests_pass_without_ray(tmp_path: Path) -> None:
+    for block in blocks(ROOT / "docs" / "testing.md"):
+        if block.title:
+            (tmp_path / block.title).write_text(block.text)
+    (tmp_path / "test_z.py").write_text("import ray\n\ndef test_no_ray():\n    assert not ray.is_initialized()\n")
+    command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", str(tmp_path)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout

@@ -1,0 +1,146 @@
+"""A program for type checkers, which is never run. Exactly the lines marked ``# wrong`` are errors."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, TypeVar
+
+import ray
+from typing_extensions import assert_type
+
+import rayraft
+from rayraft.testing import Sandbox
+
+Item = TypeVar("Item")
+
+
+class Plain:
+    @rayraft.command
+    def add(self, title: str, priority: int = 0) -> int:
+        return priority
+
+
+class Jobs(rayraft.Replicated):
+    def __init__(self) -> None:
+        super().__init__()
+        self.name = "jobs"
+        self.titles: list[str] = []
+
+    @rayraft.command
+    def add(self, title: str, *, priority: int = 0) -> int:
+        self.titles.append(title)
+        rayraft.after(60, self.remove, title)
+        return len(self.list())
+
+    @rayraft.command(atomic=True, key="title")
+    def remove(self, title: str) -> bool:
+        return True
+
+    @rayraft.query
+    def list(self) -> tuple[str, ...]:
+        return tuple(self.titles)
+
+    @rayraft.query(merge=sum)
+    def count(self) -> int:
+        return len(self.titles)
+
+    @rayraft.query
+    def first_or(self, default: Item) -> str | Item:
+        return self.titles[0] if self.titles else default
+
+
+class UrgentJobs(Jobs):
+    @rayraft.command
+    def add(self, title: str, *, priority: int = 9) -> int:
+        return super().add(title, priority=priority)
+
+
+class Store(rayraft.KeyValue):
+    @rayraft.query
+    def is_empty(self) -> bool:
+        return not self.count()
+
+
+@ray.remote
+class Actor:
+    @rayraft.command
+    def add(self) -> int:
+        return 1
+
+
+@ray.remote(num_cpus=1)
+class ActorWithOptions:
+    @rayraft.command
+    def add(self) -> int:
+        return 1
+
+
+async def calls() -> None:
+    jobs = rayraft.start(Jobs, name="jobs", data_dir="data")
+    assert_type(jobs.add("a", priority=1), int)
+    assert_type(jobs.remove(title="a"), bool)
+    assert_type(jobs.count(), int)
+    assert_type(jobs.first_or(None), str | None)
+    assert_type(jobs.add.remote("a"), rayraft.Result[int])
+    assert_type(jobs.add.remote("a").result(timeout_s=1), int)
+    assert_type(await jobs.list.remote(), tuple[str, ...])
+    assert_type((await asyncio.gather(jobs.add.remote("a"), jobs.remove.remote("a")))[1], bool)
+    assert_type(Jobs.add(Jobs(), "a"), int)
+    jobs.add(1)  # wrong
+    jobs.add()  # wrong
+    jobs.remove("a", "b")  # wrong
+    jobs.add.remote("a", urgency=1)  # wrong
+    jobs.ad("a")  # wrong
+    jobs.add.remote("a").get()  # wrong
+    await jobs.add("a")  # wrong
+    jobs["a"]  # wrong
+
+
+def members_of_a_handle() -> None:
+    with rayraft.connect("jobs", Jobs) as jobs:
+        cluster: rayraft.Cluster = jobs.cluster
+        assert_type(cluster.name, str)
+        assert_type(jobs.cluster.upgrade(UrgentJobs), int)
+        assert_type(jobs.cluster.groups[0], rayraft.Cluster)
+        assert_type(jobs.options(timeout_s=1, in_parts=True).add("a"), int)
+        assert_type(jobs.batch(), rayraft.Batch)
+        rayraft.watch(jobs, "a")
+        jobs.cluster.scale("five")  # wrong
+        jobs.cluster.shut_down()  # wrong
+        jobs.options(timeout=1)  # wrong
+
+
+def classes_without_the_base() -> None:
+    plain = rayraft.start(Plain, name="plain", data_dir="data")
+    assert_type(plain.add.remote("a").result(), int)
+    plain.add(1)  # wrong
+    assert isinstance(plain, rayraft.Handle)
+    assert_type(plain.cluster.upgrade(Actor), int)
+    assert_type(plain.add("a"), int)
+    assert_type(rayraft.start(Actor, name="actor", data_dir="data").add(), int)
+    assert_type(rayraft.connect("actor", Actor).add.remote().result(), int)
+    assert_type(rayraft.connect("actor", ActorWithOptions).add(), int)
+    rayraft.check_determinism(Actor, [])
+
+
+def classes_of_rayraft() -> None:
+    store = rayraft.start(rayraft.KeyValue, name="kv", data_dir="data")
+    assert_type(store.contains("a"), bool)
+    store.put(1, 2)  # wrong
+    store.cluster.shutdown()
+    assert_type(rayraft.connect("kv", Store).options(read="lease").is_empty(), bool)
+    rayraft.Lock(rayraft.start(rayraft.Coordinator, name="coord", data_dir="data"), "a")
+
+
+def without_a_class(result: rayraft.Result) -> None:
+    handle = rayraft.connect("jobs")
+    assert_type(handle.anything(1), Any)
+    assert_type(handle.anything.remote(1).result(), Any)
+    assert_type(result.result(), Any)
+    handle.cluster.scale("five")  # wrong
+
+
+def in_a_test(sandbox: Sandbox) -> None:
+    assert_type(sandbox.start(Jobs).add("a"), int)
+    assert_type(sandbox.connect("Jobs", Jobs).count(), int)
+    sandbox.start(Plain).add(1)  # wrong
