@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from rayraft.coordination.journal import SCOPE, Branch, Stop
 from rayraft.coordination.replay.failures import DEADLINE
 from rayraft.coordination.replay.history import HistoryEntry
+from rayraft.coordination.replay.runtime import workshop
 from rayraft.machine.coordination.runs import CANCELLATION
 
 if TYPE_CHECKING:
@@ -457,7 +458,7 @@ class _LoopFactory:
 
     def __call__(self) -> asyncio.AbstractEventLoop:
         scope = SCOPE.get()
-        if isinstance(scope, Branch) and not scope.run.is_over:
+        if isinstance(scope, Branch) and scope.run in workshop.runs:
             run: TakenRun = scope.run
             return ReplayLoop(run.branch(scope))
         return self._original()
