@@ -11,7 +11,7 @@ from typing import Any
 
 import ray
 
-from rayraft.errors import NoSuchGroup, RayraftError
+from rayraft.errors import ClientClosed, NoSuchGroup, RayraftError
 from rayraft.ray.context import check_reachable, is_ray_client, refuse_a_fork, was_connected
 from rayraft.ray.embedding import connecting, init_ray, keeping_variables
 from rayraft.ray.ground import SESSION
@@ -104,11 +104,12 @@ def use_parents_cluster(address: str) -> None:
 
 
 def find_ray_for_handle(group: str) -> None:
-    """Connect for a handle that came from another process, unless this one has left Ray. Raises NoSuchGroup."""
-    if not was_connected():
-        with connecting:
-            if not is_connected():
-                find_ray(group)
+    """Connect for a handle that came from another process, unless this one has left Ray. Raises ClientClosed."""
+    if not was_connected() and not is_connected():
+        try:
+            find_ray(group)
+        except NoSuchGroup as error:
+            raise ClientClosed(str(error)) from None
 
 
 def is_connected() -> bool:

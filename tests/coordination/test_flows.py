@@ -682,10 +682,11 @@ def test_a_run_waits_for_a_message(
     if not patience:
         serving.result()
         assert run.status()["state"] == "resting"
-        serving = Thread(lambda: serve(coord))
     run.send("yes")
     run.send({"by": "ann"})
     serving.result()
+    while run.status()["state"] != "done":  # without patience it may be suspended again before it has its message
+        serve(coord)
     assert run.result() == "ask: yes {'by': 'ann'}"
     assert log == ["ask"]
 

@@ -42,6 +42,7 @@ class StandIn:
 def ray(monkeypatch: pytest.MonkeyPatch) -> StandIn:
     stand_in = StandIn(runs=False)
     monkeypatch.setattr(session, "ray", stand_in)
+    monkeypatch.setattr("rayraft.ray.embedding.ray", stand_in)
     monkeypatch.setattr(session, "refuse_a_fork", lambda: None)
     monkeypatch.setattr(cluster, "find_nodes", lambda name, running=None: {1: None})
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
