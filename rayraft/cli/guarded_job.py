@@ -8,6 +8,7 @@ the lock, and stops the job.
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 import socket
 import subprocess
@@ -26,12 +27,25 @@ from rayraft.coordination.locks import Held
 GUARD = [sys.executable, "-I", "-S", job_guard.__file__]
 
 
+def _inherited_descriptors() -> Iterator[int]:
+    for descriptor in map(int, os.listdir("/dev/fd") if os.path.isdir("/dev/fd") else ()):
+        with contextlib.suppress(OSError):  # that of the listing
+            if descriptor > 2 and os.get_inheritable(descriptor):
+                yield descriptor
+
+
+INHERITED = [*_inherited_descriptors()]  # from the shell, for the job; listed before Ray opens its own
+
+
 @contextlib.contextmanager
 def guarded_job(command_line: list[str]) -> Iterator[GuardedJob]:
     """Start the guard of a job. Locks that are acquired inside the block belong to it."""
     channel, theirs = socket.socketpair()
     with theirs:
-        guard = subprocess.Popen([*GUARD, str(theirs.fileno()), *command_line], pass_fds=[theirs.fileno()])
+        guard = subprocess.Popen(
+            [*GUARD, str(theirs.fileno()), *command_line],
+            pass_fds=[theirs.fileno(), *{*INHERITED} & {*_inherited_descriptors()}],
+        )
     with guard, channel, acting_for(guard.pid):  # the channel closes first, which ends a guard that is still idle
         yield GuardedJob(guard, channel)
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import dis
+import signal
+import threading
+import traceback
 from collections.abc import Collection
 from types import FrameType
 
@@ -39,6 +42,19 @@ def refuse_await(frame: FrameType, method: str) -> None:
         raise BadCall(
             f"{method}(...) waits and returns the value itself, so there is nothing to await, and nothing was sent: "
             f"write `await handle.{method}.remote(...)`"
+        )
+
+
+def refuse_in_signal_handler() -> None:
+    """Raise BadCall in a signal handler. The call that it has interrupted holds locks until it returns."""
+    if threading.current_thread() is not threading.main_thread():
+        return
+    handlers = map(signal.getsignal, signal.valid_signals())
+    codes = {getattr(getattr(handler, "func", handler), "__code__", None) for handler in handlers}
+    if any(frame.f_code in codes for frame, _ in traceback.walk_stack(None)):
+        raise BadCall(
+            "a signal handler has interrupted a call of this handle, and cannot make another one; nothing was sent. "
+            "Set a flag in the handler, and make the call from the program's loop or from a thread"
         )
 
 

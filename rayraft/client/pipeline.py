@@ -15,7 +15,7 @@ from queue import Empty, SimpleQueue
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import FETCH_SECONDS, PiecedReply
 from rayraft.client.endpoints import Endpoints
-from rayraft.client.hints import too_large
+from rayraft.client.hints import refuse_in_signal_handler, too_large
 from rayraft.client.interrupts import wait_for
 from rayraft.client.lane import Lane, Sent
 from rayraft.client.leader import LeaderTracker
@@ -122,6 +122,8 @@ class Pipeline(ABC):
         size, config = len(call), self.config
         if size > config.max_call_bytes:
             raise too_large(size, config.max_call_bytes)
+        if self._lock._is_owned():  # type: ignore[attr-defined]
+            refuse_in_signal_handler()
         with self._lock:  # this runs for every call, so whatever can be done once per packet is done elsewhere
             is_full = self._open_bytes + size > config.max_open_bytes or self._open_calls >= config.max_open_calls
             if is_full or self._refusal is not None or self._thread is None:

@@ -283,6 +283,8 @@ class KeyValue(HandleMembers):
     @query(keys="keys")
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """The given keys that exist, with their values, all read at one moment."""
+        if isinstance(keys, str):
+            raise TypeError(f"get_many takes a list of keys, not the string {keys!r:.100}: use get for one key")
         data = self._data
         found = {key: data[key] for key in keys if key in data}
         if type(next(iter(found), "")) is not str:  # cheaper than to look at each of them

@@ -11,7 +11,7 @@ from typing import Any
 
 import ray
 
-from rayraft.errors import ClientClosed, NoSuchGroup, RayraftError
+from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError
 from rayraft.ray.context import check_reachable, is_ray_client, refuse_a_fork, was_connected
 from rayraft.ray.embedding import connecting, init_ray, keeping_variables
 from rayraft.ray.ground import SESSION
@@ -62,6 +62,8 @@ def _begin_session(address: str, local: bool, runtime_env: dict[str, Any] | None
     except (OSError, ValueError, RuntimeError) as error:  # OSError: every ConnectionError
         if type(error).__name__ == "AuthenticationError":  # of newer versions of Ray
             raise NoRayCluster(f"the Ray cluster has refused this program: {error}") from error
+        if isinstance(error, UnicodeEncodeError):  # Ray sends the command line to its head
+            raise BadCall(f"an argument is not UTF-8: {error.object[-100:]!r}. Pass binary values on stdin") from error
         where = "runs on this machine" if address == "auto" else f"answers at {address!r} ({error})"
         raise NoRayCluster(
             f"no Ray cluster {where}: start one with `ray start --head`, or name one with --address HOST:PORT"

@@ -156,3 +156,8 @@ def test_no_job_starts_without_the_lock(tmp_path: Path) -> None:
     assert has_ended(holder)
     assert rayraft.this_process() == before
     assert not (tmp_path / "ran").exists()
+
+
+def test_the_job_inherits_the_descriptors_of_the_shell() -> None:
+    script = '"$0" -c "$1" sh -c "cat <&5" 5<<END\nfrom five\nEND'
+    assert "from five" in subprocess.check_output(["sh", "-c", script, sys.executable, LOCK], text=True)

@@ -193,3 +193,8 @@ def test_a_scan_goes_on_page_by_page() -> None:
 def test_a_negative_limit_is_refused() -> None:
     with pytest.raises(ValueError, match="limit"):
         ask(ObjectMachine(KeyValue), "scan", limit=-1)
+
+
+def test_get_many_refuses_one_key_in_place_of_a_list() -> None:
+    with pytest.raises(TypeError, match="use get for one key"):
+        KeyValue().get_many("ab")

@@ -22,6 +22,7 @@ import pytest
 import ray
 
 import rayraft
+from tests.coordination.support import solo
 from tests.docs.pages import blocks
 from tests.ray.support import wait_until
 
@@ -87,6 +88,27 @@ def test_importing_does_not_change_what_pickle_does() -> None:
         "import functools, pickle, rayraft\n@functools.cache\ndef f(): ...\nassert pickle.loads(pickle.dumps(f)) is f"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_a_signal_handler_that_interrupts_a_call_cannot_deadlock(monkeypatch: pytest.MonkeyPatch) -> None:
+    refusals: list[str] = []
+
+    def handler(*_: object) -> None:
+        with pytest.raises(rayraft.BadCall) as refused:
+            kv.put("state", "stopping")
+        refusals.append(str(refused.value))
+
+    with solo(rayraft.KeyValue, "kv") as group, group.connect() as kv:
+        kv.put("state", "serving")
+        submit, before = group.submit, signal.signal(signal.SIGUSR1, handler)
+        with monkeypatch.context() as patch:
+            patch.setattr(group, "submit", lambda *request: signal.raise_signal(signal.SIGUSR1) or submit(*request))
+            try:
+                assert kv.increment("n") == 1
+            finally:
+                signal.signal(signal.SIGUSR1, before)
+        assert kv.get("state") == "serving"
+    assert "Set a flag" in refusals[0]
 
 
 def count_under(lock: rayraft.Lock, kv: rayraft.Handle) -> Any:
