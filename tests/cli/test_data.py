@@ -117,7 +117,11 @@ def test_the_commands_work_on_shards(use: Use) -> None:
 @pytest.mark.long
 @pytest.mark.cluster
 def test_the_commands_find_a_sharded_object(start_group: Callable[..., Any]) -> None:
-    check_paging(start_group(rayraft.KeyValue, "kv", nodes=1, shards=2))
+    kv = start_group(rayraft.KeyValue, "kv", nodes=1, shards=2)
+    try:
+        check_paging(kv)
+    finally:
+        kv.cluster.shutdown()  # the fixture ends only plain groups
 
 
 def test_scan_prints_one_line_per_key(kv: Any) -> None:
