@@ -201,10 +201,7 @@ class InPlace:
         run, claim = self._run, self._claim
         if self._kwargs or self._step.is_local or not self._has_plain_inputs():
             self._prepare({each: each.result() for each in self._results()})
-        if run.cancel_reason:
-            run.cancel_at(
-                claim.branch, claim.key, is_live=claim.entry is None and run.awaits_cancellation(claim.branch)
-            )
+        run.cancel_at_claim(claim)
         if claim.entry is None:
             with NOT_WATCHING if self._watch is None else run.inputs.watching(self._watch):
                 outcome = take_steps(_attempts(self._step, claim, self._attempt, self._pause))

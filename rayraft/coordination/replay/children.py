@@ -26,8 +26,7 @@ if TYPE_CHECKING:
 def _claim(scope: Branch, flow: Flow, method: str, *, has_effect: bool = True) -> Claim:
     run = scope.run
     claim = run.claim(scope, f"Flow.{method}", (flow.name,), {}, is_step=False, has_effect=has_effect)
-    if run.cancel_reason:
-        run.cancel_at(claim.branch, claim.key, is_live=claim.entry is None and run.awaits_cancellation(claim.branch))
+    run.cancel_at_claim(claim)
     return claim
 
 

@@ -510,6 +510,12 @@ class TakenRun(Holding):
         if self.cancel_reason and position and self.records_cancellation(branch, position, is_live=is_live):
             raise self.cancellation(branch)
 
+    def cancel_at_claim(self, claim: Claim) -> None:
+        """Raise the run's cancellation before a call starts. A new cancellation skips recorded calls."""
+        if self.cancel_reason:
+            is_live = claim.entry is None and self.awaits_cancellation(claim.branch)
+            self.cancel_at(claim.branch, claim.key, is_live=is_live)
+
     def records_cancellation(self, branch: Branch, position: str, *, is_live: bool) -> bool:
         if branch.is_task or branch.is_cancelled:
             return False
