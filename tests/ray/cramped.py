@@ -78,7 +78,7 @@ def killed_by_ray(data: Path) -> None:
 
 if __name__ == "__main__":
     if os.readlink("/proc/self/ns/mnt") == os.readlink(f"/proc/{os.getppid()}/ns/mnt"):
-        sys.exit("this hides the cgroups, so it needs a mount namespace of its own: run tests/ray/test_memory.py")
+        sys.exit("this hides the cgroups, so it needs a mount namespace of its own: run tests/ray/process/test_memory.py")
     subprocess.run(["mount", "-t", "tmpfs", "none", str(CGROUP)], check=True)
     use(0.1)
     ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100 << 20)

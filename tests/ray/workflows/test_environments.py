@@ -28,7 +28,7 @@ from rayraft.ray.workflows.actors import live_workers
 from rayraft.ray.workflows.environment import Environment, discard_environment, preserve, preserved_pools
 from tests.ray.machines import alone, machines
 from tests.ray.support import wait_until
-from tests.ray.test_flows import PATIENCE, die_until, workflow_actors
+from tests.ray.workflows.test_flows import PATIENCE, die_until, workflow_actors
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]

@@ -37,7 +37,7 @@ def begin(order: str, name: str) -> subprocess.Popen[str]:
         [sys.executable, "-c", OPERATOR.format(order=order), address, name],
         stdout=subprocess.PIPE,
         text=True,
-        cwd=Path(__file__).parents[2],
+        cwd=Path(__file__).parents[3],
     )
     assert process.stdout is not None
     assert process.stdout.readline() == "ready\n"

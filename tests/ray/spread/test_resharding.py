@@ -19,8 +19,8 @@ from rayraft.ray.names import list_groups, shards_in
 from rayraft.ray.operate import launching
 from rayraft.ray.spread import balancer
 from rayraft.ray.spread.cluster import ShardedCluster, end_empty_groups
+from tests.ray.spread.test_sharding import Bank, options
 from tests.ray.support import wait_until
-from tests.ray.test_sharding import Bank, options
 from tests.spread.support import side_by_side
 
 __all__ = ["options"]

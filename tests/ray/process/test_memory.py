@@ -80,7 +80,7 @@ def in_container(story: str) -> Any:
             [*private, sys.executable, "-m", "tests.ray.cramped", story, directory],
             # The Ray of other tests runs without a memory monitor, and leaves that setting in the environment.
             env={**os.environ, "RAY_TMPDIR": directory, "RAY_memory_monitor_refresh_ms": "250"},
-            cwd=Path(__file__).parents[2],
+            cwd=Path(__file__).parents[3],
             capture_output=True,
             text=True,
             timeout=300,
