@@ -10,15 +10,15 @@ use_directory_urls: false  # so that it can be opened from the disk
 nav:
   - Start: index.md
   - Guide:
-      - first-steps.md
+      - quickstart.md
       - classes.md
       - calls.md
       - shell.md
       - testing.md
       - typing.md
       - coordination.md
-      - flows.md
-      - flow-workers.md
+      - workflows.md
+      - workflow-workers.md
       - applications.md
       - upgrades.md
       - members.md
@@ -36,10 +36,10 @@ nav:
       - commands.md
       - errors.md
       - interface.md
-      - promises.md
+      - compatibility.md
   - Behind it:
       - how-it-works.md
-      - measuring.md
+      - benchmarks.md
       - chaos.md
 
 theme:

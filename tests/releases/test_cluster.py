@@ -78,5 +78,5 @@ def test_json_output_has_the_names_that_it_had(start_group: Start, tmp_path: Pat
 
 def assert_has(new: Any, old: Any, where: str) -> None:
     for name, inner in (old or {}).items():
-        assert name in new, f"programs read {name!r} in the output of `{where}` (docs/promises.md)"
+        assert name in new, f"programs read {name!r} in the output of `{where}` (docs/compatibility.md)"
         assert_has(new[name], inner, where)

@@ -206,7 +206,7 @@ def test_stored_names_are_still_there(module: str) -> None:
     missing = [name for name in NAMES[module] if not hasattr(importlib.import_module(module), name)]
     assert not missing, (
         f"{', '.join(missing)} of {module}: the logs and snapshots of users name this, and do not open without it. "
-        f"Leave it there, or import it into {module} from where it is now (docs/promises.md)"
+        f"Leave it there, or import it into {module} from where it is now (docs/compatibility.md)"
     )
 
 
@@ -252,7 +252,7 @@ def test_the_derived_names_of_a_release_are_kept(path: Path) -> None:
 def test_every_derived_name_is_stored_for_later_versions() -> None:
     stored = [json.loads(path.read_text()) for path in HERE.glob(f"*/{FILE}")]
     new = [name for kind, names in derive().items() for name in names if all(name not in each[kind] for each in stored)]
-    assert not new, "commit, then run `python -m tests.releases.names` (docs/promises.md)"
+    assert not new, "commit, then run `python -m tests.releases.names` (docs/compatibility.md)"
 
 
 def test_a_renamed_record_or_field_is_noticed() -> None:
