@@ -83,16 +83,13 @@ class Elections:
 
     def _become_pre_candidate(self) -> None:
         raft = self._raft
-        raft.role = Role.PRE_CANDIDATE
+        raft.become_pre_candidate()
         self._hunt.asked += 1
-        raft.follow(NO_NODE)
         self._ask_for_votes(raft.term + 1, pre_vote=True)
 
     def _become_candidate(self, *, transfer: bool = False) -> None:
         raft = self._raft
-        raft.role = Role.CANDIDATE
-        raft.follow(NO_NODE)
-        raft.term, raft.vote = raft.term + 1, raft.id
+        raft.become_candidate()
         self._ask_for_votes(raft.term, pre_vote=False, transfer=transfer)
 
     def _ask_for_votes(self, term: int, *, pre_vote: bool, transfer: bool = False) -> None:
@@ -123,7 +120,7 @@ class Elections:
         elif result is VoteResult.WON:
             self._win()
         elif result is VoteResult.LOST:
-            raft.role = Role.FOLLOWER  # without a leader: the election timer runs on
+            raft.become_leaderless_follower()
 
     @property
     def by_transfer(self) -> bool:
@@ -170,7 +167,7 @@ class Elections:
         if granted and message.pre_vote:
             granted = hunt.give_way(message)
         elif granted:
-            raft.vote = message.src
+            raft.grant_vote(message.src)
             self.reset_timer()  # only for a vote that is granted: a refused candidate must not delay a good one
         self.answer(message.src, message.term if granted else raft.term, granted=granted, pre_vote=message.pre_vote)
         if free and not granted:

@@ -102,7 +102,7 @@ class Hunt:
         equal = (rival.last_term, rival.last_index) == (raft.log.last_term(), raft.log.last_index())
         if raft.role is Role.PRE_CANDIDATE and equal and raft.id < rival.src:
             return False
-        raft.role = Role.FOLLOWER
+        raft.become_leaderless_follower()
         self._elections.reset_timer()
         return True
 

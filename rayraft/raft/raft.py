@@ -65,6 +65,7 @@ class Raft:
     2. The configuration in force is the newest in the log (§6).
     3. ``leading`` exists exactly while the role is LEADER.
     4. A message that admits a term, a vote or an entry leaves only in ``Ready.messages_after``, after that was written.
+    5. Only the ``become_*`` methods and `grant_vote` change ``role``, ``term`` and ``vote``.
     """
 
     def __init__(self, config: RaftConfig, store: LogReader, rng: random.Random, now: float) -> None:
@@ -432,6 +433,25 @@ class Raft:
         if leader != self.leader:
             self._refused_reads.extend(self._forwarded.drop_all())
         self.leader = leader
+
+    def become_pre_candidate(self) -> None:
+        """Enter the pre-vote phase, which changes neither the term nor the vote (thesis §9.6)."""
+        self.role = Role.PRE_CANDIDATE
+        self.follow(NO_NODE)
+
+    def become_candidate(self) -> None:
+        """Start a new term and vote for this node (§5.2)."""
+        self.role = Role.CANDIDATE
+        self.follow(NO_NODE)
+        self.term, self.vote = self.term + 1, self.id
+
+    def become_leaderless_follower(self) -> None:
+        """Abandon this node's campaign. The term, the vote and the election timer are unchanged."""
+        self.role = Role.FOLLOWER
+
+    def grant_vote(self, candidate: NodeId) -> None:
+        """Record this node's vote for ``candidate`` in the current term (§5.2)."""
+        self.vote = candidate
 
     def become_leader(self, tails: Mapping[NodeId, tuple[int, int]]) -> None:
         """Begin to lead, because `Elections` has won. See `LeaderRole` for ``tails``."""
