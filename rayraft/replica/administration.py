@@ -18,6 +18,7 @@ from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
 from rayraft.replica.admission import Answer
 from rayraft.replica.applying import Applying
+from rayraft.replica.health import StateHealth
 
 
 class ChangeMembers(msgspec.Struct, frozen=True, tag=1):
@@ -71,8 +72,8 @@ class Administration:
        it shortly, NOT_LEADER when leadership was lost meanwhile: then the operator must check whether it was done.
     """
 
-    def __init__(self, raft: Raft, applying: Applying) -> None:
-        self._raft = raft
+    def __init__(self, raft: Raft, applying: Applying, health: StateHealth) -> None:
+        self._raft, self._health = raft, health
         self._applying = applying
         self.orders: list[OpenOrder] = []  # that are not done yet
 
@@ -110,7 +111,7 @@ class Administration:
 
     def _repair(self, repair: Repair) -> int:
         """Propose a repair: one at a time, and only of an entry that this leader has not applied."""
-        stuck, log, leads = self._applying.stuck, self._raft.log, self._raft.is_leader
+        stuck, log, leads = self._health.stuck, self._raft.log, self._raft.is_leader
         if leads and (stuck is None or stuck.index > repair.index):
             raise ProposalRefused(f"the leader has applied entry {repair.index}: there is nothing to repair")
         if log.repairs.last_of(repair.index) > log.commit:

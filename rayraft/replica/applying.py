@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, BinaryIO, TypeAlias
+from collections.abc import Callable
+from typing import BinaryIO, TypeAlias
 
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import RequestKey
+from rayraft.raft.log import RaftLog
 from rayraft.raft.repairs import Repair, decode_repair
 from rayraft.raft.types import Entry, EntryKind
-from rayraft.replica.halting import HaltReason
+from rayraft.replica.divergence_check import StateCheck
+from rayraft.replica.health import HaltReason, StateHealth
 from rayraft.replica.status import RepairKey, Stuck, repair_key
 from rayraft.replica.stepwise import apply_call_by_call, call_at, format_call, upgrade
 from rayraft.storage.deaths import Deaths
-
-if TYPE_CHECKING:
-    from rayraft.replica.replica import Replica
 
 Replies: TypeAlias = list[tuple[RequestKey, bytes]]
 
@@ -31,25 +32,33 @@ class Applying:
     4. After an entry has halted the node, nothing is applied before `restore` or `try_resume`.
     """
 
-    def __init__(self, replica: Replica, deaths: Deaths) -> None:
-        self._replica, self._log, self._machine = replica, replica.raft.log, replica.machine
+    def __init__(
+        self,
+        log: RaftLog,
+        machine: ReplicatedMachine,
+        deaths: Deaths,
+        health: StateHealth,
+        state_check: StateCheck,
+        halt: Callable[[HaltReason, int], None],
+    ) -> None:
+        self._log, self._machine, self._health = log, machine, health
+        self._state_check, self._halt = state_check, halt
         self._deaths = deaths
         self._honoured: set[Repair] = set()  # since the state was restored
-        self.stuck: Stuck | None = None
 
     def restore(self, state: BinaryIO, index: int) -> None:
         """Replace the state by that of a snapshot of ``index``."""
         self._machine.restore(state)
         self._honoured.clear()
-        self.stuck = None
+        self._health.stuck = None
         if 0 < self._deaths.suspect <= index:
             self._deaths.acquit()
 
     def apply(self, entry: Entry) -> Replies:
         """Take in the next committed entry, also on a node that is halted; return the replies to its requests."""
-        replies = self.execute(entry) if self._replica.halted is None else []
+        replies = self.execute(entry) if self._health.halted is None else []
         if entry.kind is _DIGEST:
-            self._replica.state_check.on_entry(entry)
+            self._state_check.on_entry(entry)
         return replies
 
     def execute(self, entry: Entry) -> Replies:
@@ -64,7 +73,7 @@ class Applying:
             raise
         if isinstance(outcome, HaltReason):
             self._deaths.note_refused()
-            self._replica.halt(outcome, index)
+            self._halt(outcome, index)
             return []
         notes.applied = index
         return outcome
@@ -80,7 +89,7 @@ class Applying:
         if is_suspect:
             self._deaths.repaired(len(repairs))
             if self._deaths.count >= MAX_DEATHS:
-                self.stuck = self._why_stuck(entry)
+                self._health.stuck = self._why_stuck(entry)
                 return HaltReason.STUCK
         for repair in repairs:
             if repair.upgrade:
@@ -111,21 +120,21 @@ class Applying:
 
     def try_resume(self) -> bool:
         """Stop being stuck if there is a new reason to apply the entry; return whether there is one."""
-        if self.stuck is None:
+        if self._health.stuck is None:
             return False
-        index, commit = self.stuck.index, self._log.commit
+        index, commit = self._health.stuck.index, self._log.commit
         if self._log.repairs.commit_for(commit, commit) < index:  # one is not committed yet
             return False
         if self._deaths.count < MAX_DEATHS or self._deaths.is_news(len(self.repairs_of(index))):
-            self.stuck = None
-        return self.stuck is None
+            self._health.stuck = None
+        return self._health.stuck is None
 
     def close(self) -> None:
         self._deaths.close()
 
     def try_again(self, index: int) -> bool:
         """Allow the entry at ``index`` to be applied again, for an operator; return whether this node was stuck."""
-        if self.stuck is None or self.stuck.index != index:
+        if self._health.stuck is None or self._health.stuck.index != index:
             return False
         self._deaths.forgive()
         return True

@@ -6,15 +6,21 @@ import gc
 import logging
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.quorum import UNBOUNDED
+from rayraft.raft.raft import Raft
 from rayraft.raft.types import RECORD_BYTES, Entry, HardState, SnapshotMeta
+from rayraft.replica.admission import Admission
+from rayraft.replica.applying import Applying
+from rayraft.replica.config import ReplicaConfig
+from rayraft.replica.divergence_check import StateCheck
+from rayraft.replica.health import StateHealth
+from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.snapshotter import ForkSnapshotter, RetryWithoutFork, SnapshotNotSaved, Snapshotter
-from rayraft.storage.protocol import LogStore
-
-if TYPE_CHECKING:
-    from rayraft.replica.replica import Replica
+from rayraft.replica.status import Counters
+from rayraft.replica.transfer import SnapshotSender
+from rayraft.storage.protocol import LogStore, SnapshotStore
 
 log = logging.getLogger("rayraft")
 LARGE_SNAPSHOT = 8 << 20  # bytes; from here on, freeing the old state first is worth a full garbage collection
@@ -33,11 +39,28 @@ class Compaction:
     4. One snapshot is saved at a time, or one waits to be recorded: recording it deletes all others.
     """
 
-    def __init__(self, replica: Replica, store: LogStore, snapshotter: Snapshotter) -> None:
-        self._replica, self._config, self._raft = replica, replica.config, replica.raft
-        self._store, self._snapshots, self._snapshotter = store, replica.snapshots, snapshotter
+    def __init__(
+        self,
+        config: ReplicaConfig,
+        raft: Raft,
+        machine: ReplicatedMachine,
+        store: LogStore,
+        snapshots: SnapshotStore,
+        snapshotter: Snapshotter,
+        health: StateHealth,
+        pause: ApplyPause,
+        applying: Applying,
+        state_check: StateCheck,
+        sender: SnapshotSender,
+        admission: Admission,
+        counters: Counters,
+    ) -> None:
+        self._config, self._raft, self._machine = config, raft, machine
+        self._store, self._snapshots, self._snapshotter = store, snapshots, snapshotter
+        self._health, self._pause, self._applying, self._state_check = health, pause, applying, state_check
+        self._sender, self._admission, self._counters = sender, admission, counters
         # The sizes of the last applied entries, which follow one another up to the last one.
-        self._sizes = deque[int](maxlen=replica.config.snapshot_trailing)
+        self._sizes = deque[int](maxlen=config.snapshot_trailing)
         self._due_after, self._bytes_since = self._staggered_start()
         # The index of the last attempt to save the state, or of the snapshot that it came from.
         self._tried_at = store.snapshot().index
@@ -85,11 +108,11 @@ class Compaction:
         """Replace the state by that of ``snapshot``, which is recorded, and delete all others."""
         if snapshot.index:
             state = self._snapshots.load(snapshot)
-            self._replica.pause.wait()
+            self._pause.wait()
             if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT:
-                self._replica.machine.machine.discard_state()
+                self._machine.machine.discard_state()
                 gc.collect()
-            self._replica.applying.restore(state, snapshot.index)
+            self._applying.restore(state, snapshot.index)
         self._snapshots.discard_except(snapshot)
 
     def adopt(self, snapshot: SnapshotMeta) -> None:
@@ -101,7 +124,7 @@ class Compaction:
     def install(self, snapshot: SnapshotMeta, hard_state: HardState, *, bare: bool) -> None:
         """Replace state and log by the leader's ``snapshot``. A ``bare`` one, for a witness, came without data."""
         if bare:
-            self._snapshots.save(snapshot, self._replica.machine.save)  # an empty state: a restart loads the snapshot
+            self._snapshots.save(snapshot, self._machine.save)  # an empty state: a restart loads the snapshot
         # Entries after the snapshot may be committed already, but they are written later: until then the stored commit
         # index must not include them.
         self._store.install(snapshot, HardState(hard_state.term, hard_state.vote, snapshot.index))
@@ -111,8 +134,7 @@ class Compaction:
             self.load(snapshot)
         self._candidate, self._bytes_since, self.error = None, 0, ""
         self._sizes.clear()
-        self._replica.state_replaced(snapshot.index)
-        self._replica.counters.snapshots_installed += 1
+        self._counters.snapshots_installed += 1
 
     # --- when a snapshot is due ---------------------------------------------------------------------------------------
 
@@ -135,7 +157,7 @@ class Compaction:
         return entries >= self._due_after or (entries > 0 and self._bytes_since >= self._config.snapshot_bytes)
 
     def _wants(self) -> bool:
-        return self._replica.halted is None and (self._ordered or self._due())
+        return self._health.halted is None and (self._ordered or self._due())
 
     def _may_save(self) -> bool:
         """Return whether saving can begin. A leader prepares first, because everyone waits while it is copied."""
@@ -158,7 +180,7 @@ class Compaction:
 
     def order(self) -> None:
         """Have a snapshot taken as soon as that is prepared."""
-        self._ordered, self.has_work = self._replica.halted is None, True
+        self._ordered, self.has_work = self._health.halted is None, True
 
     def compact_if_due(self) -> None:
         """Save the state when that is due, and cut the log when that is done."""
@@ -183,7 +205,7 @@ class Compaction:
         index = self._raft.log.applied
         term = self._raft.log.term(index)
         members = self._raft.log.configurations.at(index)
-        if self._snapshotter.busy or self._replica.halted is not None:
+        if self._snapshotter.busy or self._health.halted is not None:
             return
         if term is None or index <= self._store.snapshot().index or index == self.unchecked:
             return
@@ -193,8 +215,8 @@ class Compaction:
         self._bytes_since, self._tried_at = 0, index
         self._due_after = self._config.snapshot_entries
         self._keep_from = index + 1 - self._trailing()
-        reader = self._snapshotter.begin(SnapshotMeta(index, term, members), self._replica.machine.save)
-        self._replica.pause.during(reader, index)
+        reader = self._snapshotter.begin(SnapshotMeta(index, term, members), self._machine.save)
+        self._pause.during(reader, index)
 
     def _trailing(self) -> int:
         """Return how many entries stay in the log, so that a follower a little behind needs no snapshot."""
@@ -209,9 +231,9 @@ class Compaction:
     def _record_if_checked(self) -> None:
         """Record a snapshot that is durable and checked."""
         done = self._snapshotter.poll() if self._snapshotter.busy else None
-        if done is not None and self._replica.halted is None:
+        if done is not None and self._health.halted is None:
             self._candidate = done
-        if not self._config.digest_entries or self.unchecked <= self._replica.state_check.checked:
+        if not self._config.digest_entries or self.unchecked <= self._state_check.checked:
             self._record()
 
     def record_for(self, index: int) -> None:
@@ -219,7 +241,7 @@ class Compaction:
 
         The comparison found too few equal states to confirm it, but it did not find this node wrong.
         """
-        if index <= self.unchecked <= self._replica.state_check.settled:
+        if index <= self.unchecked <= self._state_check.settled:
             self._record()
 
     def _record(self) -> None:
@@ -228,10 +250,10 @@ class Compaction:
         if done is None or done.index <= self._store.snapshot().index:
             return
         self._store.compact(done, max(self._store.first_index(), min(self._keep_from, done.index + 1)))
-        if not self._replica.sender.outgoing:  # else a slow follower would never get a whole one
+        if not self._sender.outgoing:  # else a slow follower would never get a whole one
             self._snapshots.discard_except(done)
-        self._replica.counters.snapshots += 1
-        self._replica.admission.prune()
+        self._counters.snapshots += 1
+        self._admission.prune()
         self.error = ""
 
     def close(self) -> None:

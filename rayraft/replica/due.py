@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import CommandBatch, encode_batch, encode_due
 from rayraft.machine.timers import Timers
+from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
-
-if TYPE_CHECKING:
-    from rayraft.replica.replica import Replica
+from rayraft.replica.clock import TurnClock
+from rayraft.replica.liveness import Liveness
+from rayraft.replica.logtime import LogTime
 
 KEPT_SECONDS = 10.0  # a restart of all nodes sets the log's time back by no more than this while calls are to come
 
@@ -22,9 +22,12 @@ class DueCalls:
     3. The command that orders a call at the end of a process may come after the news of that end.
     """
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica, self._liveness = replica, replica.liveness
-        self.timers = replica.machine.services.timers
+    def __init__(
+        self, raft: Raft, machine: ReplicatedMachine, clock: TurnClock, log_time: LogTime, liveness: Liveness
+    ) -> None:
+        self._raft, self._machine, self._clock = raft, machine, clock
+        self._log_time, self._liveness = log_time, liveness
+        self.timers = machine.services.timers
         self._entry = 0  # the last one of this kind
         self._nothing_at = (0, 0)  # `Timers.orders` and `Liveness.news` when nothing was due
         self.next_due = FOREVER  # when to call `propose` again
@@ -34,21 +37,22 @@ class DueCalls:
         """The processes at whose end a call is to be made, as far as these are not known to be over."""
         return [one for one in self.timers.ends if one not in self._liveness.over]
 
-    def awaits(self, process: str) -> bool:
-        """Return whether a call is to be made at the end of this process."""
-        return process in self.timers.ends
+    def process_shows(self, process: str, *, asks: bool) -> None:
+        """Record a keepalive from ``process``. ``asks`` is whether it came with a long poll."""
+        self._liveness.tick(self._raft.term, self._clock.read())
+        self._liveness.show(process, awaited=process in self.timers.ends, asks=asks)
 
     def propose(self) -> None:
-        """Log what is due now, or note when something will be."""
-        replica, raft, now, timers = self._replica, self._replica.raft, self._replica.now, self.timers
-        if not replica.may_propose or raft.log.applied < self._entry <= raft.log.last:
+        """Log what is due now, or note when something will be. Call this only on a leader that may propose."""
+        raft, now, timers = self._raft, self._clock.turn_start, self.timers
+        if raft.log.applied < self._entry <= raft.log.last:
             return
         if timers.ends:
             self._liveness.tick(raft.term, now)
-        time = replica.log_time.read(now)
+        time = self._log_time.read(now)
         numbers = self._of_ended(timers)
         if (next_due := timers.next_due) is not None:
-            due = min(next_due, replica.machine.time + int(KEPT_SECONDS * 1000))
+            due = min(next_due, self._machine.time + int(KEPT_SECONDS * 1000))
             if time >= due:
                 numbers += timers.due(time)
             elif not numbers:
@@ -56,8 +60,8 @@ class DueCalls:
                 return
         elif not numbers:
             return
-        calls = list(map(replica.machine.machine.call_due, numbers))
-        batch = CommandBatch(time, [encode_due(calls)] if calls else [], replica.log_time.founded, opened=True)
+        calls = list(map(self._machine.machine.call_due, numbers))
+        batch = CommandBatch(time, [encode_due(calls)] if calls else [], self._log_time.founded, opened=True)
         self._entry = raft.propose([encode_batch(batch)])
 
     def _of_ended(self, timers: Timers) -> list[int]:

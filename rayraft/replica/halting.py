@@ -6,106 +6,81 @@ any: the node goes on to vote, to acknowledge entries and, if it must, to lead. 
 
 from __future__ import annotations
 
-import enum
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-from rayraft.errors import CommandFailed, StateDiverged
-from rayraft.machine.calls import encode_refusal
-from rayraft.machine.requests import Status, reply
-from rayraft.raft.lease import NEVER
-from rayraft.raft.types import NO_NODE, NodeId, SnapshotMeta, SnapshotRequest
-
-if TYPE_CHECKING:
-    from rayraft.replica.replica import Replica
+from rayraft.raft.raft import Raft
+from rayraft.raft.types import NO_NODE, AnyMessage, SnapshotRequest
+from rayraft.replica.applying import Applying
+from rayraft.replica.compaction import Compaction
+from rayraft.replica.health import Halt, HaltReason, StateHealth
 
 HEAR_TIMEOUTS = 3  # election timeouts in which a stuck leader learns who else is stuck
 
 
-class HaltReason(enum.Enum):
-    """Why a node has no state from which it could answer."""
+class Recovery:
+    """Brings the state of a halted node up to date with its log.
 
-    DIVERGED = "its state differs from that of the majority"
-    STUCK = "the next entry ends its process"  # the state is right, and goes on when that has changed
-    OVERRULED = "it has applied a command that an operator has skipped"
-    BEHIND = "its new state is not as new as the log yet"
-
-
-class Halt:
-    """The time from the entry at ``index``, which has halted the node, until its state is as new as the log again.
-
-    1. Nothing is applied to the wrong state, and no snapshot is taken of it. A state that is right but stuck at
-       ``index`` may resume there.
-    2. The snapshot is not older than ``index``. So it is not one of this node's own, which could have the same name,
-       nor one from before the states were compared.
-    3. The snapshot is durable and recorded before the state is replaced: a restart begins from it too.
+    1. Nothing is applied to an incorrect state, and no snapshot is taken of it. A state that is correct but stuck at
+       ``Halt.index`` may resume there.
+    2. The snapshot to rebuild from is at least as new as ``Halt.index``. This rules out the node's own snapshots, which
+       could have the same name, and snapshots from before the states were compared.
+    3. The snapshot is durable and recorded before the state is replaced, so a restart begins from it too.
     """
 
-    def __init__(self, replica: Replica, reason: HaltReason, index: int) -> None:
-        self._replica, self._raft = replica, replica.raft
-        self.reason = reason
-        self.index = index
-        self.since = replica.raft.now  # or when the node began to lead, if that was later
-        self.source: SnapshotMeta | None = None  # the snapshot, once it is complete and durable here
-        self.resumed = False  # it goes on with the state that it had
-        self.asked_by: dict[NodeId, float] = {}  # who has asked this node for a state meanwhile, and when
-        self._asked_at = NEVER
-        self._next = index  # while it is BEHIND: the next entry for the state
+    def __init__(
+        self,
+        raft: Raft,
+        health: StateHealth,
+        applying: Applying,
+        compaction: Compaction,
+        send: Callable[[list[AnyMessage]], None],
+    ) -> None:
+        self._raft, self._health, self._send = raft, health, send
+        self._applying, self._compaction = applying, compaction
 
-    def refusal(self) -> bytes:
-        replica = self._replica
-        if self.reason is HaltReason.STUCK:
-            return reply(Status.FAILED, encode_refusal(CommandFailed(str(replica.stuck))))
-        why = replica.state_check.found if self.reason is HaltReason.DIVERGED else self.reason.value
-        return reply(Status.FAILED, encode_refusal(StateDiverged(f"node {self._raft.id} is being rebuilt: {why}")))
-
-    def wants(self, snapshot: SnapshotMeta) -> bool:
-        return self.source is None and self.reason is not HaltReason.BEHIND and snapshot.index >= self.index
-
-    def advance(self) -> None:
-        """Do the next step towards a state."""
-        replica = self._replica
+    def advance(self, halt: Halt) -> bool:
+        """Make progress on the recovery. Return whether the state has caught up with the log."""
         if self._raft.is_leader:
-            self._make_way()
-        if self.reason is HaltReason.STUCK and replica.applying.try_resume():  # not if found wrong since
-            self.reason, self.resumed = HaltReason.BEHIND, True
-        if self.reason is not HaltReason.BEHIND:
-            if self.source is None:
-                self._request_snapshot()
-                return
-            if self._raft.log.applied < self.source.index:
-                return
-            replica.compaction.adopt(self.source)
-            self.reason, self._next = HaltReason.BEHIND, self.source.index + 1
-        if self._catch_up():
-            replica.state_replaced(replica.state_check.checked if self.source is None else self.source.index)
+            self._make_way(halt)
+        if halt.reason is HaltReason.STUCK and self._applying.try_resume():  # not if found wrong since
+            halt.reason, halt.resumed = HaltReason.BEHIND, True
+        if halt.reason is not HaltReason.BEHIND:
+            if halt.source is None:
+                self._request_snapshot(halt)
+                return False
+            if self._raft.log.applied < halt.source.index:
+                return False
+            self._compaction.adopt(halt.source)
+            halt.reason, halt.next_index = HaltReason.BEHIND, halt.source.index + 1
+        return self._catch_up(halt)
 
-    def _request_snapshot(self) -> None:
+    def _request_snapshot(self, halt: Halt) -> None:
         """Ask the leader for a snapshot, once per election timeout."""
         raft = self._raft
-        if raft.now - self._asked_at >= raft.config.election_timeout and raft.leader not in (NO_NODE, raft.id):
-            self._asked_at = raft.now
-            self._replica.transport.send([SnapshotRequest(raft.term, raft.id, raft.leader, self.index)])
+        if raft.now - halt.requested_at >= raft.config.election_timeout and raft.leader not in (NO_NODE, raft.id):
+            halt.requested_at = raft.now
+            self._send([SnapshotRequest(raft.term, raft.id, raft.leader, halt.index)])
 
-    def _catch_up(self) -> bool:
+    def _catch_up(self, halt: Halt) -> bool:
         """Apply some entries of the log; return whether the state is as new as the log now."""
         log = self._raft.log
-        for entry in log.entries(self._next, self._raft.config.max_apply_bytes, log.applied + 1):
-            self._replica.applying.execute(entry)  # nobody waits for the replies: all were refused when this began
-            if self._replica.halted is not self:  # the entry has halted the node anew
+        for entry in log.entries(halt.next_index, self._raft.config.max_apply_bytes, log.applied + 1):
+            self._applying.execute(entry)  # nobody waits for the replies: all were refused when this began
+            if self._health.halted is not halt:  # the entry has halted the node anew
                 return False
-            self._next = entry.index + 1
-        return self._next == log.applied + 1
+            halt.next_index = entry.index + 1
+        return halt.next_index == log.applied + 1
 
-    def _make_way(self) -> None:
+    def _make_way(self, halt: Halt) -> None:
         """Hand over to a healthy node, because this leader has no state. Its log is right: until then it may lead.
 
         A stuck leader first learns whether only some nodes are stuck: a stuck node keeps asking it for a state.
         """
-        raft, found = self._raft, self._replica.state_check.found
+        raft, found = self._raft, self._health.divergence
         unfit = set(found.nodes if found is not None else ())
-        if self.reason is HaltReason.STUCK:
+        if halt.reason is HaltReason.STUCK:
             patience = HEAR_TIMEOUTS * raft.config.election_timeout
-            if raft.now - self.since < patience:
+            if raft.now - halt.since < patience:
                 return
-            unfit |= {node for node, at in self.asked_by.items() if raft.now - at < patience}
+            unfit |= {node for node, at in halt.asked_by.items() if raft.now - at < patience}
         raft.hand_over(avoid=unfit)

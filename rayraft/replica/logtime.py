@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
+from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.raft.raft import Raft
 from rayraft.raft.types import EntryKind
-
-if TYPE_CHECKING:
-    from rayraft.replica.replica import Replica
+from rayraft.replica.health import StateHealth
 
 
 class LogTime:
@@ -23,8 +22,16 @@ class LogTime:
     4. A halted leader, whose state lacks a part of the log, does not know that time, and tells none.
     """
 
-    def __init__(self, replica: Replica, time_of_day: Callable[[], float], founded: int) -> None:
-        self._replica, self._raft, self._machine = replica, replica.raft, replica.machine
+    def __init__(
+        self,
+        raft: Raft,
+        machine: ReplicatedMachine,
+        health: StateHealth,
+        clock: Callable[[], float],
+        time_of_day: Callable[[], float],
+        founded: int,
+    ) -> None:
+        self._raft, self._machine, self._health, self._clock = raft, machine, health, clock
         self.founded = founded  # see `founded_at`; it stands beside the time in each entry
         self._time_of_day = time_of_day
         self._term = 0  # the leadership, of this node or another one, in which the time was ``_time`` ...
@@ -34,7 +41,7 @@ class LogTime:
     def read(self, now: float) -> int:
         """Return the time at ``now`` of this node's clock, or 0 (4). Call this only on a leader that serves."""
         if self._raft.term != self._term:
-            if self._replica.halted is not None:
+            if self._health.halted is not None:
                 return 0
             self._begin(now)
         return self._time + int((now - self._at) * 1000)
@@ -61,4 +68,4 @@ class LogTime:
     def on_heartbeat(self, time: int) -> None:
         """Note the time that the leader's heartbeat tells, if this log is known to be a part of the leader's."""
         if self._raft.log.last_term() == self._raft.term:
-            self._term, self._time, self._at = self._raft.term, time, self._replica.clock()
+            self._term, self._time, self._at = self._raft.term, time, self._clock()

@@ -8,13 +8,10 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from rayraft.raft.quorum import UNBOUNDED
+from rayraft.raft.raft import Raft
 from rayraft.replica.forked import CopyFailed
-
-if TYPE_CHECKING:
-    from rayraft.replica.replica import Replica
 
 
 class Reader:
@@ -62,8 +59,8 @@ class ApplyPause:
     2. Whatever replaces the state calls `wait` first.
     """
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica, self._raft = replica, replica.raft
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
         self.readers: list[Reader] = []
         self.limit = UNBOUNDED  # the last entry that may be applied
         self.count = 0  # pauses so far
@@ -75,12 +72,12 @@ class ApplyPause:
             self.limit = self._raft.apply_limit = index
             self.count += 1
 
-    def end_if_done(self) -> bool:
-        """Resume if the last reader has ended; return whether it has."""
+    def end_if_done(self, apply_limit: int) -> bool:
+        """Resume applying entries, up to ``apply_limit``, if all readers have finished. Return whether they have."""
         self.readers = [reader for reader in self.readers if not reader.has_ended()]
         if self.readers:
             return False
-        self.limit, self._raft.apply_limit = UNBOUNDED, self._replica.state_check.apply_limit
+        self.limit, self._raft.apply_limit = UNBOUNDED, apply_limit
         return True
 
     def wait(self) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeAlias
+from typing import Any, BinaryIO, TypeAlias
 
 import msgspec
 
@@ -20,14 +20,16 @@ from rayraft.machine.calls import Raised, decode_item, encode_results
 from rayraft.machine.interrupter import Overtime
 from rayraft.machine.oversized import ADVICE, Budget, Oversized, write_results
 from rayraft.machine.pieces import HOLD_SECONDS, PIECE_BYTES, decode_fetch, encode_piece
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply, unpack
 from rayraft.machine.shards import EVERY, Elsewhere
+from rayraft.raft.raft import Raft
 from rayraft.replica.admission import Answer
+from rayraft.replica.clock import TurnClock
 from rayraft.replica.forked import CopyFailed, fork_fits
+from rayraft.replica.health import StateHealth
+from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.spool import Spool
-
-if TYPE_CHECKING:
-    from rayraft.replica.replica import Replica
 
 INLINE_SHARE = 0.2  # of the election timeout, for one packet: less than what makes a leader hand over
 MAX_SPOOLS = 4  # deferred queries that run or are being fetched; others wait
@@ -85,10 +87,20 @@ class Querying:
     4. A query that has started survives a change of leader. It ends when its client stops fetching.
     """
 
-    def __init__(self, replica: Replica, *, forks: bool) -> None:
+    def __init__(
+        self,
+        raft: Raft,
+        machine: ReplicatedMachine,
+        clock: TurnClock,
+        health: StateHealth,
+        pause: ApplyPause,
+        *,
+        forks: bool,
+    ) -> None:
         """Without ``forks`` nothing is interrupted, and a large reply is written while the node pauses."""
-        self._replica, self._forks = replica, forks
-        self._limit = INLINE_SHARE * replica.config.raft.election_timeout
+        self._raft, self._machine, self._clock = raft, machine, clock
+        self._health, self._pause, self._forks = health, pause, forks
+        self._limit = INLINE_SHARE * raft.config.election_timeout
         self._turn = self._spent = 0.0  # when the last turn began, and for how long queries have run since
         self._slow: set[str] = set()
         self._cleared: dict[str, float] = {}  # until when
@@ -96,7 +108,7 @@ class Querying:
 
     @property
     def next_due(self) -> float:
-        return self._replica.now + POLL_SECONDS
+        return self._clock.turn_start + POLL_SECONDS
 
     def run(self, ask: Ask, answer: Answer, *, pieces: bool, resent: bool = False) -> None:
         """Answer a question, at once if that is cheap."""
@@ -104,7 +116,7 @@ class Querying:
         if (found := self._attempt_in_turn(job, may_pause=False)) is not None:
             answer(found)
             return
-        job.ticket, job.heard = secrets.randbits(64), self._replica.clock()  # unique across restarts
+        job.ticket, job.heard = secrets.randbits(64), self._clock.read()  # unique across restarts
         self.jobs[job.ticket] = job
         if pieces:
             answer(encode_piece(job.ticket))
@@ -113,14 +125,13 @@ class Querying:
 
     def _attempt_in_turn(self, job: DeferredQuery, *, may_pause: bool) -> bytes | None:
         """Do as `_attempt`, unless the node is paused or the queries of this turn have used up their time."""
-        replica = self._replica
-        if self._turn != replica.now:
-            self._turn, self._spent = replica.now, 0.0
-        if replica.pause.readers or (self._forks and self._spent > self._limit):
+        if self._turn != self._clock.turn_start:
+            self._turn, self._spent = self._clock.turn_start, 0.0
+        if self._pause.readers or (self._forks and self._spent > self._limit):
             return None
-        began = replica.clock()
+        began = self._clock.read()
         found = self._attempt(job, may_pause=may_pause)
-        self._spent += replica.clock() - began
+        self._spent += self._clock.read() - began
         return found
 
     def _attempt(self, job: DeferredQuery, *, may_pause: bool) -> bytes | None:
@@ -128,7 +139,7 @@ class Querying:
         question = job.ask()
         if isinstance(question, bytes):
             return question
-        machine, results = self._replica.machine.machine, None
+        machine, results = self._machine.machine, None
         try:
             # Searching the bytes is far cheaper than decoding each call.
             if job.resent or (self._slow and any(name.encode() in question.packet for name in self._slow)):
@@ -158,10 +169,10 @@ class Querying:
     def _is_suspect(self, job: DeferredQuery) -> bool:
         if job.slow or not self._slow.isdisjoint(job.methods):
             return True
-        if not (job.resent and self._forks) or self._replica.machine.guard is None:
+        if not (job.resent and self._forks) or self._machine.guard is None:
             return False
-        now = self._replica.clock()
-        methods = job.methods.intersection(self._replica.machine.machine.methods)
+        now = self._clock.read()
+        methods = job.methods.intersection(self._machine.machine.methods)
         return any(self._cleared.get(method, now) <= now for method in methods)
 
     def _has_room(self) -> bool:
@@ -171,8 +182,7 @@ class Querying:
         """Start to write the reply, if there is room. Without ``results`` the queries have yet to run."""
         if not self._has_room():
             return
-        replica = self._replica
-        is_safe = results is not None or replica.machine.guard is None or sys.modules.keys().isdisjoint(FORK_UNSAFE)
+        is_safe = results is not None or self._machine.guard is None or sys.modules.keys().isdisjoint(FORK_UNSAFE)
         forks = self._forks and is_safe and fork_fits()
         if not (forks or may_pause):  # in the middle of a turn the applied index lags behind the state
             return
@@ -181,11 +191,11 @@ class Querying:
             job.spool.write_in_copy(partial(self._write, question, results, None))
         else:
             reader = job.spool.write_in_thread(partial(self._write, question, results, PAUSED_SECONDS))
-            replica.pause.during(reader, replica.raft.log.applied)
+            self._pause.during(reader, self._raft.log.applied)
 
     def _write(self, question: Question, results: list[Any] | None, seconds: float | None, stream: BinaryIO) -> bytes:
         """Write the body of the reply, and report how long the queries took. This runs beside the node's thread."""
-        machine, report = self._replica.machine.machine, _NOT_RUN
+        machine, report = self._machine.machine, _NOT_RUN
         if results is None:
             began = time.monotonic()
             run = partial(machine.results_of, question.packet)
@@ -216,12 +226,12 @@ class Querying:
             answer(reply(Status.BUSY))
             return
         self._release(job, encode_piece(ticket))
-        job.answer, job.heard = answer, self._replica.clock()
+        job.answer, job.heard = answer, self._clock.read()
         self._deliver(job, offset)
 
     def advance(self) -> None:
         """Start what waits, deliver what is ready, and drop what nobody fetches. Call this at the end of a turn."""
-        now = self._replica.clock()
+        now = self._clock.read()
         for job in list(self.jobs.values()):
             if now - job.heard > (ABANDONED_SECONDS if job.pieces else UNFETCHED_SECONDS):
                 self._end(job, reply(Status.BUSY))
@@ -229,8 +239,8 @@ class Querying:
             if job.spool is not None:
                 self._poll(job, job.spool)
             elif job.reply is None and self._may_start(job):
-                halted = self._replica.halted
-                job.reply = halted.refusal() if halted is not None else self._attempt_in_turn(job, may_pause=True)
+                halted = self._health.halted is not None
+                job.reply = self._health.refusal() if halted else self._attempt_in_turn(job, may_pause=True)
             self._deliver(job, 0)
             if job.pieces and now - job.heard >= HOLD_SECONDS:
                 self._release(job, encode_piece(job.ticket))
@@ -253,12 +263,12 @@ class Querying:
             self._close_spool(job)
 
     def _learn(self, methods: frozenset[str], report: bytes) -> None:
-        methods = methods.intersection(self._replica.machine.machine.methods)
+        methods = methods.intersection(self._machine.machine.methods)
         if report == _SLOW and len(methods) == 1:  # among several, the cheap ones must not be blamed
             self._slow |= methods
         elif report == _QUICK:
             self._slow -= methods
-            self._cleared |= dict.fromkeys(methods, self._replica.clock() + CLEARED_SECONDS)
+            self._cleared |= dict.fromkeys(methods, self._clock.read() + CLEARED_SECONDS)
 
     def _deliver(self, job: DeferredQuery, offset: int) -> None:
         if job.answer is None:

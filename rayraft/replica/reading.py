@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from rayraft.machine.pieces import is_resent, takes_pieces
 from rayraft.machine.requests import (
@@ -18,13 +17,14 @@ from rayraft.machine.requests import (
     query_packet,
     reply,
 )
+from rayraft.raft.raft import Raft
 from rayraft.raft.reads import ReadState
 from rayraft.raft.ready import NotLeader
 from rayraft.replica.admission import Answer
-from rayraft.replica.querying import Question
-
-if TYPE_CHECKING:
-    from rayraft.replica.replica import Replica
+from rayraft.replica.health import StateHealth
+from rayraft.replica.pausing import ApplyPause
+from rayraft.replica.querying import Querying, Question
+from rayraft.replica.status import Counters
 
 
 @dataclass(slots=True, eq=False)
@@ -43,15 +43,18 @@ class Reading:
     4. None runs while the node is paused.
     """
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica, self._raft = replica, replica.raft
+    def __init__(
+        self, raft: Raft, querying: Querying, health: StateHealth, pause: ApplyPause, counters: Counters
+    ) -> None:
+        self._raft, self._querying, self._health = raft, querying, health
+        self._pause, self._counters = pause, counters
         self.arrived: list[PendingRead] = []  # `begin` has not passed them on yet
         self.confirmed: list[ReadState] = []  # by the core, at an index that may not be applied yet
         self._open: dict[PendingRead, None] = {}  # all that wait, here or in the core, in order
 
     def is_ready(self, queries: bytes, now: float) -> bool:
         """Return whether there is nothing to wait for: then `run` the queries, else `submit` them."""
-        if self._replica.halted is not None or self._replica.pause.readers:
+        if self._health.halted is not None or self._pause.readers:
             return False
         kind = consistency_of(queries)
         if kind == Consistency.LEASE:
@@ -65,8 +68,8 @@ class Reading:
 
     def begin(self) -> None:
         """Pass the reads that have arrived to the core; stale reads are answered at once."""
-        if self._replica.halted is not None:
-            self.refuse_all(self._replica.halted.refusal())
+        if self._health.halted is not None:
+            self.refuse_all(self._health.refusal())
         arrived, self.arrived = self.arrived, []
         ways: dict[Consistency, Callable[[PendingRead], None]] = {
             Consistency.LINEARIZABLE: self._raft.read_index,
@@ -86,7 +89,7 @@ class Reading:
                 self._answer(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
 
     def _answer_stale(self, pending: PendingRead) -> None:
-        if self._replica.pause.readers and self._raft.is_leader:  # no other node is fresher, so wait
+        if self._pause.readers and self._raft.is_leader:  # no other node is fresher, so wait
             self._raft.read_index(pending)
             return
         if self.is_ready(pending.queries, self._raft.now):
@@ -101,7 +104,7 @@ class Reading:
 
     def answer_ready(self) -> None:
         """Answer the reads whose index is applied."""
-        if self._replica.pause.readers:
+        if self._pause.readers:
             return
         applied = self._raft.log.applied
         waiting = self.confirmed
@@ -118,9 +121,9 @@ class Reading:
 
     def run(self, queries: bytes, answer: Answer) -> None:
         """Answer from the present state, or from a later one if the queries are deferred."""
-        self._replica.counters.reads += not is_of_screen(queries)  # without those that are only shown
+        self._counters.reads += not is_of_screen(queries)  # without those that are only shown
         ask = partial(self._question, queries)
-        self._replica.querying.run(ask, answer, pieces=takes_pieces(queries), resent=is_resent(queries))
+        self._querying.run(ask, answer, pieces=takes_pieces(queries), resent=is_resent(queries))
 
     def _question(self, queries: bytes) -> Question | bytes:
         raft = self._raft

@@ -33,13 +33,15 @@ from rayraft.raft.types import (
 from rayraft.replica.administration import Administration
 from rayraft.replica.admission import Admission, Answer
 from rayraft.replica.applying import Applying
+from rayraft.replica.clock import TurnClock
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.digester import Digester
-from rayraft.replica.divergence import StateCheck
+from rayraft.replica.divergence_check import StateCheck
 from rayraft.replica.due import DueCalls
 from rayraft.replica.durations import Timing
-from rayraft.replica.halting import Halt, HaltReason
+from rayraft.replica.halting import Recovery
+from rayraft.replica.health import Halt, HaltReason, StateHealth
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.pausing import ApplyPause
@@ -75,7 +77,7 @@ class Replica:
     5. Nobody waits for an answer from a node that is ``halted``.
 
     A command goes through `submit`, `turn`, `_serve`, `_propose_requests`, `_process` and `_apply`. Everything else is
-    done by parts, which reach each other through the public attributes of this object.
+    done by parts. Each part is given the parts that it needs, never this object; the only call back into it is `halt`.
     """
 
     def __init__(
@@ -105,37 +107,55 @@ class Replica:
         identity. With ``fork_queries`` slow queries are interrupted, and they and large ones run in forked processes.
         """
         self.config = config
-        self.raft = Raft(config.raft, store, rng, now)
+        self.raft = raft = Raft(config.raft, store, rng, now)
         self.machine = machine
-        self.snapshots = snapshots
         self.transport = transport
         self.clock = clock
-        self.now = now
-        self.halted: Halt | None = None  # set while nothing is answered from this node's state
-        self.counters = Counters()
+        self._turn_clock = turn_clock = TurnClock(clock, now)
+        self._health = health = StateHealth(raft.id)
+        self.counters = counters = Counters()
         self.timing = Timing(clock)
         self._store = store
         self._requests: list[tuple[bytes, Answer]] = []  # arrived for the next turn
         self._upgrade = 0  # the last entry of this leader that replaces the class
         self._was_leader = False
 
-        self.pause = ApplyPause(self)
-        self.admission = Admission(machine.sessions)
-        self.applying = Applying(self, deaths or Deaths())
-        self.querying = Querying(self, forks=fork_queries)
-        self._reading = Reading(self)
-        self._watching = Watching(self, cluster_id)
-        self._administration = Administration(self.raft, self.applying)
-        self.log_time = self.raft.log_time = LogTime(self, wall_clock, founded_at(cluster_id))
+        self.pause = pause = ApplyPause(raft)
+        self.admission = admission = Admission(machine.sessions)
+        self.sender = sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
+        digester, send = digester or Digester(), transport.send
+        self.state_check = check = StateCheck(
+            config, raft, machine, store, snapshots, digester, health, pause, counters, send, self.halt, on_divergence
+        )
+        self.applying = applying = Applying(raft.log, machine, deaths or Deaths(), health, check, self.halt)
+        self.compaction = Compaction(
+            config,
+            raft,
+            machine,
+            store,
+            snapshots,
+            snapshotter,
+            health,
+            pause,
+            applying,
+            check,
+            sender,
+            admission,
+            counters,
+        )
+        self._exchange = SnapshotExchange(raft, sender, self.compaction, store, snapshots, health, counters, send)
+        self._recovery = Recovery(raft, health, applying, self.compaction, send)
+        self._administration = Administration(raft, applying, health)
+
+        self.log_time = raft.log_time = LogTime(raft, machine, health, clock, wall_clock, founded_at(cluster_id))
         self.liveness = Liveness(config.silence)
-        self._due_calls = DueCalls(self)
-        self._tracing = Tracing(self.raft, store, clock, transport.send)
+        self._due_calls = DueCalls(raft, machine, turn_clock, self.log_time, self.liveness)
+        self.querying = Querying(raft, machine, turn_clock, health, pause, forks=fork_queries)
+        self._reading = Reading(raft, self.querying, health, pause, counters)
+        self._watching = Watching(raft, machine, turn_clock, self.querying, self._due_calls, self.liveness, cluster_id)
+        self._tracing = Tracing(raft, store, clock, send)
         timeout = config.raft.election_timeout
         self._watchdog = Watchdog(slow=config.slow_turn * timeout, window=10 * timeout)
-        self.state_check = StateCheck(self, digester or Digester(), on_divergence)
-        self.sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
-        self._exchange = SnapshotExchange(self)
-        self.compaction = Compaction(self, store, snapshotter)
         self._handlers: dict[type, Callable[[Any], None]] = {
             InstallSnapshot: self._exchange.on_chunk,
             InstallSnapshotResponse: self._exchange.on_response,
@@ -156,11 +176,15 @@ class Replica:
         deadline = min(deadline, self._due_calls.next_due, self._watching.next_end)
         compares = self.state_check.digester.busy or raft.apply_limit < UNBOUNDED
         if compares or (compaction.has_work and compaction.busy) or self.sender.outgoing:
-            deadline = min(deadline, self.now + 0.02, self.sender.next_chunk)
+            deadline = min(deadline, self._turn_clock.turn_start + 0.02, self.sender.next_chunk)
         if self.querying.jobs:
             deadline = min(deadline, self.querying.next_due)
-        behind = self.halted is not None and self.halted.reason is HaltReason.BEHIND and not self.pause.readers
-        return self.now if behind else deadline
+        behind = (
+            self._health.halted is not None
+            and self._health.halted.reason is HaltReason.BEHIND
+            and not self.pause.readers
+        )
+        return self._turn_clock.turn_start if behind else deadline
 
     def status(self) -> ReplicaStatus:
         raft, stuck = self.raft, self.stuck
@@ -169,7 +193,7 @@ class Replica:
             role=raft.role.value,
             term=raft.term,
             leader=raft.leader,
-            serves=raft.serves and self.halted is None,
+            serves=raft.serves and self._health.halted is None,
             first_index=raft.log.first_index(),
             last_index=raft.log.last_index(),
             commit=raft.log.commit,
@@ -183,8 +207,8 @@ class Replica:
             removed=raft.removed,
             saving=self.compaction.saving,
             snapshot_error=self.compaction.error,
-            diverged=self.halted is not None and stuck is None,
-            divergence=self.state_check.found,
+            diverged=self._health.halted is not None and stuck is None,
+            divergence=self._health.divergence,
             checked=self.state_check.checked,
             answering=raft.answering,
             stuck=stuck,
@@ -193,9 +217,14 @@ class Replica:
         )
 
     @property
+    def halted(self) -> Halt | None:
+        """Return the current halt, during which the node does not serve from its state."""
+        return self._health.halted
+
+    @property
     def stuck(self) -> Stuck | None:
         """Return the entry that this node does not apply again, because its process has ended there too often."""
-        return self.applying.stuck
+        return self._health.stuck
 
     def sample_steps(self, every_s: float) -> None:
         """Measure the steps of one request in so many seconds, for the status of this node while it leads."""
@@ -208,7 +237,7 @@ class Replica:
 
     def submit(self, request: bytes, answer: Answer) -> None:
         """Take in an encoded request (`rayraft.machine.requests`); ``answer`` gets the reply in a later `turn`."""
-        if self.now >= self._tracing.next_sample and self.may_propose:
+        if self._turn_clock.turn_start >= self._tracing.next_sample and self.may_propose:
             answer = self._tracing.trace(answer, sample=True)
         self._requests.append((request, answer))
 
@@ -220,7 +249,7 @@ class Replica:
         """Take in encoded queries, which say how consistent the answer must be. It may come before this returns."""
         if is_fetch(queries):
             self.querying.fetch(queries, answer)
-        elif self._reading.is_ready(queries, max(self.now, self.clock())):
+        elif self._reading.is_ready(queries, max(self._turn_clock.turn_start, self.clock())):
             self._reading.run(queries, answer)
         else:
             self._reading.submit(queries, answer)
@@ -231,8 +260,8 @@ class Replica:
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:
             answer(not_leader(self.raft.leader, self.raft.term))
-        elif self.halted is not None:
-            answer(self.halted.refusal())
+        elif self._health.halted is not None:
+            answer(self._health.refusal())
         else:
             self._watching.subscribe(poll, answer, link)
 
@@ -261,8 +290,7 @@ class Replica:
 
     def process_shows(self, process: str, *, asks: bool = False) -> None:
         """Note that the process of this name lives at this moment. ``asks``: it asks for news."""
-        self.liveness.tick(self.raft.term, self.clock())
-        self.liveness.show(process, awaited=self._due_calls.awaits(process), asks=asks)
+        self._due_calls.process_shows(process, asks=asks)
 
     def order(self, order: bytes, answer: Answer) -> None:
         """Take in an operator's order (`rayraft.replica.administration`)."""
@@ -276,12 +304,12 @@ class Replica:
 
     def turn(self, now: float) -> None:
         """Do everything there is to do: propose, write, send, apply, answer. Raise DiskFailed."""
-        if now > self.now:
-            self.now = now
-        raft, due_calls = self.raft, self._due_calls
-        raft.tick(self.now)
+        raft, due_calls, clock = self.raft, self._due_calls, self._turn_clock
+        if now > clock.turn_start:
+            clock.turn_start = now
+        raft.tick(clock.turn_start)
         due_calls.next_due = FOREVER  # a leader has a turn at each heartbeat anyway
-        if raft.leading is not None and due_calls.timers.waiting:
+        if raft.leading is not None and due_calls.timers.waiting and self.may_propose:
             due_calls.propose()
         self._serve()
         self._housekeeping()
@@ -390,13 +418,16 @@ class Replica:
         """Do as `_process` if there is a snapshot to install, or steps are measured."""
         if ready.snapshot is not None:  # no message is to be sent before it
             self._exchange.install(ready)
+            self.state_replaced(ready.snapshot.index)
         return self._process(ready, self._tracing.store_for(ready))
 
     @property
     def may_propose(self) -> bool:
         """Whether this node can put something into the log now."""
         leading = self.raft.leading
-        return leading is not None and not (leading.uncommitted.full or self.halted is not None or self._holding())
+        return leading is not None and not (
+            leading.uncommitted.full or self._health.halted is not None or self._holding()
+        )
 
     def _holding(self) -> bool:
         """Return whether requests must wait.
@@ -416,8 +447,8 @@ class Replica:
         if self.raft.leading is None:
             self.raft.wake()
             refusal = not_leader(self.raft.leader, self.raft.term)
-        elif self.halted is not None and self.halted.reason is HaltReason.STUCK:
-            refusal = self.halted.refusal()
+        elif self._health.halted is not None and self._health.halted.reason is HaltReason.STUCK:
+            refusal = self._health.refusal()
         else:
             refusal = reply(Status.BUSY)
         self._refuse_requests(refusal)
@@ -429,17 +460,17 @@ class Replica:
 
     def halt(self, reason: HaltReason, index: int) -> None:
         """Answer nothing any more, and ask for a state of ``index`` or later. The log goes on meanwhile."""
-        self.halted = Halt(self, reason, index)
+        self._health.halted = Halt(reason, index, since=self.raft.now, next_index=index)
         self.compaction.drop_unrecorded()
-        self.refuse_all(self.halted.refusal())
+        self.refuse_all(self._health.refusal())
 
     def state_replaced(self, index: int) -> None:
         """Go on with a state that comes from a checked snapshot of ``index`` and the log after it."""
         self.state_check.forget(index)
         self.compaction.replaced(index)
-        if self.halted is not None:
-            self.counters.rebuilt += not self.halted.resumed
-            self.halted = None
+        if self._health.halted is not None:
+            self.counters.rebuilt += not self._health.halted.resumed
+            self._health.halted = None
 
     # --- after the answers --------------------------------------------------------------------------------------------
 
@@ -449,38 +480,40 @@ class Replica:
         What has nothing to do is not even called: each call takes about a thousandth of the time of a command.
         """
         raft, check, compaction = self.raft, self.state_check, self.compaction
-        if self.pause.readers and self.pause.end_if_done():
+        if self.pause.readers and self.pause.end_if_done(check.apply_limit):
             self._reading.answer_ready()
             self._serve()
         if self.querying.jobs:
             self.querying.advance()
-        compares = check.has_work or raft.log.applied >= check.due_at or self.now >= check.due
+        compares = check.has_work or raft.log.applied >= check.due_at or self._turn_clock.turn_start >= check.due
         compares = compares or (compaction.has_work and compaction.unchecked > 0)
-        if compares and check.compare():
-            self._serve()
+        if compares:
+            check.compare()
+            if self.may_propose and check.propose(compaction.unchecked):
+                self._serve()
         if self._administration.orders:
             self._administration.answer_finished()
         if (raft.leading is not None) is not self._was_leader:
             self._follow_role()
         if compares:
             check.send_digest()
-        if self.halted is not None and not self.pause.readers:
-            self.halted.advance()
+        if (halt := self._health.halted) is not None and not self.pause.readers and self._recovery.advance(halt):
+            self.state_replaced(check.checked if halt.source is None else halt.source.index)
         if (compaction.has_work or self.sender.outgoing) and self.applying.settled:
             compaction.compact_if_due()
         if self.sender.outgoing:
-            self._exchange.send_chunks()
-        if self._watching.next_end <= self.now:
-            self._watching.expire_polls(self.now)
-        if self.clock() - self.now > self._watchdog.slow or self._watchdog.slow_turns:
+            self._exchange.send_chunks(self._turn_clock.turn_start)
+        if self._watching.next_end <= self._turn_clock.turn_start:
+            self._watching.expire_polls(self._turn_clock.turn_start)
+        if self.clock() - self._turn_clock.turn_start > self._watchdog.slow or self._watchdog.slow_turns:
             self._watch_over_itself()
 
     def _follow_role(self) -> None:
         """Refuse everyone who waits when leadership is lost: what was logged may still commit, or be rolled back."""
         self._was_leader = self.raft.is_leader
         if self._was_leader:
-            if self.halted is not None:
-                self.halted.since = self.raft.now
+            if self._health.halted is not None:
+                self._health.halted.since = self.raft.now
             self._watchdog.leads(self.clock(), handed_over=self.raft.elections.by_transfer)
         else:
             self.timing.forget()
@@ -490,7 +523,7 @@ class Replica:
     def _watch_over_itself(self) -> None:
         """Hand over if this leader's disk or machine is too slow."""
         now = self.clock()
-        self._watchdog.turned(now, now - self.now)
+        self._watchdog.turned(now, now - self._turn_clock.turn_start)
         if self._was_leader and self._watchdog.unfit(now) and self.raft.hand_over():
             self._watchdog.handed_over(now)
             self.counters.handed_over += 1
@@ -508,7 +541,9 @@ class Replica:
         """Raise AssertionError unless the invariants of its parts hold. Call it between two turns."""
         self.raft.check()
         self.machine.sessions.check()
-        assert self.halted is None or not (self.open_requests or self.open_polls), "5: somebody waits at a halted node"
+        assert self._health.halted is None or not (self.open_requests or self.open_polls), (
+            "5: somebody waits at a halted node"
+        )
 
     def close(self) -> None:
         """Stop the work that goes on between turns, and release the disk."""

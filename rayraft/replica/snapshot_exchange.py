@@ -2,23 +2,36 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from rayraft.errors import DiskFull
+from rayraft.raft.raft import Raft
 from rayraft.raft.ready import Ready
 from rayraft.raft.types import AnyMessage, InstallSnapshot, InstallSnapshotResponse, SnapshotMeta, SnapshotRequest
-from rayraft.replica.transfer import receive_chunk
-
-if TYPE_CHECKING:
-    from rayraft.replica.replica import Replica
+from rayraft.replica.compaction import Compaction
+from rayraft.replica.health import StateHealth
+from rayraft.replica.status import Counters
+from rayraft.replica.transfer import SnapshotSender, receive_chunk
+from rayraft.storage.protocol import LogStore, SnapshotStore
 
 
 class SnapshotExchange:
     """Connects the chunks of `rayraft.replica.transfer` with the core, the log and the state."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica, self._raft, self._sender = replica, replica.raft, replica.sender
-        self._transport = replica.transport
+    def __init__(
+        self,
+        raft: Raft,
+        sender: SnapshotSender,
+        compaction: Compaction,
+        store: LogStore,
+        snapshots: SnapshotStore,
+        health: StateHealth,
+        counters: Counters,
+        send: Callable[[list[AnyMessage]], None],
+    ) -> None:
+        self._raft, self._sender, self._compaction = raft, sender, compaction
+        self._store, self._snapshots = store, snapshots
+        self._health, self._counters, self._send = health, counters, send
         self._bare_snapshot: SnapshotMeta | None = None  # the last snapshot that came without data
 
     # --- the leader ---------------------------------------------------------------------------------------------------
@@ -36,29 +49,29 @@ class SnapshotExchange:
         if progress is None:  # this node has lost its leadership since the order was given
             return
         if progress.witness:  # it only needs to know where the log begins
-            self._transport.send([order])
+            self._send([order])
             self._raft.report_snapshot(order.dst, delivered=True)
         elif not self._sender.start(order):
             self._raft.report_snapshot(order.dst, delivered=False)
 
     def on_request(self, message: SnapshotRequest) -> None:
         """Send a snapshot to a node whose state is wrong, if there is one that is new enough; else have one taken."""
-        raft, replica = self._raft, self._replica
-        if replica.halted is not None:
-            replica.halted.asked_by[message.src] = raft.now
+        raft, halted = self._raft, self._health.halted
+        if halted is not None:
+            halted.asked_by[message.src] = raft.now
             return
         if message.src not in raft.progress or message.src in self._sender.outgoing:
             return
-        replica.compaction.record_for(message.index)
-        snapshot = replica.recorded_snapshot
+        self._compaction.record_for(message.index)
+        snapshot = self._store.snapshot()
         if snapshot.index >= message.index:
             self._sender.start(InstallSnapshot(raft.term, raft.id, message.src, snapshot))
-        elif raft.log.applied >= message.index > replica.compaction.unchecked:  # one that waits may be too old for it
-            replica.compaction.order()
+        elif raft.log.applied >= message.index > self._compaction.unchecked:  # one that waits may be too old for it
+            self._compaction.order()
 
-    def send_chunks(self) -> None:
-        chunks, given_up = self._sender.tick(self._replica.now)
-        self._transport.send(list(chunks))
+    def send_chunks(self, now: float) -> None:
+        chunks, given_up = self._sender.tick(now)
+        self._send(list(chunks))
         for node in given_up:
             self._raft.report_snapshot(node, delivered=False)
 
@@ -68,13 +81,13 @@ class SnapshotExchange:
             return
         delivered = self._sender.on_response(message)
         if delivered is not None:
-            self._replica.counters.snapshots_refused += not delivered
+            self._counters.snapshots_refused += not delivered
             self._raft.report_snapshot(message.src, delivered=delivered)
 
     # --- the follower -------------------------------------------------------------------------------------------------
 
     def on_chunk(self, message: InstallSnapshot) -> None:
-        halted, compaction = self._replica.halted, self._replica.compaction
+        halted, compaction = self._health.halted, self._compaction
         wanted = halted is not None and halted.wants(message.snapshot)
         known = message.snapshot.index <= self._raft.log.commit and not wanted
         held, whole = message.total, message.snapshot if known else None
@@ -82,7 +95,7 @@ class SnapshotExchange:
             self._bare_snapshot = whole = message.snapshot
         if message.term >= self._raft.term and whole is None:
             try:
-                held, whole = receive_chunk(self._replica.snapshots, message)
+                held, whole = receive_chunk(self._snapshots, message)
             except DiskFull as error:  # the snapshot can wait, the log cannot: without an answer it is sent again later
                 compaction.error = f"the snapshot at index {message.snapshot.index} cannot be received: {error}"
                 return
@@ -96,4 +109,4 @@ class SnapshotExchange:
         snapshot, hard_state = ready.snapshot, ready.hard_state
         assert snapshot is not None
         assert hard_state is not None
-        self._replica.compaction.install(snapshot, hard_state, bare=snapshot == self._bare_snapshot)
+        self._compaction.install(snapshot, hard_state, bare=snapshot == self._bare_snapshot)

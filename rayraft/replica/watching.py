@@ -7,18 +7,19 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from rayraft.machine.feed import MAX_NEWS, Feed, News, Numbered, Poll, around_state, decode_poll, encode
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
+from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.replica.admission import Answer
-from rayraft.replica.querying import Question
-
-if TYPE_CHECKING:
-    from rayraft.replica.replica import Replica
+from rayraft.replica.clock import TurnClock
+from rayraft.replica.due import DueCalls
+from rayraft.replica.liveness import Liveness
+from rayraft.replica.querying import Querying, Question
 
 HOLD_SECONDS = 30.0  # after which a poll is answered without an event, so that its client knows that it is served
 
@@ -41,9 +42,19 @@ class Watching:
     3. An event costs the same, however many polls wait for other topics.
     """
 
-    def __init__(self, replica: Replica, home: str) -> None:
+    def __init__(
+        self,
+        raft: Raft,
+        machine: ReplicatedMachine,
+        clock: TurnClock,
+        querying: Querying,
+        due_calls: DueCalls,
+        liveness: Liveness,
+        home: str,
+    ) -> None:
         """``home`` is the id of the group, which stands in every position."""
-        self._replica, self._machine, self._services = replica, replica.machine, replica.machine.services
+        self._raft, self._machine, self._services, self._clock = raft, machine, machine.services, clock
+        self._querying, self._due_calls, self._liveness = querying, due_calls, liveness
         self._home = home
         self.waiting: dict[WaitingPoll, None] = {}  # in the order of arrival; as long as there is one, call `publish`
         self._published = 0  # the number of the last event that the polls were told of
@@ -67,7 +78,7 @@ class Watching:
             return
         feed = self._services.feed
         if process := process_of(poll):
-            self._replica.process_shows(process, asks=True)
+            self._due_calls.process_shows(process, asks=True)
         if not self._services.shard.has_topics_of(poll):
             answer(reply(Status.ELSEWHERE))
         elif poll.home != self._home or poll.after < feed.first - 1:
@@ -75,13 +86,13 @@ class Watching:
         elif self._newest.has_news(feed, poll):
             answer(self._news(feed, poll, _wanted(poll, feed.since(poll.after))))
         else:
-            hold = self._replica.liveness.sign_every if process else HOLD_SECONDS
-            self._add(WaitingPoll(poll, answer, link, self._replica.now + hold))
+            hold = self._liveness.sign_every if process else HOLD_SECONDS
+            self._add(WaitingPoll(poll, answer, link, self._clock.turn_start + hold))
 
     def _anew(self, poll: Poll, answer: Answer) -> None:
         """Answer with the present state, for one who cannot have the events."""
         if poll.state:
-            self._replica.querying.run(partial(self._question, poll), answer, pieces=poll.pieces)
+            self._querying.run(partial(self._question, poll), answer, pieces=poll.pieces)
         else:
             answer(self._encode_news(poll, self._services.feed.last, [], b""))
 
@@ -103,10 +114,10 @@ class Watching:
 
     def _trust(self, process: str) -> float:
         """Return for how long a process that has asked for news may trust that it is not given up."""
-        replica, leading = self._replica, self._replica.raft.leading
+        leading = self._raft.leading
         if leading is None or not leading.established:
             return 0.0
-        return replica.liveness.trust(process, replica.clock() - leading.lease_start())
+        return self._liveness.trust(process, self._clock.read() - leading.lease_start())
 
     def _news(self, feed: Feed, poll: Poll, events: Iterable[Numbered]) -> bytes:
         """Encode events, as many as fit into one answer. The next poll gets the others."""

@@ -13,7 +13,7 @@ import pytest
 from rayraft.raft.quorum import UNBOUNDED, majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica import Replica
-from rayraft.replica.divergence import FAR_BEHIND, STAGGER
+from rayraft.replica.divergence_check import FAR_BEHIND, STAGGER
 from tests.replica.support import Caller, Group, ask, result_of
 from tests.replica.test_divergence import compare, healthy, write
 

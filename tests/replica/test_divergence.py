@@ -513,7 +513,7 @@ def test_a_snapshot_takes_the_place_of_one_that_still_waits() -> None:
         group.until(lambda: leader.state_check.settled >= leader.compaction.unchecked > 0)
     leader.compaction.record_for(waiting + 1)
     assert leader.recorded_snapshot.index > waiting
-    leader.snapshots.load(leader.recorded_snapshot)
+    group.snapshots[leader.raft.id].load(leader.recorded_snapshot)
 
 
 def test_without_a_verdict_the_log_is_cut_with_the_next_snapshot() -> None:

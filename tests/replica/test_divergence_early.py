@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rayraft.machine.marks import command
-from rayraft.replica import divergence
-from rayraft.replica.divergence import SHARE
+from rayraft.replica import divergence_check
+from rayraft.replica.divergence_check import SHARE
 from tests.replica.support import Caller, Group
 from tests.replica.test_divergence import Dice, write
 
@@ -49,7 +49,7 @@ def test_a_group_of_few_commands_learns_that_one_is_not_deterministic() -> None:
 
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> float:
-    monkeypatch.setattr(divergence, "AT_LEAST_EVERY", 3.0)
+    monkeypatch.setattr(divergence_check, "AT_LEAST_EVERY", 3.0)
     return 3.0
 
 

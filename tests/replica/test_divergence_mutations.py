@@ -11,8 +11,10 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Entry, SnapshotMeta
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.digester import Digester
-from rayraft.replica.divergence import Comparison, StateCheck, Verdict
-from rayraft.replica.halting import Halt, HaltReason
+from rayraft.replica.divergence import Verdict
+from rayraft.replica.divergence_check import Comparison, StateCheck
+from rayraft.replica.halting import Recovery
+from rayraft.replica.health import HaltReason
 from rayraft.replica.reading import Reading
 from rayraft.replica.replica import Replica
 from tests.replica import test_digest_turns as turns
@@ -34,11 +36,11 @@ def as_if_not_halted(patch: pytest.MonkeyPatch, method: str) -> None:
     real = getattr(Reading, method)
 
     def mutant(self: Reading, *args: Any) -> Any:
-        halted, self._replica.halted = self._replica.halted, None
+        halted, self._health.halted = self._health.halted, None
         try:
             return real(self, *args)
         finally:
-            self._replica.halted = halted
+            self._health.halted = halted
 
     patch.setattr(Reading, method, mutant)
 
@@ -53,16 +55,16 @@ def it_goes_on_answering_what_takes_no_turn(patch: pytest.MonkeyPatch) -> None:
 
 
 def it_goes_on_leading(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Halt, "_make_way", lambda self: None)
+    patch.setattr(Recovery, "_make_way", lambda self, halt: None)
 
 
 def it_is_never_rebuilt(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Halt, "_request_snapshot", lambda self: None)
+    patch.setattr(Recovery, "_request_snapshot", lambda self, halt: None)
 
 
 def it_is_rebuilt_without_the_log_behind_the_snapshot(patch: pytest.MonkeyPatch) -> None:
-    catch_up = Halt._catch_up
-    patch.setattr(Halt, "_catch_up", lambda self: catch_up(self) or True)
+    catch_up = Recovery._catch_up
+    patch.setattr(Recovery, "_catch_up", lambda self, halt: catch_up(self, halt) or True)
 
 
 def it_applies_to_its_wrong_state_what_the_snapshot_has(patch: pytest.MonkeyPatch) -> None:
@@ -92,13 +94,14 @@ def any_snapshot_will_do_for_a_rebuilding(patch: pytest.MonkeyPatch) -> None:
 
     Applying its own entries after it may go wrong again.
     """
-    init = Halt.__init__
+    halt = Replica.halt
 
-    def mutant(self: Halt, replica: Replica, reason: HaltReason, index: int) -> None:
-        init(self, replica, reason, 0)
-        self.source = replica.recorded_snapshot
+    def mutant(self: Replica, reason: HaltReason, index: int) -> None:
+        halt(self, reason, 0)
+        assert self.halted is not None
+        self.halted.source = self.recorded_snapshot
 
-    patch.setattr(Halt, "__init__", mutant)
+    patch.setattr(Replica, "halt", mutant)
 
 
 def the_digest_is_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
@@ -126,7 +129,7 @@ def the_log_is_never_cut_without_a_verdict(patch: pytest.MonkeyPatch) -> None:
     record = Compaction._record
 
     def mutant(self: Compaction) -> None:
-        if self.unchecked <= self._replica.state_check.checked:
+        if self.unchecked <= self._state_check.checked:
             record(self)
 
     patch.setattr(Compaction, "_record", mutant)
@@ -194,14 +197,14 @@ def a_turn_outlives_the_state(patch: pytest.MonkeyPatch) -> None:
 
 
 def old_marks_are_waited_at(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("rayraft.replica.divergence.FAR_BEHIND", 1 << 60)
+    patch.setattr("rayraft.replica.divergence_check.FAR_BEHIND", 1 << 60)
 
 
 def a_mark_does_not_wait_until_the_leader_is_prepared(patch: pytest.MonkeyPatch) -> None:
     due = StateCheck._mark_due
 
-    def mutant(self: StateCheck) -> bool:
-        if due(self):
+    def mutant(self: StateCheck, unchecked: int) -> bool:
+        if due(self, unchecked):
             self._proposed = (self._raft.term, self._raft.propose_digest())
         return False
 

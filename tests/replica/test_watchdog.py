@@ -340,7 +340,7 @@ def test_a_watchdog_that_looks_at_the_clock_too_early_is_caught(monkeypatch: pyt
     turn = Replica.turn
 
     def mutant(self: Replica, now: float) -> None:
-        self.now = max(self.now, now)
+        self._turn_clock.turn_start = max(self._turn_clock.turn_start, now)
         self._watch_over_itself()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Replica, "_watch_over_itself", lambda self: None)
@@ -364,7 +364,7 @@ def test_handing_over_to_nobody_is_caught(monkeypatch: pytest.MonkeyPatch) -> No
 
     def step_down(self: Replica) -> None:
         now = self.clock()
-        self._watchdog.turned(now, now - self.now)
+        self._watchdog.turned(now, now - self._turn_clock.turn_start)
         if self.raft.is_leader and self._watchdog.unfit(now):
             self._watchdog.handed_over(now)
             self.counters.handed_over += 1

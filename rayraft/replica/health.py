@@ -1,0 +1,60 @@
+"""Whether a node can serve from its state, and if not, why it is halted."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass, field
+
+from rayraft.errors import CommandFailed, StateDiverged
+from rayraft.machine.calls import encode_refusal
+from rayraft.machine.requests import Status, reply
+from rayraft.raft.lease import NEVER
+from rayraft.raft.types import NodeId, SnapshotMeta
+from rayraft.replica.divergence import Divergence
+from rayraft.replica.status import Stuck
+
+
+class HaltReason(enum.Enum):
+    """Why a node has no state from which it could answer."""
+
+    DIVERGED = "its state differs from that of the majority"
+    STUCK = "the next entry ends its process"  # the state is right, and goes on when that has changed
+    OVERRULED = "it has applied a command that an operator has skipped"
+    BEHIND = "its new state is not as new as the log yet"
+
+
+@dataclass(slots=True, eq=False)
+class Halt:
+    """One halt, which lasts from the entry at ``index`` until the state has caught up with the log again."""
+
+    reason: HaltReason
+    index: int
+    since: float  # when the node halted or became leader, whichever is later
+    next_index: int  # the next entry to apply while the reason is BEHIND
+    source: SnapshotMeta | None = None  # the snapshot to rebuild from, once it is complete and durable on this node
+    resumed: bool = False  # whether the node continues with its existing state
+    requested_at: float = NEVER  # when this node last requested a snapshot
+    # The nodes that have requested a snapshot from this node during the halt, and when.
+    asked_by: dict[NodeId, float] = field(default_factory=dict)
+
+    def wants(self, snapshot: SnapshotMeta) -> bool:
+        return self.source is None and self.reason is not HaltReason.BEHIND and snapshot.index >= self.index
+
+
+@dataclass(slots=True)
+class StateHealth:
+    """The condition of one node's state. Any part of a replica may read it, but each field has a single writer."""
+
+    node: NodeId
+    halted: Halt | None = None  # set by `Replica` while the node must not serve from its state
+    stuck: Stuck | None = None  # set by `Applying`
+    divergence: Divergence | None = None  # the most recent one; set by `StateCheck`
+
+    def refusal(self) -> bytes:
+        """Return the reply with which a halted node rejects a request."""
+        assert self.halted is not None
+        reason = self.halted.reason
+        if reason is HaltReason.STUCK:
+            return reply(Status.FAILED, encode_refusal(CommandFailed(str(self.stuck))))
+        why = self.divergence if reason is HaltReason.DIVERGED else reason.value
+        return reply(Status.FAILED, encode_refusal(StateDiverged(f"node {self.node} is being rebuilt: {why}")))

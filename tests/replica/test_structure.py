@@ -1,0 +1,68 @@
+"""The parts of a replica are given what they need, and never the `Replica` that owns them."""
+
+from __future__ import annotations
+
+import ast
+import graphlib
+from pathlib import Path
+
+import pytest
+
+import rayraft.replica
+from rayraft.replica import Replica
+from tests.replica.support import Group
+
+PACKAGE = Path(rayraft.replica.__file__).parent
+PARTS = sorted(file for file in PACKAGE.glob("*.py") if file.stem not in ("__init__", "replica"))
+
+
+def imports(source: str) -> set[str]:
+    """Return the modules that ``source`` imports, including those imported only for type checking."""
+    modules = set[str]()
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            modules.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            modules.add(node.module or "")
+    return modules
+
+
+def leaks_of_self(source: str) -> list[str]:
+    """Return where ``source`` uses ``self`` as a value, or passes one of its own methods to a constructor."""
+    nodes = list(ast.walk(ast.parse(source)))
+    methods = {
+        f"self.{node.name}"
+        for node in nodes
+        if isinstance(node, ast.FunctionDef) and "property" not in map(ast.unparse, node.decorator_list)
+    }
+    owners = {node.value for node in nodes if isinstance(node, ast.Attribute)}
+    leaks = ["self" for node in nodes if isinstance(node, ast.Name) and node.id == "self" and node not in owners]
+    for node in nodes:
+        if isinstance(node, ast.Call) and ast.unparse(node.func)[0].isupper():
+            arguments = (*node.args, *(keyword.value for keyword in node.keywords))
+            leaks += [name for name in map(ast.unparse, arguments) if name in methods]
+    return leaks
+
+
+@pytest.mark.parametrize("part", PARTS, ids=lambda part: part.stem)
+def test_a_part_does_not_import_the_replica(part: Path) -> None:
+    assert not imports(part.read_text()) & {"rayraft.replica", "rayraft.replica.replica"}
+
+
+def test_the_parts_have_no_import_cycle() -> None:
+    graphlib.TopologicalSorter({f"rayraft.replica.{part.stem}": imports(part.read_text()) for part in PARTS}).prepare()
+
+
+def test_the_replica_passes_on_only_its_halt_callback() -> None:
+    assert set(leaks_of_self((PACKAGE / "replica.py").read_text())) == {"self.halt"}
+
+
+def test_no_part_holds_the_replica() -> None:
+    for part in vars(Group()[1]).values():
+        if type(part).__module__.startswith("rayraft."):
+            assert not any(isinstance(value, Replica) for value in getattr(part, "__dict__", {}).values()), part
+
+
+def test_violations_are_detected() -> None:
+    assert imports("if TYPE_CHECKING:\n    from rayraft.replica.replica import Replica") == {"rayraft.replica.replica"}
+    assert leaks_of_self("def turn(self): Part(self, self.raft, then=self.turn)") == ["self", "self.turn"]
