@@ -39,14 +39,14 @@ def test_totals_are_sums() -> None:
 def test_the_command_prints_speed_and_totals() -> None:
     ended = invoke("--seeds", "3", "--from", "7", "--nodes", "3", "--seconds", "3", "--jobs", "1")
     assert ended.exit_code == 0, ended.output
-    for words in ("3 runs, 0 failed", "simulated seconds per second of one core", "acknowledged commands"):
+    for words in ("3 runs, 0 failed", "simulated seconds per CPU second", "acknowledged commands"):
         assert words in ended.output
 
 
 def test_a_story_tells_who_led_and_how_it_ended() -> None:
     ended = invoke("--seed", "4", "--nodes", "3", "--seconds", "5", "--story")
     assert ended.exit_code == 0, ended.output
-    for words in ("seed 4: 3 nodes", "leads in term", "everything heals", "all invariants held"):
+    for words in ("seed 4: 3 nodes", "becomes leader in term", "all faults healed", "all invariants held"):
         assert words in ended.output
 
 
@@ -56,8 +56,8 @@ def test_a_failing_seed_comes_with_its_story_and_the_command_that_replays_it(mon
     ended = invoke("--seed", str(failing))
     assert ended.exit_code == 1
     assert "1 runs, 1 failed" in ended.output
-    assert f"=> seed {failing} breaks durable before ack" in ended.output
-    assert f"replay it: rayraft simulate --seed {failing} --seconds 20 --story" in ended.output
+    assert f"=> seed {failing} violates durable before ack" in ended.output
+    assert f"to replay: rayraft simulate --seed {failing} --seconds 20 --trace" in ended.output
     assert invoke("--seed", str(failing), "--story").exit_code == 1
 
 

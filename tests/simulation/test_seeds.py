@@ -68,11 +68,11 @@ def test_the_runs_are_worth_something(quick: Totals) -> None:
     assert {fault.value for fault in Fault} <= set(faults)
     assert {f"partition: {cut.value}" for cut in Cut} <= set(faults)
     assert faults["lost messages"] > 10_000
-    assert faults["repeated messages"] > 10_000
+    assert faults["duplicated messages"] > 10_000
     assert {f"operator: {what.value}" for what in Operation} <= set(faults)
     for how in Consistency:
         assert faults[f"reads: {how.name.lower()}"] > 5 * QUICK
-    assert faults["orders: ok"] > QUICK
+    assert faults["admin requests: ok"] > QUICK
     assert faults["sessions expired"] > QUICK
     assert quick.sums["terms"] > 2 * QUICK
     assert quick.sums["acknowledged"] > 80 * QUICK

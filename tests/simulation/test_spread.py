@@ -31,8 +31,8 @@ def test_the_invariants_hold() -> None:
         report = simulate_spread(seed)
         found.update(report.faults)
         found["operations"] += report.acknowledged + report.reads
-    assert found["calls refused"] > 2 * SEEDS
-    assert found["moves of keys"] > 3 * SEEDS
+    assert found["calls rejected by a shard"] > 2 * SEEDS
+    assert found["key moves"] > 3 * SEEDS
     assert found["reshardings"] > 2 * SEEDS
     assert found["operations"] > 50 * SEEDS
 
@@ -53,7 +53,7 @@ def test_a_failure_tells_the_story_of_its_own_group() -> None:
     world = run.worlds[2]
     world.nodes[1].spoilt = "its disk is said to be damaged"
     world.nodes[1].kill("crash")
-    with pytest.raises(SimulationFailed, match="starts, although its disk is said to be damaged") as caught:
+    with pytest.raises(SimulationFailed, match="started even though its disk is said to be damaged") as caught:
         run.run()
     assert world.story.text().splitlines()[-1] in str(caught.value)
 

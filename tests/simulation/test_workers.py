@@ -37,7 +37,7 @@ def test_the_invariants_hold() -> None:
     assert faults["events missed"] > SEEDS / 6
     assert faults["steps done"] > SEEDS
     assert faults["runs taken over"] > SEEDS / 4
-    assert faults["given up"]
+    assert faults["workers declared dead"]
     assert faults[Fault.WALL_CLOCK.value]
 
 
@@ -148,20 +148,20 @@ def the_next_worker_begins_a_run_anew(patch: pytest.MonkeyPatch) -> None:
 PLANTED = {
     the_run_of_a_dead_worker_stays_pending: ("liveness", 1),
     a_run_sleeps_for_ever: ("liveness", 1),
-    the_next_worker_begins_a_run_anew: ("a step once", 1),
-    a_closed_connection_is_taken_for_a_death: ("one holder", 1),
-    who_is_cut_off_does_not_notice_it: ("one holder, one acknowledgement, or newer tokens", 10),
-    two_have_the_lock: ("one holder", 0),
-    a_token_comes_twice: ("newer tokens", 1),
-    a_job_is_done_and_stays: ("one acknowledgement", 1),
-    a_job_can_be_put_after_it_was_done: ("one acknowledgement", 1),
-    an_event_at_the_edge_is_missed: ("whole watch", 0),
-    a_watch_skips_what_came_meanwhile: ("whole watch", 1),
-    a_watch_is_told_of_the_last_event_only: ("whole watch", 2),
+    the_next_worker_begins_a_run_anew: ("stable step result", 1),
+    a_closed_connection_is_taken_for_a_death: ("mutual exclusion", 1),
+    who_is_cut_off_does_not_notice_it: ("mutual exclusion, single acknowledgment, or increasing tokens", 10),
+    two_have_the_lock: ("mutual exclusion", 0),
+    a_token_comes_twice: ("increasing tokens", 1),
+    a_job_is_done_and_stays: ("single acknowledgment", 1),
+    a_job_can_be_put_after_it_was_done: ("single acknowledgment", 1),
+    an_event_at_the_edge_is_missed: ("complete watch", 0),
+    a_watch_skips_what_came_meanwhile: ("complete watch", 1),
+    a_watch_is_told_of_the_last_event_only: ("complete watch", 2),
     nobody_learns_of_the_dead: ("liveness", 0),
     the_line_forgets_who_waits: ("liveness", 7),
     who_gave_up_keeps_what_came_too_late: ("liveness", 16),
-    a_resized_semaphore_has_many_more: ("no more than there is", 54),
+    a_resized_semaphore_has_many_more: ("semaphore limit", 54),
 }
 
 

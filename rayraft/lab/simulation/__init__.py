@@ -1,4 +1,4 @@
-"""Deterministic simulation: the real `Replica` on a simulated network, disk and clock. One seed decides everything."""
+"""Deterministic simulation: run the real `Replica` on a simulated network, disk and clock, from one seed."""
 
 from rayraft.lab.simulation.invariants import InvariantViolated
 from rayraft.lab.simulation.run import Report, Simulation, SimulationFailed, simulate

@@ -1,4 +1,4 @@
-"""Runs many seeds on all cores, and shows the progress, the totals, and the story of each run that failed."""
+"""Run many seeds on all cores, and print the progress, the totals and the traces of failed runs."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.table import Table
 
-from rayraft.lab.simulation.plan import draw_plan, with_workers
+from rayraft.lab.simulation.plan import display_name, draw_plan, with_workers
 from rayraft.lab.simulation.run import Report, Run, Simulation, SimulationFailed
 from rayraft.lab.simulation.spread import Spread
 
 MAX_STORIES = 3
-# The figures of a run that are added up, and what they are called.
+# The `Report` fields that are summed over all runs, with their display names.
 FIGURES = {
     "simulated_seconds": "simulated seconds",
     "commits": "commits",
@@ -31,17 +31,17 @@ FIGURES = {
     "terms": "elections won",
     "snapshots_installed": "snapshots installed",
 }
-CHUNK = 5  # seeds that a worker runs at a time
+CHUNK = 5  # seeds handed to a worker process at a time
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """The settings that all runs of a campaign share. ``nodes`` is drawn from the seed if it is None."""
+    """The options shared by all runs of a campaign. If ``nodes`` is None, each run draws it from its seed."""
 
     nodes: int | None = None
     seconds: float = 20.0
     workers: bool = False
-    spread: bool = False  # several groups, and keys that move between them
+    spread: bool = False  # simulate a sharded object that is resharded during the run
 
     def prepare(self, seed: int) -> Run:
         if self.spread:
@@ -50,16 +50,16 @@ class Setting:
         return Simulation(with_workers(plan) if self.workers else plan)
 
     def command(self, seed: int) -> str:
-        """Return the command line that repeats the run of one seed."""
+        """Return the command line that replays one seed."""
         nodes = f" --nodes {self.nodes}" if self.nodes is not None else ""
-        kind = " --workers" if self.workers else " --spread" if self.spread else ""
-        story = "" if self.spread else " --story"
+        kind = " --workers" if self.workers else " --sharded" if self.spread else ""
+        story = "" if self.spread else " --trace"
         return f"rayraft simulate --seed {seed}{nodes} --seconds {self.seconds:g}{kind}{story}"
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A run that broke ``invariant``. ``story`` says what happened."""
+    """A run that violated ``invariant``. ``story`` is the failure message, including the end of the trace."""
 
     seed: int
     invariant: str
@@ -74,17 +74,17 @@ class Outcome:
 
 @dataclass(slots=True)
 class Totals:
-    """Sums over the runs that kept all invariants, and a list of the failures."""
+    """Totals over the runs that passed, and a list of the runs that failed."""
 
     runs: int = 0
     cpu_seconds: float = 0.0
-    sums: Counter[str] = field(default_factory=Counter)  # of the figures of `Report`, by their names
+    sums: Counter[str] = field(default_factory=Counter)  # by `Report` field name
     faults: Counter[str] = field(default_factory=Counter)
     failures: list[Failure] = field(default_factory=list)
 
     @property
     def speed(self) -> float:
-        """The simulated seconds per second of one core."""
+        """Simulated seconds per CPU second."""
         return self.sums["simulated_seconds"] / self.cpu_seconds if self.cpu_seconds else 0.0
 
     def add(self, outcome: Outcome) -> None:
@@ -99,7 +99,7 @@ class Totals:
 
 def run_seed(seed: int, setting: Setting) -> Outcome:
     begun, disabled = time.process_time(), logging.root.manager.disable
-    logging.disable(logging.WARNING)  # nodes warn of the faults that the run makes on purpose
+    logging.disable(logging.WARNING)  # nodes log warnings about the injected faults
     try:
         result: Report | Failure = setting.prepare(seed).run()
     except SimulationFailed as failed:
@@ -110,7 +110,7 @@ def run_seed(seed: int, setting: Setting) -> Outcome:
 
 
 def run_seeds(seeds: Sequence[int], setting: Setting, *, jobs: int | None = None) -> Iterator[Outcome]:
-    """Run all seeds, in ``jobs`` processes (default: one for each core), and yield the outcomes in order."""
+    """Run the seeds in ``jobs`` processes (default: one per core), and yield the outcomes in order."""
     jobs = min(jobs or os.cpu_count() or 1, len(seeds))
     if jobs <= 1:
         yield from (run_seed(seed, setting) for seed in seeds)
@@ -119,11 +119,11 @@ def run_seeds(seeds: Sequence[int], setting: Setting, *, jobs: int | None = None
         yield from pool.map(run_seed, seeds, repeat(setting), chunksize=CHUNK)
 
 
-# --- for people -------------------------------------------------------------------------------------------------------
+# --- console output ---------------------------------------------------------------------------------------------------
 
 
 def print_story(seed: int, setting: Setting) -> int:
-    """Run one seed and print its story. Return the exit code: 0 if all invariants held."""
+    """Run one seed and print its trace. Return the exit code: 0 if all invariants held, otherwise 1."""
     simulation = setting.prepare(seed)
     story = simulation.worlds[0].story
     print(simulation.plan.describe())
@@ -133,14 +133,14 @@ def print_story(seed: int, setting: Setting) -> int:
         print(f"{story.text()}\n=> {failure.violation}")
         return 1
     print(
-        f"{story.text()}\n=> all invariants held: {found.acknowledged} commands acknowledged, {found.reads} reads,"
-        f" {found.terms} leaders, agreement {found.recovery:.2f} s after healing; digest {found.digest}"
+        f"{story.text()}\n=> all invariants held: {found.acknowledged} commands acknowledged, {found.reads} reads, "
+        f"{found.terms} leaders, converged {found.recovery:.2f} s after healing; digest {found.digest}"
     )
     return 0
 
 
 def run_with_progress(seeds: Sequence[int], setting: Setting, jobs: int | None, out: Console, err: Console) -> Totals:
-    """Run the seeds. Show the progress on ``err``, and the results on ``out``."""
+    """Run the seeds, showing progress on ``err`` and results on ``out``."""
     totals = Totals()
     columns = "seeds", BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), "{task.fields[note]}"
     with (
@@ -151,8 +151,8 @@ def run_with_progress(seeds: Sequence[int], setting: Setting, jobs: int | None, 
         for outcome in run_seeds(seeds, setting, jobs=jobs):
             totals.add(outcome)
             if isinstance(outcome.result, Failure) and len(totals.failures) <= MAX_STORIES:
-                _print_plain(out, f"{outcome.result.story}\nreplay it: {setting.command(outcome.result.seed)}\n")
-            note = f"{totals.speed:.0f} simulated s per core-second, {len(totals.failures)} failed"
+                _print_plain(out, f"{outcome.result.story}\nto replay: {setting.command(outcome.result.seed)}\n")
+            note = f"{totals.speed:.0f} simulated s per CPU second, {len(totals.failures)} failed"
             progress.update(task, advance=1, note=note)
     _print_totals(totals, out)
     return totals
@@ -164,14 +164,14 @@ def _print_plain(out: Console, text: str) -> None:
 
 def _print_totals(totals: Totals, out: Console) -> None:
     table = Table(title=f"{totals.runs} runs, {len(totals.failures)} failed")
-    table.add_column("in the runs without a failure")
+    table.add_column("runs that passed")
     table.add_column("total", justify="right")
-    table.add_row("seconds of one core", f"{totals.cpu_seconds:,.1f}")
-    table.add_row("simulated seconds per second of one core", f"{totals.speed:.1f}")
+    table.add_row("CPU seconds", f"{totals.cpu_seconds:,.1f}")
+    table.add_row("simulated seconds per CPU second", f"{totals.speed:.1f}")
     for name, title in FIGURES.items():
         table.add_row(title, f"{totals.sums[name]:,.0f}")
     table.add_section()
-    for fault, count in sorted(totals.faults.items()):
+    for fault, count in sorted((display_name(kind), count) for kind, count in totals.faults.items()):
         table.add_row(fault, f"{count:,}")
     out.print(table)
     if totals.failures:

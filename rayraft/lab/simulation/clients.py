@@ -1,4 +1,4 @@
-"""Simulated clients. They number the requests of a session, and repeat each one until it is answered."""
+"""Simulated clients, which number the requests of a session and retry each request until they get a reply."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from rayraft.machine.requests import (
 )
 from rayraft.raft.types import NodeId
 
-READS = -1  # in place of the session, in the keys of reads
-PATIENCE = 4  # how often a stale read is sent before the client gives up
+READS = -1  # takes the place of the session ID in the request key of a read
+PATIENCE = 4  # attempts before the client abandons a stale read
 REPEATED = (Status.NOT_LEADER, Status.FAILED, Status.BUSY, Status.OUT_OF_ORDER, Status.TOO_STALE)
 
 Purpose = TypeVar("Purpose")
@@ -35,25 +35,25 @@ Purpose = TypeVar("Purpose")
 
 @dataclass(slots=True)
 class Request(Generic[Purpose]):
-    """A request without an answer. A timer of an earlier ``attempt`` does nothing."""
+    """A pending request. Retry timers from an earlier ``attempt`` are ignored."""
 
     data: bytes
-    purpose: Purpose | None = None  # None: it opens a session
+    purpose: Purpose | None = None  # None for a request that opens a session
     consistency: Consistency | None = None  # None for commands
     attempt: int = 0
 
 
 class Caller(ABC, Generic[Purpose]):
-    """The session of a client with one group. A request keeps its number, however often and wherever it is sent.
+    """A client's session with one group. A request keeps its sequence number across all retries.
 
-    ``acknowledged`` and ``read`` count the commands and reads that were answered with success.
+    ``acknowledged`` and ``read`` count the successful commands and reads.
     """
 
     def __init__(self, world: World, number: int) -> None:
         self.id = -number
         self.world = world
         self.acknowledged = self.read = 0
-        self.stopped = False  # it makes no new requests; those under way are repeated until they are answered
+        self.stopped = False  # if set, send no new requests, but keep retrying the pending ones
         self._rng = stream(world.plan.seed, f"client {number}")
         self._target = self._any_node()
         self._reads = 0
@@ -66,7 +66,7 @@ class Caller(ABC, Generic[Purpose]):
 
     @abstractmethod
     def _on_results(self, purpose: Purpose, results: list[Any]) -> None:
-        """Deal with the results of a request that has succeeded."""
+        """Handle the results of a successful request."""
 
     def _on_session(self, session: int) -> None:
         self._session = session
@@ -77,7 +77,7 @@ class Caller(ABC, Generic[Purpose]):
     def _any_node(self) -> NodeId:
         return self._rng.choice(list(self.world.invariants.configuration.members()))
 
-    # --- sending and repeating ----------------------------------------------------------------------------------------
+    # --- sending and retrying -----------------------------------------------------------------------------------------
 
     def _open_session(self) -> None:
         self._session, self._last_number = NEW_SESSION, 0
@@ -85,11 +85,11 @@ class Caller(ABC, Generic[Purpose]):
         self._send((NEW_SESSION, nonce), Request(encode_opening(nonce, self.world.plan.session_ttl_ms)))
 
     def _unanswered(self) -> list[RequestKey]:
-        """Return the keys of the commands of this session that are under way."""
+        """Return the keys of this session's pending commands."""
         return [key for key in self._open if key[0] == self._session]
 
     def _submit(self, calls: list[bytes], purpose: Purpose) -> None:
-        """Send the next numbered request. It confirms the answers to all before the first one that has none."""
+        """Send the session's next request, confirming all replies before the oldest pending request."""
         self._last_number += 1
         key = self._session, self._last_number
         _, first_open = min([key, *self._unanswered()])
@@ -108,7 +108,7 @@ class Caller(ABC, Generic[Purpose]):
         self._repeat(key, request, self._rng.uniform(0.5, 2.0), elsewhere=True)
 
     def _whom_to_read_from(self, consistency: Consistency) -> NodeId:
-        """Often choose the leader of the oldest term: it may have been replaced without knowing it."""
+        """Pick a node to read from, favoring the leader with the lowest term, which may have been deposed."""
         dice = self._rng.random()
         if consistency in (Consistency.FOLLOWER, Consistency.STALE) and dice < 0.7:
             return self._any_node()
@@ -117,7 +117,7 @@ class Caller(ABC, Generic[Purpose]):
         return self._any_node() if dice < 0.6 else self._target
 
     def _repeat(self, key: RequestKey, request: Request[Purpose], timeouts: float, *, elsewhere: bool = False) -> None:
-        """Send a request again after so many election timeouts, unless an answer comes first."""
+        """Resend a request after ``timeouts`` election timeouts, unless a reply arrives first."""
         request.attempt += 1
         attempt = request.attempt
 
@@ -129,7 +129,7 @@ class Caller(ABC, Generic[Purpose]):
 
         self.world.scheduler.after(self.world.plan.election_timeout * timeouts, again)
 
-    # --- answers ------------------------------------------------------------------------------------------------------
+    # --- replies ------------------------------------------------------------------------------------------------------
 
     def _on_answer(self, key: RequestKey, data: bytes) -> None:
         request = self._open.get(key)
@@ -145,13 +145,13 @@ class Caller(ABC, Generic[Purpose]):
         elif status in REPEATED:
             if status is Status.NOT_LEADER:
                 self._target = decode_hint(body)[0] or self._any_node()
-            elif status is Status.FAILED:  # from a node that was removed, or from a witness
+            elif status is Status.FAILED:  # from a removed node or a witness
                 self._target = self._any_node()
             self._repeat(key, request, self._rng.uniform(0.02, 0.2))
         elif status is Status.SESSION_EXPIRED and key[0] not in self.world.invariants.model.sessions:
             self._on_expiry()
         else:
-            raise self.world.fail("exactly once", f"client {self.id} has lost request {key}: {status}")
+            raise self.world.fail("exactly once", f"request {key} of client {self.id} was lost: {status}")
 
     def _on_success(self, request: Request[Purpose], body: bytes) -> None:
         if request.purpose is None:
@@ -166,7 +166,7 @@ class Caller(ABC, Generic[Purpose]):
 
 
 class Client(Caller[list[int]]):
-    """Keeps up to ``window`` random requests under way. The purpose of each is its tickets in the `Record`."""
+    """Keeps up to ``window`` random requests in flight. A request's ``purpose`` is its `ClientHistory` tickets."""
 
     def __init__(self, world: World, record: Record, number: int) -> None:
         super().__init__(world, number)
@@ -185,7 +185,7 @@ class Client(Caller[list[int]]):
         self.world.scheduler.after(self._rng.expovariate(1 / self.world.plan.think_time), self._think)
 
     def nudge(self) -> None:
-        """Make sure that a command is under way, unless one has been acknowledged."""
+        """Keep a command in flight until one has been acknowledged."""
         if not self.acknowledged and self.idle:
             if self._session == NEW_SESSION:
                 self._open_session()
@@ -205,13 +205,13 @@ class Client(Caller[list[int]]):
 
     def _begin_read(self) -> None:
         call, how = self.record.draw_read(self._rng), self._rng.choice(self.world.plan.consistencies)
-        # The history has only linearizable operations. `Invariants.read_answered` checks what a stale read returns.
+        # The history contains only linearizable operations. `Invariants.on_read_reply` checks stale reads.
         self._query(call.encode(), how, [] if how is Consistency.STALE else [self.record.begin(self.id, *call)])
 
     def _on_success(self, request: Request[list[int]], body: bytes) -> None:
-        """Now and then, when no command is under way, end the session and open another one.
+        """Occasionally end the session and open a new one, if no command is in flight.
 
-        That request is sent once, and its answer is ignored.
+        The request that ends the session is sent once, and its reply is ignored.
         """
         super()._on_success(request, body)
         if request.purpose is None or request.consistency is not None or self.stopped:
@@ -223,7 +223,7 @@ class Client(Caller[list[int]]):
             self._open_session()
 
     def _on_results(self, tickets: list[int], results: list[Any]) -> None:
-        """Record the results. A command that was refused, or that an operator has skipped, did not take place."""
+        """Record the results. A command that was rejected, or skipped by an operator, had no effect."""
         for ticket, result in zip(tickets, results, strict=bool(tickets)):
             if type(result) is Raised:
                 self.record.drop(ticket)
@@ -231,10 +231,10 @@ class Client(Caller[list[int]]):
                 self.record.end(ticket, result)
 
     def _on_expiry(self) -> None:
-        """Open a new session, because the old one has expired.
+        """Replace the expired session with a new one.
 
-        Its requests under way were applied before that, or never will be. A client cannot know which, but the model
-        does, so the history stays exact.
+        Its pending requests were either applied before the expiry or never will be. A real client cannot tell which,
+        but the model can, so the history stays exact.
         """
         self.world.story.counts["sessions expired"] += 1
         replies = self.world.invariants.model.first_reply

@@ -1,4 +1,4 @@
-"""The simulated disk. It takes time, loses unsynced data in a crash, and fails or is damaged on demand."""
+"""A simulated disk that has latency, loses unsynced data in a crash, and fails or corrupts data on demand."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from rayraft.lab.simulation.invariants import Invariants
 
 ALL = 1 << 62
-GUARD_AGE = 30  # writes
+GUARD_AGE = 30  # how many writes the sync watermark can lag behind
 
 
 class Drive:
-    """How slow one disk is, whether its next sync fails, and until when it is full. Its ``effects`` take the time."""
+    """The latency and fault state of one disk. I/O time is charged to ``effects``."""
 
     def __init__(self, scheduler: Scheduler, of_process: effects.Effects, rng: random.Random, latency: float) -> None:
         self.effects = of_process
@@ -41,14 +41,14 @@ class Drive:
         self.latency = min(self.latency, 0.01)
 
     def write(self) -> None:
-        """Take the time of one write, or raise DiskFailed."""
+        """Simulate the latency of one write, or raise DiskFailed."""
         if self._scheduler.now < self.slow_until:
             self.effects.elapsed += self._rng.uniform(0.0, 1.0) ** 3
         if self._scheduler.now < self.full_until:
             raise DiskFailed("the simulated disk is full")
 
     def sync(self) -> None:
-        """Take the time of one sync, or raise DiskFailed."""
+        """Simulate the latency of one sync, or raise DiskFailed."""
         slow = self._scheduler.now < self.slow_until
         self.effects.elapsed += self._rng.uniform(0.1, 1.0) if slow else self.latency * self._rng.uniform(0.5, 2.0)
         if self.fails:
@@ -57,10 +57,11 @@ class Drive:
 
 
 class SimulatedLog(MemoryLogStore):
-    """A log that knows what is synced: ``durable`` and the entries below ``dirty_from`` survive a crash.
+    """A log that tracks what is synced. ``durable`` and the entries below ``dirty_from`` survive a crash.
 
-    After a crash the end of the log is in doubt. Of the unsynced writes any may be there, also some behind a lost one,
-    and the guard has an older mark. The rules of the real disk (`rayraft.storage.tail`) say what is kept then.
+    After a crash, the tail of the log is uncertain: any unsynced write may have survived, even one that follows a lost
+    write, and the sync watermark may be out of date. The real recovery rules (`rayraft.storage.tail`) decide which
+    writes are kept.
     """
 
     def __init__(self, node: NodeId, initial: Configuration, drive: Drive, invariants: Invariants) -> None:
@@ -68,9 +69,9 @@ class SimulatedLog(MemoryLogStore):
         self.node = node
         self.durable = HardState()
         self.dirty_from = ALL
-        self.truncated = 0  # entries that were replaced since the node's last turn
-        self._synced = 0  # how many writes were synced by now
-        self._past: list[Undo] = []  # how to undo the last of these
+        self.truncated = 0  # entries overwritten since the node's last iteration
+        self._synced = 0  # total number of synced writes
+        self._past: list[Undo] = []  # undo records for the most recent synced writes
         self._damage: tuple[bytes, bytes] | None = None
         self._drive = drive
         self._effects = drive.effects
@@ -117,7 +118,7 @@ class SimulatedLog(MemoryLogStore):
         self._effects.point(effects.INSTALL)
 
     def crash(self, keep: int = 0, rng: random.Random | None = None) -> None:
-        """Lose power. The first lost write may be on the disk in part, and its checksum must show that."""
+        """Simulate a power loss. The first lost write may be torn, which its checksum must detect."""
         if rng is not None and self._entries and keep < self.unsynced:
             key = entry_key(self.last_index())
             whole = pack(key, self._entries[-1])
@@ -126,7 +127,7 @@ class SimulatedLog(MemoryLogStore):
             except BadRecord:
                 pass
             else:
-                raise self._invariants.fail("damage", f"node {self.node} accepts a record that was written in part")
+                raise self._invariants.fail("damage", f"node {self.node} accepted a partially written record")
         kept = self._find_end(self._synced + keep)
         undone, self._undo, self._past = self._past, [*self._past, *self._undo], []
         super().crash(kept - self._synced + len(undone))
@@ -134,14 +135,14 @@ class SimulatedLog(MemoryLogStore):
         self._settled()
 
     def _find_end(self, held: int) -> int:
-        """Return the last write that is kept. The write after ``held`` is lost, and later ones may be there."""
-        rng = random.Random(held)  # of its own, so that the rest of a run does not depend on this
+        """Return the last write to keep. The write after ``held`` is lost, but later writes may have survived."""
+        rng = random.Random(held)  # a separate generator, so these draws do not affect the rest of the run
         guard = self._synced - rng.randint(0, len(self._past))
         behind = [self._synced] if held < self._synced + self.unsynced and rng.random() < 0.5 else []
         return last_to_keep(held, guard, behind)
 
     def flip_bit(self, rng: random.Random) -> None:
-        """Damage the hard state or an entry, in the bytes that a real disk holds."""
+        """Flip a bit in the on-disk encoding of the hard state or an entry."""
         key, stored = HARD_STATE, pack(HARD_STATE, self.hard_state())
         if self._entries and rng.random() < 0.7:
             entry = rng.choice(self._entries)
@@ -150,7 +151,7 @@ class SimulatedLog(MemoryLogStore):
         self._damage = key, flipped(stored, rng)
 
     def open(self) -> None:
-        """Read everything, as each process does first. Raise DamagedLog if a checksum is wrong."""
+        """Verify the log, as a process does at startup. Raise DamagedLog if a checksum does not match."""
         if self._damage is not None:
             try:
                 unpack(*self._damage)
@@ -162,21 +163,21 @@ class SimulatedLog(MemoryLogStore):
         self._invariants.synced(self)
 
     def configurations(self) -> list[Configuration]:
-        """Return the configuration of the snapshot and all later ones, in order."""
+        """Return the snapshot's configuration and all later ones, in order."""
         entries = [self.entries(index, index + 1, 0)[0] for index in self.configuration_indexes()]
         return [self.snapshot().configuration, *(decode_configuration(entry.data) for entry in entries)]
 
     def holds(self, index: int, term: int) -> bool:
-        """Return whether the entry of ``term`` at ``index``, or a snapshot in its place, is synced."""
+        """Return whether the entry of ``term`` at ``index`` is synced or covered by a snapshot."""
         if index < self.first_index():
             return True
         return index < self.dirty_from and index <= self.last_index() and self.term(index) == term
 
 
 class SimulatedSnapshots(MemorySnapshotStore):
-    """The snapshots of one disk. ``loaded`` is the one that was read last.
+    """The snapshots on one disk. ``loaded`` is the most recently loaded snapshot.
 
-    Reads return at most ``chunk_bytes``, so that a transfer takes many messages.
+    Reads return at most ``chunk_bytes``, so a transfer takes many messages.
     """
 
     def __init__(self, drive: Drive, chunk_bytes: int) -> None:
@@ -219,7 +220,7 @@ class SimulatedSnapshots(MemorySnapshotStore):
         self._effects.point(effects.DISCARD)
 
     def flip_bit(self, meta: SnapshotMeta, rng: random.Random) -> bool:
-        """Damage a saved snapshot. Return False if there is none."""
+        """Corrupt a saved snapshot. Return False if it does not exist."""
         name = meta.index, meta.term
         if name not in self._saved:
             return False
@@ -228,7 +229,7 @@ class SimulatedSnapshots(MemorySnapshotStore):
 
 
 def flipped(data: bytes, rng: random.Random) -> bytes:
-    """Return ``data`` with one bit changed."""
+    """Return ``data`` with one bit flipped."""
     damaged = bytearray(data)
     damaged[rng.randrange(len(damaged))] ^= 1 << rng.randrange(8)
     return bytes(damaged)
@@ -236,7 +237,7 @@ def flipped(data: bytes, rng: random.Random) -> bytes:
 
 @dataclass
 class DelayedSnapshotter:
-    """Copies the state at once and saves it some time later, as a forked process would."""
+    """Copies the state immediately and saves it after a delay, like a forked child."""
 
     store: SimulatedSnapshots
     delay: float
@@ -249,7 +250,7 @@ class DelayedSnapshotter:
         return self._job is not None
 
     def prepare(self) -> bool:
-        """Return whether the preparation is over. It takes as long as the saving."""
+        """Return whether preparation has finished. Preparing takes as long as saving."""
         if self._prepared_at is None:
             self._prepared_at = self.scheduler.now + self.delay
         return self.scheduler.now >= self._prepared_at

@@ -1,4 +1,4 @@
-"""The points between two effects of one turn. A process may crash or stand still at each of them."""
+"""Fault injection points between the side effects of an event-loop iteration, for crashes and stalls."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ NEVER = 1 << 62
 
 
 class Crash(BaseException):
-    """Ends the simulated process. It is not an Exception, so that the code under test does not catch it."""
+    """Terminates the simulated process. Not an Exception, so the code under test does not catch it."""
 
 
 class Effect(enum.Enum):
@@ -16,25 +16,25 @@ class Effect(enum.Enum):
     TRUNCATE = "truncation"
     SYNC = "sync"
     COMPACT = "compaction"
-    INSTALL = "installation of a snapshot"
-    SAVE = "saving of a snapshot"
-    RECEIVE = "reception of a snapshot"
-    DISCARD = "removal of snapshots"
-    RESTORE = "restoring of the machine"
+    INSTALL = "snapshot install"
+    SAVE = "snapshot save"
+    RECEIVE = "snapshot receive"
+    DISCARD = "snapshot removal"
+    RESTORE = "state machine restore"
     APPLY = "apply"
     SEND = "send"
     ANSWER = "answer"
 
 
-# Names for the members, because Python 3.11 calls a function to look one up in its class.
+# Module-level aliases, because looking up an enum member costs a function call in Python 3.11.
 WRITE, TRUNCATE, SYNC, COMPACT, INSTALL, SAVE, RECEIVE, DISCARD, RESTORE, APPLY, SEND, ANSWER = Effect
 
 
 class Effects:
-    """Counts the effects of one process, and the time that they take.
+    """Counts the side effects of one process and the time they take.
 
-    A node calls `point` before and after each effect on the outside. ``elapsed`` is how many seconds the present turn
-    has taken so far, so that messages are sent later when the disk was slow.
+    A node calls `fault_point` before and after each side effect. ``elapsed`` is the duration of the current iteration
+    so far, in seconds, so a slow disk delays the messages that follow.
     """
 
     __slots__ = ("_armed", "_crash_at", "_crash_in", "_stall", "_stall_in", "elapsed")
@@ -44,18 +44,18 @@ class Effects:
         self.calm()
 
     def calm(self) -> None:
-        """Cancel the planned crash and stall."""
+        """Cancel any scheduled crash or stall."""
         self._crash_in = self._stall_in = NEVER
         self._crash_at: Effect | None = None
         self._stall = 0.0
         self._armed = False
 
     def crash_after(self, count: int, kind: Effect | None = None) -> None:
-        """Crash at the ``count``-th point from now on. With ``kind``, count only points of that kind."""
+        """Crash at the ``count``-th fault point from now. If ``kind`` is given, count only points of that kind."""
         self._crash_in, self._crash_at, self._armed = count, kind, True
 
     def stall_after(self, count: int, seconds: float) -> None:
-        """Stand still for ``seconds`` at the ``count``-th point from now on."""
+        """Stall for ``seconds`` at the ``count``-th fault point from now."""
         self._stall_in, self._stall, self._armed = count, seconds, True
 
     def point(self, kind: Effect) -> None:

@@ -1,4 +1,4 @@
-"""Injects faults at random times, of the kinds and at the rate in the plan."""
+"""Random fault injection, with the fault kinds and the rate taken from the plan."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 class Faults:
-    """Injects one fault after another until the world heals, in storms with calm between them. Most hit leaders.
+    """Injects faults in bursts separated by quiet periods, until the world heals. Most faults target leaders.
 
-    The method of its name does what a kind of fault does to a node, for about so many seconds.
-    At most a minority of the nodes loses its disk for good, because no consensus survives more.
+    Each `Fault` is implemented by the method of the same name, which takes the target node and an approximate duration
+    in seconds. Only a minority of nodes can lose their disks permanently, because consensus cannot survive more.
     """
 
     def __init__(self, world: World) -> None:
@@ -58,10 +58,10 @@ class Faults:
 
     def _crash(self, node: Node, seconds: float) -> None:
         alone = all(other.alive for other in self._world.usable)
-        # If the others can go on, it may stay away for so long that it needs a snapshot afterwards.
+        # If all other nodes are up, this one may stay down long enough to need a snapshot.
         node.restart_after = seconds * (self._rng.choice((1, 4, 12)) if alone else 1)
         node.kill(Fault.CRASH.value)
-        if self._rng.random() < 0.5:  # the others may hear of it at once, as in an actor system
+        if self._rng.random() < 0.5:  # the other nodes may be notified immediately, as in an actor system
             for other in self._world.nodes.values():
                 self._world.scheduler.after(self._rng.uniform(0.005, 0.05), partial(other.alarm, node.id))
 
@@ -89,20 +89,20 @@ class Faults:
         node.effects.stall_after(self._rng.randint(1, 20), seconds)
 
     def _alarm(self, node: Node, _: float) -> None:
-        self._log(Fault.ALARM, "of node {}", node.id)
+        self._log(Fault.ALARM, "node {} reported as down", node.id)
         for other in self._world.nodes.values():
             if other is not node and self._rng.random() < 0.7:
                 other.alarm(node.id)
 
     def _clock(self, node: Node, _: float) -> None:
         rate = self._rng.uniform(*self._world.plan.clock_rates)
-        self._log(Fault.CLOCK, "node {} at rate {:.2f}", node.id, rate)
+        self._log(Fault.CLOCK, "node {} runs at rate {:.2f}", node.id, rate)
         self._world.invariants.log_time.advance()
         node.clock.set_rate(self._world.now, rate)
 
     def _wall_clock(self, node: Node, seconds: float) -> None:
         jump = self._rng.choice((-1, 1)) * seconds * self._rng.choice((1, 10))
-        self._log(Fault.WALL_CLOCK, "of node {} jumps by {:.2f} s", node.id, jump)
+        self._log(Fault.WALL_CLOCK, "node {} by {:.2f} s", node.id, jump)
         node.wall_skew += jump
 
     # --- network ------------------------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class Faults:
     def _clog(self, node: Node, seconds: float) -> None:
         network, until = self._world.network, self._world.now + seconds * self._rng.choice((1, 3, 8))
         inward, outward = self._rng.choice(((True, True), (True, False), (False, True)))
-        self._log(Fault.CLOG, "node {} until {:.2f} s, inward {}, outward {}", node.id, until, inward, outward)
+        self._log(Fault.CLOG, "node {} until {:.2f} s, inbound {}, outbound {}", node.id, until, inward, outward)
         share = self._rng.choice((0.4, 1.0))
         for other in self._world.nodes:
             if self._rng.random() > share:
@@ -156,26 +156,26 @@ class Faults:
         node.drive.slow_until = self._world.now + seconds
 
     def _full_disk(self, node: Node, seconds: float) -> None:
-        self._log(Fault.FULL_DISK, "of node {} for {:.2f} s", node.id, seconds)
+        self._log(Fault.FULL_DISK, "node {} for {:.2f} s", node.id, seconds)
         node.restart_after = seconds * self._rng.uniform(0.3, 1.5)
         node.drive.full_until = self._world.now + seconds
 
     def _damage(self, node: Node, seconds: float) -> None:
         if self._rng.random() < 0.2 and may_lose_disk(self._world.nodes, node):
             node.restart_after = seconds
-            self._log(Fault.DAMAGE, "a bit flips on the disk of node {}", node.id)
-            node.spoil("a bit on its disk has flipped", node.flip_bit)
+            self._log(Fault.DAMAGE, "a bit flips on node {}'s disk", node.id)
+            node.spoil("a bit flipped on its disk", node.flip_bit)
 
     def _lost_disk(self, node: Node, seconds: float) -> None:
         if self._rng.random() < 0.2 and may_lose_disk(self._world.nodes, node):
             node.restart_after = seconds
-            self._log(Fault.LOST_DISK, "node {} gets an empty one", node.id)
-            node.spoil("its disk was replaced by an empty one", node.wipe_disk)
+            self._log(Fault.LOST_DISK, "node {} gets an empty disk", node.id)
+            node.spoil("its disk was wiped", node.wipe_disk)
 
     def _wrong_disk(self, node: Node, seconds: float) -> None:
         other = self._rng.choice(list(self._world.nodes.values()))
         if other is not node:
-            self._log(Fault.WRONG_DISK, "node {} is started from the disk of node {}", node.id, other.id)
+            self._log(Fault.WRONG_DISK, "node {} is started from node {}'s disk", node.id, other.id)
             node.restart_after = seconds
             node.misplaced = other.identity
             node.kill(Fault.CRASH.value)

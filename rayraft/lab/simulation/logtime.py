@@ -1,4 +1,4 @@
-"""The invariant on the time that leaders write into the log (see `rayraft.lab.simulation.invariants`)."""
+"""The log time invariant (see `rayraft.lab.simulation.invariants`)."""
 
 from __future__ import annotations
 
@@ -16,33 +16,33 @@ UNKNOWN = math.inf, 0  # no command yet
 
 
 class Heard(NamedTuple):
-    """The log's time in the last heartbeat that a node has got."""
+    """The log time in the last heartbeat that a node received."""
 
     term: int
     time: int
-    at: float  # by the node's clock
-    ahead: float  # of ``LogTime._passed``
+    at: float  # when it was received, by the node's clock
+    ahead: float  # how far the log time was ahead of `LogTimeChecker._elapsed`
 
 
 class LogTime:
-    """Compares the log's time with the clocks of all nodes. ``committed`` has the term of each committed entry."""
+    """Compares log time with the clocks of all nodes. ``committed`` holds the term of each committed entry."""
 
     def __init__(self, world: World, committed: list[int]) -> None:
         self._world, self._committed = world, committed
         self._heard: dict[NodeId, Heard] = {}
-        self._clocks: dict[NodeId, float] = {}  # what each node's clock showed last
-        self._passed = 0.0  # seconds since the start, by whatever clock went fastest at each moment
-        # For each entry: how far the log's time was ahead of ``_passed`` at the last command, and the term of that.
+        self._clocks: dict[NodeId, float] = {}  # the last reading of each node's clock
+        self._passed = 0.0  # seconds since the start, by whichever clock was fastest at each moment
+        # For each entry: how far log time was ahead of `_elapsed` at the last command, and that command's term.
         self._ahead: dict[tuple[int, int], tuple[float, int]] = {}
 
     def advance(self) -> None:
-        """Count the time up to now. Call this also before a clock changes its rate."""
+        """Advance the elapsed time to now. Must also be called before a clock changes its rate."""
         clocks = {node.id: node.clock_now() for node in self._world.nodes.values()}
         self._passed += max((clocks[node] - known for node, known in self._clocks.items()), default=0.0)
         self._clocks = clocks
 
     def heard(self, node: Node, heartbeat: Heartbeat) -> None:
-        """Check and note the time that a leader has told a node which has entries of it."""
+        """Check and record the log time in a heartbeat, if the node has entries from that leader's term."""
         raft = node.raft
         if raft is None or not heartbeat.time or not heartbeat.term == raft.term == raft.log.last_term():
             return
@@ -50,14 +50,14 @@ class LogTime:
         ahead = heartbeat.time / 1000 - self._passed
         known, last_term = self._ahead.get((heartbeat.commit, raft.log.term(heartbeat.commit) or 0), UNKNOWN)
         if last_term == heartbeat.term:
-            self._not_ahead(ahead, known, f"by {heartbeat}")
+            self._not_ahead(ahead, known, f"at {heartbeat}")
         self._heard[node.id] = Heard(heartbeat.term, heartbeat.time, node.clock_now() + node.turn_so_far(), ahead)
 
     def forget(self, node: NodeId) -> None:
         self._heard.pop(node, None)
 
     def writing(self, node: Node, entry: Entry, before: int) -> None:
-        """Check the time of an entry that was never written before."""
+        """Check the log time of an entry that is being written for the first time."""
         known, last_term = self._ahead.get((entry.index - 1, before), UNKNOWN)
         if entry.kind is EntryKind.COMMAND:
             raft = node.raft
@@ -67,29 +67,29 @@ class LogTime:
                 ahead = time / 1000 - self._passed
                 if last_term < entry.term:
                     known = self._goes_on(node, entry, time, known, last_term)
-                self._not_ahead(ahead - node.turn_so_far(), known, f"by entry {entry.index} of term {entry.term}")
+                self._not_ahead(ahead - node.turn_so_far(), known, f"at entry {entry.index} of term {entry.term}")
                 known = min(known, ahead) if last_term == entry.term else ahead
-            else:  # its leader has sent it and died before it was written there
+            else:  # the leader sent the entry and crashed before writing it locally
                 known = math.inf
             last_term = entry.term
         self._ahead[entry.index, entry.term] = known, last_term
 
     def _not_ahead(self, ahead: float, known: float, when: str) -> None:
         if (more := ahead - known) > 0.002:
-            raise self._world.fail("log time", f"{when}, {more:.3f} s more have passed in the log than by any clock")
+            raise self._world.fail("log time", f"{when}, log time is {more:.3f} s ahead of the fastest clock")
 
     def _goes_on(self, node: Node, entry: Entry, time: int, known: float, last_term: int) -> float:
-        """Check the first time that a leader writes, and return how far it may be ahead.
+        """Check the first log time that a leader writes, and return how far ahead it may be.
 
-        ``last_term`` is that of the command before it.
+        ``last_term`` is the term of the previous command.
         """
         heard, raft = self._heard.get(node.id), node.raft
         assert raft is not None
         if heard is None or last_term > heard.term:
             return known
-        if raft.log.last_index_of_term(heard.term, entry.index - 1) is None:  # unless it was cut off
+        if raft.log.last_index_of_term(heard.term, entry.index - 1) is None:  # that term's entries were truncated
             return max(known, heard.ahead) if heard.term in self._committed else known
         behind = heard.time + (node.clock_now() - heard.at) * 1000 - time
         if behind > 2:
-            raise self._world.fail("log time", f"leader {node.id} begins {behind:.0f} ms behind the last heartbeat")
+            raise self._world.fail("log time", f"leader {node.id} started {behind:.0f} ms behind the last heartbeat")
         return max(known, heard.ahead)

@@ -1,4 +1,4 @@
-"""What a group survives: which membership changes are allowed, which disks may be lost, and which nodes decide."""
+"""Quorum rules that decide which membership changes and disk losses a group can survive."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ _orders: msgspec.msgpack.Decoder[Order] = msgspec.msgpack.Decoder(Order)
 
 
 def is_wise(nodes: Mapping[NodeId, Node], current: Configuration, order: bytes) -> bool:
-    """Return whether the group survives the configuration that an order makes of ``current``.
+    """Return whether the group would survive applying an admin request to the ``current`` configuration.
 
-    Return True for a change that the core refuses itself.
+    Also return True for a change that the Raft core rejects by itself.
     """
     what = _orders.decode(order)
     if not isinstance(what, ChangeMembers):
@@ -44,9 +44,9 @@ def is_wise(nodes: Mapping[NodeId, Node], current: Configuration, order: bytes) 
 
 
 def may_lose_disk(nodes: Mapping[NodeId, Node], victim: Node) -> bool:
-    """Return whether the other disks are a quorum of every configuration that a node uses now or may use later.
+    """Return whether the remaining disks form a quorum in every configuration that a node uses or may use later.
 
-    No consensus survives the loss of more.
+    Consensus cannot survive losing more disks than that.
     """
     others = {node.id for node in nodes.values() if not node.spoilt and node is not victim}
     usable = [node for node in nodes.values() if node.usable]
@@ -55,11 +55,11 @@ def may_lose_disk(nodes: Mapping[NodeId, Node], victim: Node) -> bool:
     return all(is_quorum(one, others) for one in (*stored, *in_use))
 
 
-# --- quorums, found by trying every set of nodes, so that no code is shared with `rayraft.raft.quorum` ----------------
+# --- brute-force quorum checks, independent of `rayraft.raft.quorum` --------------------------------------------------
 
 
 def is_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
-    """Return whether ``nodes`` include a majority of the voters and, in a joint configuration, of the old ones (§6)."""
+    """Return whether ``nodes`` are a majority of the voters, and of the outgoing ones if joint (§6)."""
     return all(
         2 * sum(voter in nodes for voter in half) > len(half)
         for half in (configuration.voters, configuration.outgoing)

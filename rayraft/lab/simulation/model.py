@@ -1,4 +1,4 @@
-"""The objects of the simulator, and what the nodes' replies and states are compared with."""
+"""The simulator's replicated objects, and the reference models that replies and states are checked against."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ from rayraft.machine.state import object_state
 from rayraft.raft.types import Entry, EntryKind
 
 HOUR = 3_600_000  # ms
-KEPT_EVENTS = 4  # of the feed: few, so that watches fall behind
+KEPT_EVENTS = 4  # a small feed, so that watches fall behind
 SKIPPED = "skipped by an operator"
-RUNG = "rung"  # the key under which `Ringing` counts
+RUNG = "rung"  # the key under which `Ringing` counts its timer calls
 RING_SECONDS = 0.3
 
 Replies: TypeAlias = list[tuple[RequestKey, bytes]]
 
 
 class Notebook(KeyValue):
-    """The replicated object of the simulator: a key-value store that also has lists."""
+    """The simulator's replicated object: a key-value store that also supports lists."""
 
     @command(key="key")
     def append(self, key: str, item: Any) -> int:
@@ -47,7 +47,7 @@ class Notebook(KeyValue):
 
 
 class Ringing(Notebook):
-    """A notebook that counts each append once more, some time later (`rayraft.after`)."""
+    """A `Notebook` in which each append schedules a timer (`rayraft.after`) that increments a counter."""
 
     @command
     def append(self, key: str, item: Any) -> int:
@@ -60,7 +60,7 @@ class Ringing(Notebook):
 
 
 def machine_of(plan: Plan) -> ObjectMachine:
-    """Return the state machine with which a group begins. Of a spread object, a part beyond the first ones is empty."""
+    """Return a group's initial state machine. Shards beyond the initial ones start empty."""
     machine = ObjectMachine(Coordinator if plan.works else Ringing if plan.rings else Notebook)
     if plan.shard is not None:
         number, of = plan.shard
@@ -69,58 +69,59 @@ def machine_of(plan: Plan) -> ObjectMachine:
 
 
 def state_of(machine: ObjectMachine) -> dict[str, Any]:
-    """Return the state of the user's object in a form to compare."""
+    """Return the replicated object's state in a comparable form."""
     return {"digest": machine.digest()} if isinstance(machine._object, Coordinator) else object_state(machine._object)
 
 
 @dataclass(slots=True)
 class Session:
     lifetime: int
-    used: int  # when it was last used, in the log's time
+    used: int  # log time of the last use
     applied: int = 0
     confirmed: int = 0
 
 
 class Model:
-    """A second implementation of the state machine, with plain dicts: applies every committed entry in order.
+    """An independent implementation of the state machine that applies committed entries to plain dicts.
 
     It shares no code with `rayraft.machine`, except for decoding requests and replies.
 
-    1. A request of a session changes the state only if its number is one above the last one that did.
-    2. The first reply to (session, number) is the only successful one.
-    3. A command that an operator has skipped changes nothing, and the reply says so.
-    4. A session lives until it is ended, or until the log's time is further from its last use than its time to live.
-    5. With ``rings``, a call that was ordered is made once, and not before its time. ``waiting`` has those to come.
+    1. A request changes the state only if its sequence number directly follows the session's last applied one.
+    2. The first reply to (session, sequence number) is the only successful one.
+    3. A command that an operator has skipped changes nothing, and its reply reports the skip.
+    4. A session lasts until it is ended, or until it has been unused for longer than its TTL in log time.
+    5. With ``rings``, each timer fires once, and not before it is due. ``pending_timers`` holds the calls
+       that have not run yet.
     """
 
     def __init__(self, *, rings: bool = False) -> None:
         self.rings = rings
-        self.waiting: dict[int, tuple[int, int]] = {}  # by number: when the call is due, and its argument
+        self.waiting: dict[int, tuple[int, int]] = {}  # (due time, argument) by timer number
         self._ordered = 0
         self.state: dict[str, Any] = {}
         self.history: list[tuple[dict[str, Any], dict[int, int]]] = [({}, {})]  # state and sessions after each index
         self.first_reply: dict[RequestKey, bytes] = {}
-        self.skipped: dict[int, set[tuple[int, int]]] = {}  # by index: (request, call)
-        self.sessions: dict[int, Session] = {}  # those that live
-        self.time = 0  # the newest time in the log
+        self.skipped: dict[int, set[tuple[int, int]]] = {}  # (request, call) positions by index
+        self.sessions: dict[int, Session] = {}  # open sessions
+        self.time = 0  # the latest log time
 
     def apply(self, entry: Entry, replies: Replies) -> str:
-        """Apply the next entry, and compare with a node's replies. Return what is wrong, or an empty string."""
+        """Apply the next entry and check a node's replies. Return the mismatch, or an empty string."""
         wrong = self._entry(entry, replies)
         applied = {number: session.applied for number, session in self.sessions.items()}
-        self.history.append((dict(self.state), applied))  # no value in the state is ever changed in place
+        self.history.append((dict(self.state), applied))  # values are never mutated, so a shallow copy is enough
         return wrong
 
     def _entry(self, entry: Entry, replies: Replies) -> str:
         if entry.kind is not EntryKind.COMMAND:
-            return "a reply to an entry without commands" if replies else ""
+            return "got a reply to an entry without commands" if replies else ""
         batch = decode_batch(entry.data)
         requests = batch.requests
         self.time = max(self.time, batch.time)
-        # Sessions expire by the log's time (thesis §6.3).
+        # Sessions expire by log time (thesis §6.3).
         self.sessions = {number: one for number, one in self.sessions.items() if one.used + one.lifetime >= self.time}
         if len(requests) != len(replies):
-            return f"{len(replies)} replies to {len(requests)} requests"
+            return f"got {len(replies)} replies to {len(requests)} requests"
         skipped = self.skipped.get(entry.index, set())
         for position, (request, (key, answer)) in enumerate(zip(requests, replies, strict=True)):
             wrong = self._request(request, key, answer, {call for at, call in skipped if at == position})
@@ -138,31 +139,31 @@ class Model:
         if owner == NEW_SESSION:
             opened = int.from_bytes(body, "little")
             if status is not Status.OK or opened in self.sessions:
-                return f"no new session: {status.name} {opened}"
+                return f"no new session was opened: {status.name} {opened}"
             self.sessions[opened] = Session(answered or HOUR, self.time)
             return ""
         if (session := self.sessions.get(owner)) is None:
-            return "" if status is Status.SESSION_EXPIRED else f"{status.name} to a session that is not open"
+            return "" if status is Status.SESSION_EXPIRED else f"got {status.name} for a session that is not open"
         if number == LAST:
             del self.sessions[owner]
             self.first_reply[key] = answer
-            return "" if status is Status.OK else f"{status.name} to the end of a session"
+            return "" if status is Status.OK else f"got {status.name} when ending a session"
         if number <= session.applied:
             if self.is_first_reply(key, answer) or (number <= session.confirmed and status is not Status.OK):
-                return ""  # what the client has confirmed may be refused
-            return f"the repeated request gets {answer!r}, and the first reply was {self.first_reply[key]!r}"
+                return ""  # a request whose reply the client has confirmed may be rejected
+            return f"the retry got {answer!r}, but the first reply was {self.first_reply[key]!r}"
         if self._refuses(owner, request):
-            return "" if status is Status.ELSEWHERE else f"{status.name} to keys that another group has"
+            return "" if status is Status.ELSEWHERE else f"got {status.name} for another shard's keys"
         if number > session.applied + 1:
-            return "" if status is Status.OUT_OF_ORDER else f"{status.name} to a number out of order"
+            return "" if status is Status.OUT_OF_ORDER else f"got {status.name} for an out-of-order request"
         session.applied, session.used, session.confirmed = number, self.time, max(session.confirmed, answered)
         self.first_reply[key] = answer
         calls = request_commands(request)
         expected = [SKIPPED if number in skipped else self._run(data) for number, data in enumerate(calls)]
         if status is not Status.OK:
-            return f"{status.name} {body!r} instead of {expected}"
+            return f"got {status.name} {body!r}; expected {expected}"
         results = [_comparable(result) for result in decode_results(body)]
-        return "" if results == expected else f"{results} instead of {expected}"
+        return "" if results == expected else f"got {results}; expected {expected}"
 
     def are_same(self, replies: Replies, others: Replies) -> bool:
         return replies == others
@@ -171,17 +172,17 @@ class Model:
         return key in self.first_reply and self.are_same([(key, self.first_reply[key])], [(key, answer)])
 
     def _refuses(self, session: int, request: bytes) -> bool:
-        """Return whether the keys of a request, or of an earlier one of its session, are in another group."""
+        """Return whether this request, or an earlier one in its session, uses keys that another shard owns."""
         return False
 
     def _ring(self, calls: list[bytes]) -> str:
         for data in calls:
             number = decode_call(data).args[0]
             if number not in self.waiting:
-                continue  # it was made already
+                continue  # this timer has already fired
             due, item = self.waiting.pop(number)
             if due > self.time:
-                return f"call {number} is made at {self.time}, and is due at {due}"
+                return f"timer {number} fired at {self.time} but is due at {due}"
             count, _ = self.state.get(RUNG, (0, 0))
             self.state[RUNG] = (count + 1, item)
         return ""
@@ -211,7 +212,7 @@ class Model:
 
 
 def _comparable(result: Any) -> Any:
-    """Return a result in a form to compare: for an error, its text, or SKIPPED if the command was skipped."""
+    """Return a result in a comparable form. An error becomes its message, or `SKIPPED` for a skipped command."""
     if type(result) is not Raised:
         return result
     text = str(result.error())
@@ -219,16 +220,17 @@ def _comparable(result: Any) -> Any:
 
 
 class Shadow(Model):
-    """The model for workers and spread objects: a real machine beside the nodes, and all that it ever announced.
+    """The model for workers and sharded objects: a real state machine that runs alongside the nodes.
 
-    It knows the sessions as `Model` does. What the object answers is not computed a second time, but that of the
-    nodes must be the same, and what comes of it is checked by the clients (`rayraft.lab.simulation.workers.Referee`).
+    It tracks sessions like `ReferenceModel` and records every emitted event. Results are not computed independently,
+    but the nodes' results must match them, and the clients check their consequences
+    (`rayraft.lab.simulation.workers.WorkerInvariants`).
     """
 
     def __init__(self, plan: Plan) -> None:
         super().__init__()
         self.machine = machine_of(plan)
-        self.events: list[Numbered] = []  # all of them
+        self.events: list[Numbered] = []  # every event emitted so far
         self.state = state_of(self.machine)
 
     def _entry(self, entry: Entry, replies: Replies) -> str:

@@ -1,4 +1,4 @@
-"""Simulated time, and the network. It loses, repeats, delays and reorders messages, and each link can be cut."""
+"""Simulated time, and a network that drops, duplicates, delays and reorders messages and can be partitioned."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from rayraft.raft.types import NodeId
 Action: TypeAlias = Callable[[], None]
 Link: TypeAlias = tuple[NodeId, NodeId]
 LONGEST_DELAY = 8.0
-DELAYS = 512  # how many delays are drawn for a run; each message gets one of them
+DELAYS = 512  # the number of delays drawn per run; each message picks one
 
 
 class Scheduler:
-    """Runs events in the order of their times. Events of the same time run in the order in which they were added.
+    """Runs events in time order, breaking ties by insertion order.
 
-    Idle time costs nothing, because the clock jumps to the next event.
+    Idle time is free, because the clock jumps to the next event.
     """
 
     __slots__ = ("_queue", "events", "now")
@@ -52,7 +52,7 @@ class Scheduler:
 
 
 class Clock:
-    """The clock of one node. It never goes back, but it runs at a rate of its own."""
+    """A node's clock, which is monotonic but runs at its own rate."""
 
     __slots__ = ("_here", "_there", "rate", "slowest")
 
@@ -61,11 +61,11 @@ class Clock:
         self.slowest = rate  # the lowest rate so far
 
     def read(self, time: float) -> float:
-        """Return what the clock shows at simulated ``time``."""
+        """Return the clock's reading at the simulated ``time``."""
         return self._here + (time - self._there) * self.rate
 
     def when(self, reading: float) -> float:
-        """Return the simulated time just after the clock shows ``reading``."""
+        """Return the simulated time just after the clock reaches ``reading``."""
         return self._there + (reading - self._here) / self.rate + 1e-6
 
     def set_rate(self, time: float, rate: float) -> None:
@@ -74,7 +74,7 @@ class Clock:
 
 
 class Network:
-    """Carries messages from one address to another. Clients have negative addresses."""
+    """Delivers messages between addresses. Clients have negative addresses."""
 
     def __init__(self, scheduler: Scheduler, rng: random.Random, plan: Plan) -> None:
         self.loss = plan.loss
@@ -86,11 +86,11 @@ class Network:
         self._median = plan.delay
         self._scheduler = scheduler
         self._rng = rng
-        self._blocked: Counter[Link] = Counter()  # by how many cuts
+        self._blocked: Counter[Link] = Counter()  # the number of partitions that block each link
         self._clogged: dict[Link, float] = {}
 
     def send(self, link: Link, at: float, deliver: Callable[[Any], None], item: Any) -> None:
-        """Call ``deliver(item)`` a little after ``at``: once, twice or never."""
+        """Call ``deliver(item)`` shortly after ``at``: once, twice or never."""
         rng = self._rng
         if link in self._blocked or (self.loss and rng.random() < self.loss):
             self.lost += 1
@@ -105,7 +105,7 @@ class Network:
             self._scheduler.at(earliest + late + self._delays[int(rng.random() * DELAYS)], action)
 
     def cut(self, links: Iterable[Link]) -> Action:
-        """Block ``links``, and return what mends them."""
+        """Block ``links``, and return a function that restores them."""
         cut = Counter(links)
         self._blocked += cut
 
@@ -115,11 +115,11 @@ class Network:
         return mend
 
     def clog(self, link: Link, until: float) -> None:
-        """Hold back what is sent on ``link`` until that time."""
+        """Delay the messages on ``link`` until the time ``until``."""
         self._clogged[link] = until
 
     def heal(self) -> None:
-        """Deliver everything from now on, once and soon."""
+        """Deliver every message from now on, promptly and exactly once."""
         self._clogged.clear()
         self._blocked.clear()
         self.loss = self.duplicates = self._echo = 0.0
@@ -127,29 +127,29 @@ class Network:
 
 
 def draw_delays(rng: random.Random, median: float, spread: float) -> list[float]:
-    """Draw delays for messages. With a wide spread, many messages overtake others."""
+    """Draw log-normal message delays. A wide ``spread`` reorders many messages."""
     return [min(LONGEST_DELAY, median * exp(rng.gauss(0.0, spread))) for _ in range(DELAYS)]
 
 
 def split(left: Sequence[NodeId], right: Sequence[NodeId]) -> set[Link]:
-    """Return the links between two groups, so that neither can reach the other."""
+    """Return the links between two sets of nodes, in both directions."""
     return one_way(left, right) | one_way(right, left)
 
 
 def one_way(sources: Sequence[NodeId], targets: Sequence[NodeId]) -> set[Link]:
-    """Return the links from ``sources`` to ``targets``, but not those back."""
+    """Return the links from ``sources`` to ``targets``, in that direction only."""
     return {(source, target) for source in sources for target in targets}
 
 
 def bridge(nodes: Sequence[NodeId]) -> set[Link]:
-    """Return the links between two halves of the nodes. Only the first node can reach both."""
+    """Return the links to cut so that the nodes form two halves, and only the first node reaches both."""
     rest = nodes[1:]
     middle = len(rest) // 2
     return split(rest[:middle], rest[middle:])
 
 
 def ring(nodes: Sequence[NodeId]) -> set[Link]:
-    """Return the links to cut so that each node reaches only its neighbours on a ring: a bare majority of its own."""
+    """Return the links to cut so that each node reaches only its ring neighbors, a bare majority."""
     count, reach = len(nodes), len(nodes) // 4 or 1
     return {
         (nodes[i], nodes[j])

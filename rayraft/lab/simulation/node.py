@@ -1,4 +1,4 @@
-"""A simulated node: the real `Replica` on a simulated disk, network and clock, with its starts and crashes."""
+"""A simulated node: the real `Replica` on a simulated disk, network and clock, with crashes and restarts."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
     from rayraft.lab.simulation.world import World
 
 GROUP = "simulated"
-NOON = 1_000.0  # the time of day at the start, in seconds: late enough that no jump leads to before the epoch
-CHECK_EVERY = 16  # turns between two checks of the whole log in memory
-RESTART = 0.2  # seconds until a process that lacks something is started again
-SPIN_TURNS, SPIN_SECONDS = 4096, 0.05  # a node that takes so many turns in so little time wakes itself for nothing
+NOON = 1_000.0  # initial wall clock, in seconds; large enough that no jump goes back past the epoch
+CHECK_EVERY = 16  # iterations between full checks of the in-memory log
+RESTART = 0.2  # seconds before restarting a process that could not load a class
+SPIN_TURNS, SPIN_SECONDS = 4096, 0.05  # this many iterations in this little time indicate a busy loop
 
 
 class Ask(enum.Enum):
@@ -47,7 +47,7 @@ class Ask(enum.Enum):
 
 @dataclass(slots=True)
 class ClientCall:
-    """A request to a node. ``reply`` gets the answer and the simulated time at which it was sent."""
+    """A request to a node. ``reply`` is called with the response and the simulated time it was sent."""
 
     data: bytes
     kind: Ask
@@ -55,7 +55,7 @@ class ClientCall:
 
 
 class WatchedMachine(ReplicatedMachine):
-    """The real machine, which may crash before and after each effect, and whose results are checked."""
+    """The real state machine, with invariant checks and a fault point before and after each side effect."""
 
     __slots__ = ("_node",)
 
@@ -89,18 +89,19 @@ class WatchedMachine(ReplicatedMachine):
         self._node.world.invariants.restored(self._node.id, self._node.snapshots.loaded, self)
 
     def state(self) -> dict[str, Any]:
-        """Return the state of the user's object, for a comparison with the model."""
+        """Return the replicated object's state, for comparison with the model."""
         return {} if self._node.witness and self._node.world.plan.works else state_of(self.machine)
 
 
 class Node:
-    """A disk, and the processes that run on it one after another.
+    """A disk and the successive processes that run on it.
 
-    While a turn takes time on the disk, the process is busy. Messages wait meanwhile, and the next turn gets them all.
+    The process is busy while an iteration waits for the disk. Messages queue up in the meantime, and the next iteration
+    receives them all.
     """
 
     def __init__(self, world: World, node: NodeId, founders: Configuration, *, witness: bool) -> None:
-        """``founders`` is empty for a node that joins a running group."""
+        """``initial_configuration`` is empty for a node that joins a running group."""
         plan = world.plan
         self.id = node
         self.world = world
@@ -114,10 +115,10 @@ class Node:
             witnesses=founders.witnesses,
             sealed=True,
         )
-        self.misplaced: Identity | None = None  # another node's disk, which the next process finds instead of its own
-        self._at_end: Callable[[], None] | None = None  # damages the disk when the process has ended
-        self.removed = False  # from the group, and it has stopped for good
-        self.spoilt = ""  # what happened to the disk, if no process may run from it again
+        self.misplaced: Identity | None = None  # another node's disk, which the next process opens instead of its own
+        self._at_end: Callable[[], None] | None = None  # damages the disk once the process has exited
+        self.removed = False  # removed from the group and permanently stopped
+        self.spoilt = ""  # why the disk is permanently unusable, or empty if it is intact
         self.effects = Effects()
         self.rng = stream(plan.seed, f"node {node}")
         self.drive = Drive(world.scheduler, self.effects, self.rng, plan.sync_latency)
@@ -127,7 +128,7 @@ class Node:
         self.replica: Replica | None = None
         self.machine: WatchedMachine | None = None
         self.life = 0
-        self.installed = 0  # snapshots that came from a leader
+        self.installed = 0  # snapshots received from a leader
         self.restart_after = 0.0
         self._inbox: list[AnyMessage | ClientCall] = []
         self._free_at = 0.0
@@ -145,7 +146,7 @@ class Node:
         return self.clock.read(self.world.scheduler.now)
 
     def turn_so_far(self) -> float:
-        """Return what the present turn has taken, by this node's clock."""
+        """Return the duration of the current iteration so far, by this node's clock."""
         return self.effects.elapsed * self.clock.rate
 
     @property
@@ -154,7 +155,7 @@ class Node:
 
     @property
     def usable(self) -> bool:
-        """Whether it has neither lost its disk nor left the group."""
+        """Whether the node still has its disk and has not been removed from the group."""
         return not self.spoilt and not self.removed
 
     @property
@@ -165,7 +166,7 @@ class Node:
     def leads(self) -> bool:
         return self.replica is not None and self.replica.raft.is_leader
 
-    # --- life and death -----------------------------------------------------------------------------------------------
+    # --- process lifecycle --------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         if self.replica is not None or self.removed:
@@ -192,7 +193,7 @@ class Node:
                 deaths=Deaths(self.deaths) if world.plan.counts_deaths else None,
             )
         except Crash:
-            self._end("crash in a turn", "dies as it starts")
+            self._end("crash in a turn", "crashes during startup")
             return
         except InvariantViolated:
             raise
@@ -204,25 +205,25 @@ class Node:
         world.invariants.started(self.replica.raft, self.store)
         if self.spoilt:
             name = "lost disk" if self.identity is None else "damage"
-            raise world.fail(name, f"node {self.id} starts, although {self.spoilt}")
+            raise world.fail(name, f"node {self.id} started even though {self.spoilt}")
         self._free_at, self._wake_at = 0.0, math.inf
         world.story.headline("node {} starts: {}", self.id, self.store.hard_state())
         self._plan_wake()
 
     def _open_disk(self) -> None:
-        """Check the disk by the real rules, as every node does first. Raise StorageError if it must not be used."""
+        """Run the real startup checks on the disk. Raise StorageError if the disk must not be used."""
         misplaced, self.misplaced = self.misplaced, None
         found = misplaced or self.identity
         if found is None:
             raise LostDisk(f"node {self.id} is known to its group, but its disk is empty")
         check_identity(found, directory="disk", group=GROUP, cluster_id=GROUP, node_id=self.id)
         if misplaced is not None:
-            raise self.world.fail("lost disk", f"node {self.id} starts from the disk of {misplaced.node_id}")
+            raise self.world.fail("lost disk", f"node {self.id} started from node {misplaced.node_id}'s disk")
         self.store.open()
         self.store.check()
 
     def _refuse(self, error: StorageError) -> None:
-        """Do not start, because the disk is wrong: a node that has forgotten its votes is worse than no node."""
+        """Refuse to start from a bad disk. A node that has lost its votes is worse than a missing node."""
         world, self.replica = self.world, None
         world.story.headline("node {} refuses to start: {}", self.id, error)
         world.invariants.stopped(self.id)
@@ -230,7 +231,7 @@ class Node:
             world.scheduler.after(self.restart_after + 0.01, self.start)
 
     def spoil(self, what: str, harm: Callable[[], None]) -> None:
-        """End the process, and ``harm`` its disk for good."""
+        """Kill the process, and call ``damage`` to make its disk permanently unusable."""
         self.spoilt = what
         if self.replica is None:
             harm()
@@ -249,7 +250,7 @@ class Node:
             self.store.flip_bit(self.rng)
 
     def kill(self, kind: str) -> None:
-        """End the process, as soon as the work on the disk that is under way is done."""
+        """Kill the process as soon as its in-flight disk I/O completes."""
         if self.replica is None:
             return
         if self._free_at > self.world.now:
@@ -260,10 +261,10 @@ class Node:
         else:
             self._end(kind)
 
-    def _end(self, kind: str, how: str = "dies") -> None:
+    def _end(self, kind: str, how: str = "exits") -> None:
         world, unsynced = self.world, self.store.unsynced
         kept = self.rng.randint(0, unsynced)
-        world.story.fault(kind, "node {} {}, {} of {} unsynced writes reached its disk", self.id, how, kept, unsynced)
+        world.story.fault(kind, "node {} {}; {} of {} unsynced writes reached its disk", self.id, how, kept, unsynced)
         self.replica = None
         self.effects.calm()
         self.drive.fails = False
@@ -276,12 +277,12 @@ class Node:
         world.scheduler.after(self.restart_after + self.effects.elapsed, self.start)
 
     def pause(self, seconds: float) -> None:
-        """Stand still for at least ``seconds`` from now on."""
+        """Pause the process for at least ``seconds`` from now."""
         self._free_at = max(self._free_at, self.world.now + seconds)
         self._plan_wake()
 
     def heal(self) -> None:
-        """End all faults, also a pause and a `kill` that waits for its end, and start if no process runs."""
+        """Clear all faults, including a pause and any deferred `kill`, and start the process if it is down."""
         self.effects.calm()
         self.drive.heal()
         self.clock.set_rate(self.world.now, 1.0)
@@ -293,19 +294,19 @@ class Node:
             self.start()
 
     def alarm(self, other: NodeId) -> None:
-        """Hear from the surroundings that the process of ``other`` has ended, which may be wrong."""
+        """Report to this node that the process of ``other`` has exited. The report may be false."""
         if self.replica is not None and other != self.id:
             self.replica.raft.report_down(other, self.clock_now())
             self._plan_wake()
 
     def hear_ends(self, processes: list[str]) -> None:
-        """Learn that these processes of clients have ended."""
+        """Report to this node that these client processes have exited."""
         if self.replica is not None:
             self.replica.processes_ended(processes)
             self._plan_wake()
 
     def give_up(self) -> int:
-        """Learn that nobody can say whether the awaited processes live. Return how many were given up."""
+        """Report that the liveness of the awaited processes is unknown. Return how many were declared dead."""
         assert self.replica is not None
         liveness = self.replica.liveness
         before = liveness.news
@@ -313,10 +314,10 @@ class Node:
         self._plan_wake()
         return liveness.news - before
 
-    # --- work ---------------------------------------------------------------------------------------------------------
+    # --- event loop ---------------------------------------------------------------------------------------------------
 
     def deliver(self, item: AnyMessage | ClientCall) -> None:
-        """Receive a message or a request. It is lost if no process runs."""
+        """Receive a message or a request. It is dropped if the process is down."""
         if self.replica is None:
             return
         self._inbox.append(item)
@@ -328,7 +329,7 @@ class Node:
             self._wake(max(due, self._free_at))
 
     def _wake(self, at: float) -> None:
-        """Plan a turn at ``at``, unless an earlier one is planned."""
+        """Schedule an iteration for the time ``at``, unless an earlier one is scheduled."""
         if at < self._wake_at:
             self._wake_at = at
             self.world.scheduler.at(at, partial(self._woken, self.life, at))
@@ -376,17 +377,17 @@ class Node:
             self._end(ended)
             return
         self._free_at = now + effects.elapsed
-        if replica.raft.removed and not replica.raft.is_leader:  # a removed leader first hands over to another node
+        if replica.raft.removed and not replica.raft.is_leader:  # a removed leader transfers leadership first
             self._retire()
         self._plan_wake()
 
     def _retire(self) -> None:
-        """Stop for good, because the node has learned that it was removed."""
+        """Stop permanently, because the node has seen its own removal."""
         assert self.replica is not None
-        with suppress(Crash):  # it ends in any case
+        with suppress(Crash):  # the process exits either way
             self.replica.refuse_all(reply(Status.FAILED, b"removed"))
         self.removed, self.replica = True, None
-        self.world.story.headline("node {} learns that it was removed, and stops", self.id)
+        self.world.story.headline("node {} stops because it was removed", self.id)
         self.world.invariants.stopped(self.id)
 
     def _drain_inbox(self, replica: Replica) -> None:
@@ -410,17 +411,17 @@ class Node:
         if replica.state_check.found is not None:
             raise world.fail("state machine safety", f"node {self.id}: {replica.state_check.found}")
         if world.invariants.turned(raft, whole=whole):
-            text = "node {} leads in term {}, its log ends at {}, {} are committed"
+            text = "node {} becomes leader in term {}; last index {}, commit index {}"
             world.story.headline(text, self.id, raft.term, log.last_index(), world.invariants.committed)
         world.story.trace(self.id, raft.term, log.commit, log.last_index(), raft.is_leader)
         if self.store.truncated:
-            text = "node {} replaces {} entries that were not committed, its log ends at {}"
+            text = "node {} overwrites {} uncommitted entries; last index {}"
             world.story.headline(text, self.id, self.store.truncated, log.last_index())
             self.store.truncated = 0
         self._turns += 1
         if self._turns % SPIN_TURNS == 0:
             if now - self._spin_watched < SPIN_SECONDS:
-                raise world.fail("liveness", f"node {self.id} takes turn after turn without any work")
+                raise world.fail("liveness", f"node {self.id} is busy-looping without doing any work")
             self._spin_watched = now
         if self._turns % CHECK_EVERY == 0:
             try:
@@ -431,10 +432,10 @@ class Node:
     def _unexpected(self, error: Exception) -> InvariantViolated:
         return self.world.fail("no unexpected error", f"node {self.id}: {type(error).__name__}: {error}")
 
-    # --- messages and answers that it sends ---------------------------------------------------------------------------
+    # --- outgoing messages and replies --------------------------------------------------------------------------------
 
     def send(self, messages: list[AnyMessage]) -> None:
-        """Send messages to other nodes. This makes the node the `Transport` of its replica."""
+        """Send messages to other nodes. The node acts as its replica's `Transport`."""
         world, effects, store = self.world, self.effects, self.store
         nodes, network, invariants = world.nodes, world.network, world.invariants
         at = world.scheduler.now + effects.elapsed
@@ -446,7 +447,7 @@ class Node:
         effects.point(SEND)
 
     def _answer(self, call: ClientCall) -> Callable[[bytes], None]:
-        """Return what checks and sends the answer to a call that begins now."""
+        """Return a callback that checks and sends the reply to a call that starts now."""
         invariants = self.world.invariants
         committed = invariants.committed
 

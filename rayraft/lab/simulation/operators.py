@@ -1,4 +1,4 @@
-"""Simulated operators, who add, remove, replace and demote nodes, and move the leadership."""
+"""Simulated operators that add, remove, replace and demote nodes, and transfer leadership."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ if TYPE_CHECKING:
     from rayraft.lab.simulation.world import World
 
 ADDRESS: NodeId = -1_000
-MAX_NODES = 16  # in a whole run, with those that were removed
-FEWEST = 2  # voters with data that operators never remove
+MAX_NODES = 16  # per run, including removed nodes
+FEWEST = 2  # operators always leave at least this many full voters
 
 
 class Operators:
-    """Know the leader and the members, as people would, and send orders over the same network as all other calls.
+    """Sends admin requests to the current leader, over the same network as all other calls.
 
-    The method of its name draws an order, or returns None if there is none to give now.
+    Each `Operation` is implemented by the method of the same name, which returns a random request, or None if the
+    operation is not possible now.
     """
 
     def __init__(self, world: World) -> None:
@@ -54,17 +55,17 @@ class Operators:
 
     def _answered(self, what: Operation, data: bytes, at: float) -> None:
         status = Status(data[0])
-        self._world.story.counts[f"orders: {status.name.lower()}"] += 1
+        self._world.story.counts[f"admin requests: {status.name.lower()}"] += 1
         self._world.story.headline("operator: {}: {}", what.value, status.name)
 
-    # --- the choice of nodes ------------------------------------------------------------------------------------------
+    # --- node selection -----------------------------------------------------------------------------------------------
 
     def _new_node(self, *, witness: bool = False) -> NodeId | None:
         world = self._world
         return world.add_node(Configuration(), witness=witness) if len(world.nodes) < MAX_NODES else None
 
     def _one_to_go(self, configuration: Configuration) -> NodeId | None:
-        """Return a member that may be removed, or None. Prefer one that has lost its disk."""
+        """Return a member that can be removed, or None. Prefer a member that has lost its disk."""
         nodes = self._world.nodes
         members = list(configuration.members())
         spoilt = [node for node in members if nodes[node].spoilt]
@@ -77,7 +78,7 @@ class Operators:
     def _learners(self, configuration: Configuration) -> list[NodeId]:
         return [node for node in configuration.learners if not self._world.nodes[node].spoilt]
 
-    # --- the orders ---------------------------------------------------------------------------------------------------
+    # --- admin requests -----------------------------------------------------------------------------------------------
 
     def _add(self, configuration: Configuration) -> Order | None:
         learners = self._learners(configuration)
@@ -110,7 +111,7 @@ class Operators:
         return ChangeMembers([MembershipChange(ChangeKind.ADD_VOTER, new), MembershipChange(ChangeKind.REMOVE, gone)])
 
     def _reshape(self, configuration: Configuration) -> Order | None:
-        """Change several voters at once: add, remove and demote some."""
+        """Add, remove and demote several voters in one change."""
         rng = self._rng
         changes = [MembershipChange(ChangeKind.ADD_VOTER, node) for node in self._learners(configuration)[:2]]
         if len(configuration.voters) < MAX_VOTERS - 2 and (new := self._new_node()) is not None:

@@ -1,4 +1,4 @@
-"""The plan of a run, drawn from its seed. Each run leaves out some kinds of faults (swarm testing)."""
+"""The plan for a run, drawn from its seed. Each run omits some fault kinds (swarm testing)."""
 
 from __future__ import annotations
 
@@ -10,50 +10,69 @@ from rayraft.machine.requests import Consistency
 from rayraft.raft.ready import RaftConfig
 from rayraft.replica import ReplicaConfig
 
-SILENCE = 6.0  # seconds, after which a process that shows no sign is given up
+SILENCE = 6.0  # seconds without a heartbeat before a client process is declared dead
 
 
 def stream(seed: int, name: str) -> random.Random:
-    """Return a random generator for one purpose, so that a change in one purpose does not affect the others."""
+    """Return an independent random generator for ``name``, so extra draws from it do not affect the others."""
     return random.Random(f"{seed}/{name}")
 
 
 class Fault(enum.Enum):
-    CRASH = "crash"  # a process ends between two turns
-    CRASH_IN_TURN = "crash in a turn"  # a process ends between two effects of one turn
-    BLACKOUT = "blackout"  # every process ends at about the same moment
-    PAUSE = "pause"  # a process stands still between two turns
-    STALL = "stall"  # a process stands still between two effects of one turn
+    CRASH = "crash"  # a process crashes between event-loop iterations
+    CRASH_IN_TURN = "crash in a turn"  # a process crashes between two side effects of an iteration
+    BLACKOUT = "blackout"  # all processes crash at about the same time
+    PAUSE = "pause"  # a process pauses between iterations
+    STALL = "stall"  # a process stalls between two side effects of an iteration
     PARTITION = "partition"
-    CLOG = "clog"  # messages on some links arrive seconds later, all at once
+    CLOG = "clog"  # messages on some links arrive seconds late, all at once
     SLOW_DISK = "slow disk"
-    DISK_FAILURE = "disk failure"  # a sync fails: the process ends
-    FULL_DISK = "full disk"  # nothing can be written for a while
-    DAMAGE = "damage"  # bits flip in a log, hard state or snapshot at rest: the node must refuse to start, for good
-    LOST_DISK = "lost disk"  # a process finds an empty disk: it must refuse to start, for good
-    WRONG_DISK = "wrong disk"  # a process finds another node's disk: it must refuse to start, until it has its own
-    ALARM = "false alarm"  # a node hears that another one's process has ended, which is wrong
+    DISK_FAILURE = "disk failure"  # a sync fails, and the process exits
+    FULL_DISK = "full disk"  # writes fail for a while
+    DAMAGE = "damage"  # a bit flips in the stored log, hard state or snapshot; the node must never start again
+    LOST_DISK = "lost disk"  # the disk is wiped; the node must never start again
+    WRONG_DISK = "wrong disk"  # the node gets another node's disk and must not start from it
+    ALARM = "false alarm"  # a node receives a false report that another node's process has exited
     CLOCK = "clock"  # a clock changes its rate
-    WALL_CLOCK = "wall clock"  # the time of day jumps, which leaders write into the log
+    WALL_CLOCK = "wall clock"  # the wall clock, which leaders write into the log, jumps
+
+
+# Fault kinds are hashed into the digest and cannot change. Output shows these names for the less obvious ones.
+_DISPLAY_NAMES = {
+    Fault.CRASH_IN_TURN.value: "mid-iteration crash",
+    Fault.BLACKOUT.value: "crash of all nodes",
+    Fault.CLOG.value: "delayed links",
+    Fault.DAMAGE.value: "disk corruption",
+    Fault.ALARM.value: "false crash report",
+    Fault.CLOCK.value: "clock rate change",
+    Fault.WALL_CLOCK.value: "wall clock jump",
+    "worker dies": "worker crash",
+    "worker cut off": "worker isolated",
+}
+
+
+def display_name(kind: str) -> str:
+    """Return the name to show for a fault kind or counter."""
+    return _DISPLAY_NAMES.get(kind, kind)
 
 
 class Cut(enum.Enum):
-    """The shapes of a partition."""
+    """The shapes of a network partition."""
 
-    ALONE = "one node alone"
-    PRIMARIES = "every leader alone"
-    HALVES = "two groups"
-    DEAF = "one node hears nobody"
-    MUTE = "nobody hears one node"
-    ONE_WAY = "one group does not hear the other"
-    BRIDGE = "two groups with one node between them"
-    RING = "each node with its own majority"
+    ALONE = "one node isolated"
+    PRIMARIES = "every leader isolated"
+    HALVES = "two sides"
+    DEAF = "one node cannot receive"
+    MUTE = "one node cannot send"
+    ONE_WAY = "two sides, one-way"
+    BRIDGE = "two sides with a bridge node"
+    RING = "ring of overlapping majorities"
 
 
 class Operation(enum.Enum):
-    """The orders of operators."""
+    """The kinds of admin requests that operators send."""
 
-    ADD = "add a node"  # mostly as a learner, which becomes a voter later
+    ADD = "add a node"  # usually as a learner that is promoted later
     ADD_WITNESS = "add a witness"
     REMOVE = "remove a node"
     REPLACE = "replace a node"
@@ -72,15 +91,15 @@ class Plan:
 
     seed: int
     nodes: int
-    seconds: float  # the time with faults, after which everything heals
+    seconds: float  # duration of the fault phase, after which everything heals
     election_timeout: float
     heartbeat_interval: float
     loss: float
     duplicates: float
-    echo: float  # how much later than other messages a duplicate may arrive
-    delay: float  # the median
-    delay_spread: float  # sigma of the logarithm; above 1 some messages take very long
-    wake_latency: float  # from the arrival of a message until an idle process reads it, with others that came meanwhile
+    echo: float  # the maximum extra delay of a duplicate message
+    delay: float  # median message delay
+    delay_spread: float  # log-normal sigma; above 1, some messages are very late
+    wake_latency: float  # how long an idle process takes to read a message, so several can queue up
     sync_latency: float
     snapshot_entries: int
     snapshot_trailing: int
@@ -98,40 +117,42 @@ class Plan:
     faults: tuple[Fault, ...]
     cuts: tuple[Cut, ...]
     fault_interval: float
-    storm: float  # faults come in storms of about this length
-    lull: float  # the calm between storms takes about so long, and lets the group do work that the next one may harm
-    # The slowest and the fastest; without ``drift``, most are near 1.
+    storm: float  # approximate length of a burst of faults
+    lull: float  # approximate time between bursts, in which the group does work that the next burst can disrupt
+    # The slowest and fastest clock rates. Without ``drift``, most rates are near 1.
     clock_rates: tuple[float, float] = (0.5, 2.0)
-    drift: float | None = None  # the bound on clock drift that all nodes trust, and that holds; None: no leases
-    witnesses: int = 0  # among the founders
-    session_ttl_ms: int = 0  # 0 is the default, which is longer than any run
-    leaving: float = 0.0  # the probability that a client with no command under way ends its session and opens another
-    consistencies: tuple[Consistency, ...] = (Consistency.LINEARIZABLE,)  # of the reads
-    max_age: float = 0.0  # of the states that stale reads accept
+    drift: float | None = None  # the clock drift bound that all nodes assume and all clocks obey; None disables leases
+    witnesses: int = 0  # in the initial configuration
+    session_ttl_ms: int = 0  # 0 selects the default TTL, which is longer than any run
+    leaving: float = 0.0  # the probability that a client with no command in flight replaces its session
+    consistencies: tuple[Consistency, ...] = (Consistency.LINEARIZABLE,)  # the read modes in use
+    max_age: float = 0.0  # the maximum staleness that stale reads accept
     operations: tuple[Operation, ...] = ()
     operation_interval: float = 1.0
     max_promotion_lag: int = 1000
-    idle_after: float | None = None  # when a leader without work sends heartbeats more seldom
-    rings: bool = False  # each append orders a call that is made later
-    shard: tuple[int, int] | None = None  # which part of a spread object the group has, and of how many at first
-    works: bool = False  # the object is a coordinator, and the clients lock, queue and watch
-    counts_deaths: bool = False  # nodes notice that a command kills them
+    idle_after: float | None = None  # idle time after which a leader sends heartbeats less often
+    rings: bool = False  # each append schedules a timer
+    shard: tuple[int, int] | None = None  # (this group's shard number, initial shard count)
+    works: bool = False  # the object is a Coordinator, and the clients use locks, queues and watches
+    counts_deaths: bool = False  # nodes detect poison commands
 
     def describe(self) -> str:
-        """Return the plan in a few lines, for people."""
+        """Return a human-readable summary of the plan."""
         cuts = ", ".join(cut.value for cut in self.cuts) if Fault.PARTITION in self.faults else "none"
+        ttl = f"{self.session_ttl_ms} ms" if self.session_ttl_ms else "default"
+        faults = ", ".join(display_name(fault.value) for fault in self.faults) or "none"
         return (
             f"seed {self.seed}: {self.nodes} nodes, {self.seconds:g} s with faults, election timeout"
             f" {self.election_timeout} s\n"
             f"network: loss {self.loss:.0%}, duplicates {self.duplicates:.0%} (late by up to {self.echo:.1f} s),"
             f" delay {1000 * self.delay:.2f} ms (spread {self.delay_spread}); sync {1000 * self.sync_latency:.2f} ms\n"
-            f"work: {self.clients} clients with {self.window} requests open; a snapshot every"
-            f" {self.snapshot_entries} entries, {self.snapshot_trailing} kept\n"
-            f"clocks: rates {self.clock_rates[0]:.2f} to {self.clock_rates[1]:.2f}, trusted bound {self.drift};"
-            f" sessions live {self.session_ttl_ms or 'for ever'} ms, ended early {self.leaving:.0%};"
+            f"workload: {self.clients} clients, each with up to {self.window} requests in flight; a snapshot every"
+            f" {self.snapshot_entries} entries, keeping {self.snapshot_trailing}\n"
+            f"clocks: rates {self.clock_rates[0]:.2f} to {self.clock_rates[1]:.2f}, drift bound {self.drift};"
+            f" session TTL {ttl}, ended early {self.leaving:.0%};"
             f" reads: {', '.join(one.name.lower() for one in self.consistencies)}\n"
             f"operators: {', '.join(one.value for one in self.operations) or 'none'}; witnesses: {self.witnesses}\n"
-            f"faults: {', '.join(fault.value for fault in self.faults) or 'none'}; partitions: {cuts}"
+            f"faults: {faults}; partitions: {cuts}"
         )
 
     def replica_config(self, node: int) -> ReplicaConfig:
@@ -160,7 +181,7 @@ class Plan:
         )
 
     def draw_rate(self, rng: random.Random) -> float:
-        """Draw the rate of one clock, within ``clock_rates``. Without ``drift``, most are near 1."""
+        """Draw a clock rate within ``clock_rates``. Without ``drift``, most rates are near 1."""
         low, high = self.clock_rates
         if self.drift is not None and rng.random() < 0.5:
             return rng.choice((low, high))
@@ -177,10 +198,10 @@ def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
     def sometimes(probability: float, low: float, high: float) -> float:
         return rng.uniform(low, high) if rng.random() < probability else 0.0
 
-    share = rng.choice((0.15, 0.35, 0.7))  # with few kinds of faults a run gets further into each than with all at once
+    share = rng.choice((0.15, 0.35, 0.7))  # a run with few fault kinds explores each of them more deeply
     faults = tuple(fault for fault in Fault if rng.random() < share)
     heartbeat = timeout * rng.choice((0.2, 0.35, 0.35))
-    rng.getrandbits(128)  # unused: the seeds that tests keep for known bugs count on these draws
+    rng.getrandbits(128)  # unused, but the regression seeds in the tests depend on this draw
     plan = Plan(
         seed=seed,
         nodes=count,
@@ -223,7 +244,7 @@ def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
 
 
 def _with_features(plan: Plan, rng: random.Random) -> Plan:
-    """Add features beyond the core of Raft. Each is absent in some of the runs."""
+    """Add features beyond core Raft. Each feature is absent from some runs."""
     drift, rates = None, plan.clock_rates
     if rng.random() < 0.35:
         drift = rng.choice((0.02, 0.1, 0.3))
@@ -231,7 +252,7 @@ def _with_features(plan: Plan, rng: random.Random) -> Plan:
         rates = slowest, slowest / (1.0 - drift)  # as far apart as the bound allows
     share = rng.choice((0.0, 0.25, 0.5, 0.8))
     operations = tuple(one for one in Operation if rng.random() < share)
-    # An entry may be only on a witness and one full node, so with a witness no disk may be lost for good.
+    # An entry may exist only on a witness and one full node, so a group with a witness must not lose a disk.
     if SPOILING & set(plan.faults) or plan.nodes < 3:
         operations = tuple(one for one in operations if one is not Operation.ADD_WITNESS)
         witnesses = 0
@@ -254,19 +275,20 @@ def _with_features(plan: Plan, rng: random.Random) -> Plan:
 
 
 def with_workers(plan: Plan) -> Plan:
-    """Return ``plan`` with workers in place of the other clients."""
+    """Return ``plan`` with workers instead of key-value clients."""
     return replace(plan, works=True, rings=False, session_ttl_ms=0, leaving=0.0)
 
 
 def of_group(plan: Plan, number: int, founded: int) -> Plan:
-    """Return the plan of one group of a spread object, with faults of its own. The clients are those of the whole."""
+    """Return the plan for one shard, with its own faults and no clients. Clients use the object as a whole."""
     other = draw_plan(plan.seed + (number << 32), 3, plan.seconds)
     other = replace(other, shard=(number, founded), rings=False, clients=0, session_ttl_ms=0, leaving=0.0)
-    return replace(other, chunk_bytes=max(other.chunk_bytes, 10_000))  # snapshots say which slots the group has
+    # Snapshots are larger because they list the shard's slots.
+    return replace(other, chunk_bytes=max(other.chunk_bytes, 10_000))
 
 
 def _old_leaders(plan: Plan, rng: random.Random) -> Plan:
-    """Return a plan with a theme: leaders are cut off, and late copies of old answers arrive."""
+    """Return a variant of ``plan`` that isolates leaders and delivers late duplicates of old responses."""
     return replace(
         plan,
         drift=None,
@@ -283,7 +305,7 @@ def _old_leaders(plan: Plan, rng: random.Random) -> Plan:
 
 
 def _old_leases(plan: Plan, rng: random.Random) -> Plan:
-    """Return a plan with a theme: clocks as far apart as allowed, leaders that are cut off, and late answers."""
+    """Return a variant of ``plan`` with maximum clock drift, isolated leaders and late responses."""
     drift = rng.choice((0.1, 0.3, 0.3))
     reshaping = tuple(one for one in (Operation.TRANSFER, Operation.PREFER) if rng.random() < 0.5)
     return replace(

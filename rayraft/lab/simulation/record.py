@@ -1,4 +1,4 @@
-"""What a run leaves behind: the history of its clients, its story for people, and a digest of all that happened."""
+"""The output of a run: the client history, a human-readable trace, and a digest of all events."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from rayraft.lab.history import Kind, Recording, Report, check
 from rayraft.lab.history.models import KeyValueEntry
 from rayraft.lab.simulation.network import Scheduler
+from rayraft.lab.simulation.plan import display_name
 from rayraft.machine.calls import encode_call, unwrap
 
 OPERATIONS_PER_KEY: Final = 100
@@ -43,9 +44,9 @@ class Call(NamedTuple):
 
 
 class Record(Recording):
-    """The history of all clients. Its clock counts events, because the simulator does one thing at a time.
+    """The history of all clients. Its clock counts events, because the simulator is sequential.
 
-    After `OPERATIONS_PER_KEY` operations a name gets a new key, because the check takes long for keys with many.
+    Each name moves to a new key after `OPERATIONS_PER_KEY` operations, because long histories are slow to check.
     """
 
     def __init__(self) -> None:
@@ -53,7 +54,7 @@ class Record(Recording):
         self._uses: Counter[str] = Counter()
 
     def draw(self, kind: Kind, name: str, given: Any = None) -> Call:
-        """Return a call with the present key of a name."""
+        """Return a call on the current key for ``name``."""
         self._uses[name] += 1
         return Call(kind, f"{name} {self._uses[name] // OPERATIONS_PER_KEY}", given)
 
@@ -79,10 +80,10 @@ class Record(Recording):
 
 
 class Story:
-    """Keeps each line as a template with its arguments, and makes a text of it only when it is read."""
+    """The trace and digest of a run. Lines are stored as templates with arguments and formatted on demand."""
 
     def __init__(self, scheduler: Scheduler) -> None:
-        self.counts: Counter[str] = Counter()  # of faults, and of whatever else shows that a run is worth something
+        self.counts: Counter[str] = Counter()  # faults and other coverage counters
         self._scheduler = scheduler
         self._lines: list[tuple[float, str, tuple[object, ...]]] = []
         self._hash = hashlib.blake2b(digest_size=16)
@@ -91,13 +92,13 @@ class Story:
         self._lines.append((self._scheduler.now, text, args))
 
     def fault(self, kind: str, text: str, *args: object) -> None:
-        """Count a fault and add a line about it. ``kind`` is part of the digest."""
+        """Count a fault and add it to the trace. ``kind`` is hashed into the digest, so it must not change."""
         self.counts[kind] += 1
-        self.headline(f"{kind}: {text}", *args)
+        self.headline(f"{display_name(kind)}: {text}", *args)
         self._hash.update(kind.encode())
 
     def trace(self, node: int, term: int, commit: int, last_index: int, leads: bool) -> None:
-        """Add one turn of a node to the digest."""
+        """Add a node's state after one iteration to the digest."""
         self._hash.update(_FIELDS.pack(self._scheduler.now, node, term, commit, last_index, leads))
 
     def trace_bytes(self, data: bytes) -> None:
@@ -107,7 +108,7 @@ class Story:
         return self._hash.hexdigest()
 
     def text(self, last: int | None = None) -> str:
-        """Return the whole story, or its ``last`` lines."""
+        """Return the whole trace, or its ``last`` lines."""
         lines = self._lines if last is None else self._lines[-last:]
         left_out = len(self._lines) - len(lines)
         head = [f"  ... {left_out} earlier lines ..."] if left_out else []

@@ -1,4 +1,4 @@
-"""Runs one seed: `simulate` returns a report, or raises what went wrong."""
+"""Run one seed. `simulate` returns a report, or raises if an invariant is violated."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from rayraft.lab.simulation.record import Record
 from rayraft.lab.simulation.workers import Referee, Worker
 from rayraft.lab.simulation.world import World
 
-CALM_TIMEOUTS = 20  # how many election timeouts a healed group may take until it works again
-CALM_SECONDS = 15.0  # how much more it may take, because snapshots are sent again after seconds
+CALM_TIMEOUTS = 20  # election timeouts allowed for recovery after healing
+CALM_SECONDS = 15.0  # extra recovery time, because snapshot transfers are retried after several seconds
 POLL_EVERY = 0.25
-LAST_LINES = 60  # of the story of a failed run
+LAST_LINES = 60  # trace lines shown for a failed run
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The figures of a run that kept all invariants."""
+    """The statistics of a run in which all invariants held."""
 
     seed: int
     nodes: int
@@ -42,27 +42,27 @@ class Report:
     reads: int
     snapshots_installed: int
     faults: dict[str, int]
-    recovery: float  # simulated seconds from the end of all faults to agreement
-    digest: str  # of everything that happened
+    recovery: float  # simulated seconds from healing until the replicas converged
+    digest: str  # a hash of all events in the run
 
 
 class SimulationFailed(AssertionError):
-    """An invariant was broken. The message has its name and the end of the story."""
+    """An invariant was violated. The message includes its name and the end of the trace."""
 
     def __init__(self, plan: Plan, violation: InvariantViolated) -> None:
         story = violation.story.text(LAST_LINES)
-        super().__init__(f"{plan.describe()}\n{story}\n=> seed {plan.seed} breaks {violation}")
+        super().__init__(f"{plan.describe()}\n{story}\n=> seed {plan.seed} violates {violation}")
         self.seed = plan.seed
         self.violation = violation
 
 
 class Run(ABC):
-    """Groups and their clients: they suffer faults for ``plan.seconds``, heal, must recover, and are checked."""
+    """A run of groups and their clients: faults for ``plan.seconds``, then healing, recovery and final checks."""
 
     worlds: Sequence[World]
-    clients: Sequence[Any]  # each has ``stopped``, ``idle``, ``acknowledged`` and ``read``, as a `Caller` does
-    patience = 1.0  # how many times longer than a plain group it may take to recover
-    went_on_at = 0.0  # when it was last helped on in a way that takes time
+    clients: Sequence[Any]  # each has ``stopped``, ``idle``, ``acknowledged`` and ``read``, like a `SessionClient`
+    patience = 1.0  # the recovery time limit, as a multiple of a single group's limit
+    went_on_at = 0.0  # when a slow intervention last restarted the recovery time limit
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -71,18 +71,18 @@ class Run(ABC):
 
     @abstractmethod
     def _begin_recovery(self) -> None:
-        """Begin what must succeed now that everything has healed."""
+        """Start the work that must succeed now that all faults have healed."""
 
     @abstractmethod
     def _outstanding(self) -> str:
-        """Return what is still missing for a full recovery, or an empty string."""
+        """Describe what still prevents a full recovery, or return an empty string."""
 
     @abstractmethod
     def _check_end(self) -> None:
-        """Check what must hold after the recovery, beside the states and the history."""
+        """Run any final checks other than those on the states and the history."""
 
     def run(self) -> Report:
-        """Run the plan and return the report. Raise SimulationFailed if an invariant is broken."""
+        """Run the plan and return the report. Raise SimulationFailed if an invariant is violated."""
         with without_collector():
             try:
                 self.scheduler.run_until(self.plan.seconds)
@@ -98,11 +98,11 @@ class Run(ABC):
         return self._report(recovery)
 
     def settled(self) -> bool:
-        """Return whether all requests are answered and the members of each group agree."""
+        """Return whether all requests have completed and every group has converged."""
         return all(client.idle for client in self.clients) and all(world.settled() for world in self.worlds)
 
     def _recover(self) -> float:
-        """Heal everything, check that it works again, and return how many seconds that took."""
+        """Heal all faults, wait for recovery, and return how many seconds it took."""
         scheduler, begun = self.scheduler, self.scheduler.now
         for world in self.worlds:
             world.heal()
@@ -120,7 +120,7 @@ class Run(ABC):
         worlds, counts = self.worlds, Counter[str]()
         for world in worlds:
             counts.update(world.story.counts)
-            counts.update({"lost messages": world.network.lost, "repeated messages": world.network.repeated})
+            counts.update({"lost messages": world.network.lost, "duplicated messages": world.network.repeated})
         digest = hashlib.blake2b("".join(world.story.digest() for world in worlds).encode(), digest_size=16)
         return Report(
             seed=self.plan.seed,
@@ -139,7 +139,7 @@ class Run(ABC):
 
 
 class Simulation(Run):
-    """One group with its clients or workers, all drawn from ``plan.seed``. Healed, it must answer a new command."""
+    """One group and its clients or workers, drawn from ``plan.seed``. Once healed, it must accept a new command."""
 
     def __init__(self, plan: Plan) -> None:
         super().__init__(plan)
@@ -162,7 +162,7 @@ class Simulation(Run):
     def _outstanding(self) -> str:
         self._probe.nudge()
         recovered = self._probe.acknowledged and self.settled() and (self._referee is None or self._referee.settled)
-        return "" if recovered else "no agreement"
+        return "" if recovered else "the group has not converged"
 
     def _check_end(self) -> None:
         if self._referee is not None:
@@ -171,7 +171,7 @@ class Simulation(Run):
 
 @contextmanager
 def without_collector() -> Iterator[None]:
-    """Switch the garbage collector off: it would take a tenth of the time, and a run makes few cycles."""
+    """Disable the garbage collector, which would take 10% of the time although a run creates few cycles."""
     enabled = gc.isenabled()
     gc.disable()
     try:
@@ -182,10 +182,10 @@ def without_collector() -> Iterator[None]:
 
 
 def simulate(seed: int, *, nodes: int | None = None, seconds: float = 20.0, workers: bool = False) -> Report:
-    """Run one seed: ``seconds`` of simulated time with faults, then without, until all nodes agree again.
+    """Run one seed: ``seconds`` of simulated time with faults, then without faults until all nodes converge.
 
-    ``nodes`` is 3 or 5 by the seed if it is not given. With ``workers`` the clients lock, queue and watch. Raise
-    SimulationFailed if an invariant is broken.
+    If ``nodes`` is not given, the seed selects 3 or 5. With ``workers``, the clients use locks, queues and watches.
+    Raise SimulationFailed if an invariant is violated.
     """
     plan = draw_plan(seed, nodes, seconds)
     return Simulation(with_workers(plan) if workers else plan).run()

@@ -1,10 +1,10 @@
-"""Several groups with one object, whose keys move between them while clients use it and everything fails.
+"""Simulation of a sharded object that is resharded under client load and faults.
 
-Each group is simulated as a single one is, with faults of its own, and all its invariants are checked. Beside them:
+Each shard is simulated like a single group, with its own faults and all of its invariants. In addition:
 
-one owner              no slot of keys is in two groups at once
-linearizable history   one order of the operations of a key explains all answers, whichever group gave them
-liveness               when everything has healed, the keys reach the groups that are to have them
+- one owner: no key slot belongs to two shards at once.
+- linearizable history: a single order of each key's operations explains all replies, from whichever shard.
+- liveness: after healing, all keys reach their target shards.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from rayraft.raft.types import Entry
 from rayraft.spread.resharding import Pause, Start, Steps, reshard, stored
 
 GROUPS = 4
-FOUNDED = 2  # of them have keys at first
+FOUNDED = 2  # shards that own keys at the start
 CUSTOMERS = 4
-MOVERS = 2  # who may reshard at the same time
+MOVERS = 2  # resharders that run concurrently
 
 
 class GroupModel(Shadow):
-    """The model of one group. ``check`` is called when keys have left or reached it."""
+    """The model of one shard. ``check`` is called whenever keys leave or arrive."""
 
     def __init__(self, plan: Plan, check: Callable[[], None]) -> None:
         super().__init__(plan)
@@ -55,7 +55,7 @@ class GroupModel(Shadow):
         return wrong
 
     def are_same(self, replies: Replies, others: Replies) -> bool:
-        """Return whether replies are equal but for how a part was pickled, and where errors were raised."""
+        """Return whether the replies are equal, ignoring pickle encoding and where errors were raised."""
         return replies == others or [*map(_opened, replies)] == [*map(_opened, others)]
 
     def _refuses(self, session: int, request: bytes) -> bool:
@@ -82,22 +82,22 @@ def _plain(result: Any) -> Any:
 
 @dataclass(slots=True)
 class Letter:
-    """A call for one of the groups. ``done`` gets its result, or the error that it raised."""
+    """A call to one shard. ``done`` is called with its result or the error it raised."""
 
     call: bytes
     done: Callable[[Any], None]
-    slot: int = -1  # of its key
+    slot: int = -1  # the slot of the call's key
     reads: bool = False
 
 
 class Messenger(Caller[Letter]):
-    """Carries calls to one group, in sessions as all clients do. Those that the group refuses go ``back``."""
+    """A client session with one shard. Calls that the shard rejects are passed to ``on_rejected``."""
 
     def __init__(self, world: World, number: int, back: Callable[[Letter], None]) -> None:
         super().__init__(world, number)
         self._back = back
-        self._waiting: list[Letter] = []  # for a session
-        self._refused = False  # the group carries out nothing more in this session
+        self._waiting: list[Letter] = []  # calls waiting for a session
+        self._refused = False  # the shard rejects all further commands in this session
 
     def send(self, letter: Letter) -> None:
         if letter.reads:
@@ -112,10 +112,10 @@ class Messenger(Caller[Letter]):
             super()._on_answer(key, data)
             return
         refused = [key]
-        if key[0] != READS:  # nothing behind a refused command of its session is carried out either
+        if key[0] != READS:  # all later commands in the session are rejected too
             self._refused, refused = True, [one for one in self._unanswered() if one >= key]
         letters = [letter for one in refused if (letter := self._open.pop(one).purpose)]
-        self.world.story.counts["calls refused"] += len(letters)
+        self.world.story.counts["calls rejected by a shard"] += len(letters)
         self._renew()
         for letter in letters:
             self._back(letter)
@@ -142,13 +142,13 @@ class Messenger(Caller[Letter]):
 
 
 class Customer:
-    """A client of the whole object. It sends each call to the group that has the key, as far as it knows."""
+    """A client of the sharded object that routes each call using its cached routing table."""
 
     def __init__(self, spread: Spread, number: int) -> None:
         self._spread, self._rng = spread, stream(spread.plan.seed, f"customer {number}")
         self.id, self.record, self.stopped = -number, spread.record, False
         self._table = Table.first(FOUNDED)
-        self._unrouted: list[Letter] = []  # calls whose keys are somewhere else
+        self._unrouted: list[Letter] = []  # calls waiting for a newer routing table
         self.acknowledged = self.read = self._begun = 0
         self._messengers = spread.messengers(number, self._reroute)
         self._think()
@@ -175,7 +175,7 @@ class Customer:
         self.read += call.kind is Kind.READ
         self.acknowledged += call.kind is not Kind.READ
         if isinstance(result, RayraftError):
-            raise self._spread.worlds[0].fail("linearizable history", f"{call} raises {result!r}")
+            raise self._spread.worlds[0].fail("linearizable history", f"{call} raised {result!r}")
         self.record.end(ticket, result)
 
     def _send(self, letter: Letter) -> None:
@@ -186,12 +186,12 @@ class Customer:
             self._messengers[owner].send(letter)
 
     def _reroute(self, letter: Letter) -> None:
-        """Find out who has the key now."""
-        if letter.slot < 0:  # it was the question itself, behind a call that was refused
+        """Refresh the routing table, then resend the call."""
+        if letter.slot < 0:  # this is the routing table request, rejected because it followed a rejected call
             self._messengers[0].send(letter)
             return
         self._unrouted.append(letter)
-        if len(self._unrouted) == 1:  # otherwise the question is under way
+        if len(self._unrouted) == 1:  # otherwise a refresh is already pending
             self._spread.scheduler.after(0.1, self._ask)
 
     def _ask(self) -> None:
@@ -207,7 +207,7 @@ class Customer:
 
 
 class Mover:
-    """Spreads the object over another number of groups, dies at any moment, and is followed by another one."""
+    """Reshards the object, crashes at random times, and is replaced by a new resharder."""
 
     def __init__(self, spread: Spread, number: int) -> None:
         self._spread, self._number = spread, number
@@ -224,11 +224,11 @@ class Mover:
             if rng.random() < 0.5:
                 spread.goal = rng.randint(1, GROUPS)
             spread.scheduler.after(rng.expovariate(1 / 5.0), partial(self._die, self._life))
-        first = rng.choice((8, 1_000, 4_000))  # large ones reach the few keys that there are soon
+        first = rng.choice((8, 1_000, 4_000))  # large batches reach the few existing keys sooner
         self._go_on(reshard(FOUNDED, spread.goal, lambda: spread.scheduler.now, first_slots=first), self._life, None)
 
     def _impossible(self, letter: Letter) -> None:
-        raise self._spread.worlds[0].fail("one owner", "an order was taken for a call with keys")
+        raise self._spread.worlds[0].fail("one owner", "a resharding command was rejected as if it had a key")
 
     def _die(self, life: int) -> None:
         if life == self._life and not self._spread.healed:
@@ -246,7 +246,7 @@ class Mover:
             if not spread.healed:
                 spread.scheduler.after(self._rng.expovariate(2.0), partial(self._die, life))
             return
-        except RayraftError:  # somebody else wants another number of groups
+        except RayraftError:  # another resharder has a different target
             spread.scheduler.after(0.5, lambda: self.begin() if life == self._life else None)
             return
         if isinstance(step, Pause):
@@ -259,9 +259,9 @@ class Mover:
 
 
 class Spread(Run):
-    """All groups, their customers and movers, drawn from one seed."""
+    """All shards, clients and resharders of a run, drawn from one seed."""
 
-    patience = 2.0  # the keys may have to go to other groups first
+    patience = 2.0  # resharding may have to finish first
 
     def __init__(self, plan: Plan) -> None:
         super().__init__(plan)
@@ -269,7 +269,7 @@ class Spread(Run):
         self._models = [GroupModel(one, partial(self._check_owners, number)) for number, one in enumerate(plans)]
         self.worlds = [World(one, self.scheduler, self._models[n], WatchedMachine) for n, one in enumerate(plans)]
         self.healed = False
-        self.goal = FOUNDED  # over how many groups the object is to be spread
+        self.goal = FOUNDED  # the target shard count
         self.clients = [Customer(self, number) for number in range(1, CUSTOMERS + 1)]
         self._movers = [Mover(self, number) for number in range(MOVERS)]
 
@@ -283,7 +283,7 @@ class Spread(Run):
     def _check_owners(self, changed: int) -> None:
         owned = [int.from_bytes(model.shard.owned or b"", "little") for model in self._models]
         if sum(owned) != owned[0] | owned[1] | owned[2] | owned[3]:
-            raise self.worlds[changed].fail("one owner", "two groups have the same keys")
+            raise self.worlds[changed].fail("one owner", "two shards own the same keys")
 
     def _begin_recovery(self) -> None:
         self.healed = True
@@ -294,12 +294,14 @@ class Spread(Run):
         if all(mover.finished for mover in self._movers) and self.settled():
             if self._table.settled and self._table.groups == self.goal:
                 return ""
-            self._movers[0].begin()  # the last order of a dead mover has come since
-        return "keys, or calls with them, have not arrived"
+            self._movers[0].begin()  # a late command from a crashed resharder has arrived
+        return "resharding or client calls have not finished"
 
     def _check_end(self) -> None:
         owners = self._table.owner_of_slots()
         for number, model in enumerate(self._models):
             if strangers := [key for key in model.state if owners[slot_of(key)] != number]:
-                raise self.worlds[number].fail("one owner", f"group {number} has the keys {strangers} of others")
-        self.worlds[0].story.counts["moves of keys"] = max(model.shard.last for model in self._models)
+                raise self.worlds[number].fail(
+                    "one owner", f"shard {number} holds keys that other shards own: {strangers}"
+                )
+        self.worlds[0].story.counts["key moves"] = max(model.shard.last for model in self._models)

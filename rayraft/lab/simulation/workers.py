@@ -1,4 +1,4 @@
-"""Simulated processes that lock, queue, watch and work on runs. They die, fall asleep or are cut off."""
+"""Simulated processes that use locks, queues, watches and workflows, and that crash, pause or get isolated."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from rayraft.machine.requests import Status
 
 LOCKS = ("lock/north", "lock/south")
 GPUS = "semaphore/gpus"
-SIZES = (2, 1)  # that it has in turn
+SIZES = (2, 1)  # the sizes that the semaphore is resized between
 QUEUE = "queue/jobs"
 MAY_WAIT = ("acquire", "take", "join_run")
 TTL = 1.5
 NOTIFY_EVERY = 1.0
-STEPS, OPEN_RUNS = 3, 3  # of a run, and how many runs may be under way
+STEPS, OPEN_RUNS = 3, 3  # steps per run, and the maximum number of unfinished runs
 
 
 @dataclass(slots=True)
 class Claim:
-    """What a process believes to have. ``until`` is when it stops to, because its time may be over."""
+    """Something that a process considers itself to hold, until its TTL may have expired at ``until``."""
 
     ticket: str
-    name: str = ""  # of the lock, semaphore or queue
+    name: str = ""  # the name of the lock, semaphore or queue
     token: int = 0
     job: Any = None
     until: float = float("inf")
@@ -41,32 +41,33 @@ class Claim:
 
 
 class Referee:
-    """All workers, and what must hold among them.
+    """Tracks all workers and checks the invariants among them.
 
-    1. One holder: no two living processes believe at the same time that they have the same lock. Nobody can ever say
-       whether one lives: the leaders only know who polls.
-    2. Newer tokens: who gets a lock has a newer token than everybody before.
-    3. One acknowledgement: a job is done once, also if it is put twice, and none is lost or done before it was put.
-    4. Whole watch: a watch gets every event in the order of the log, or is told that it has missed some.
-    5. The dead let go: in the end nothing waits for a process that has ended, or for one that has given up.
-    6. No more than there is: of a semaphore that is resized, no more is held than it ever had.
-    7. A step once: a run has one worker, and what a step was acknowledged with stays its result.
-    8. Somebody goes on: in the end every run is over that was started for workers.
+    1. Mutual exclusion: no two live processes consider themselves holders of the same lock at the same time. Liveness
+       is never known for certain, because leaders only see which processes poll.
+    2. Increasing tokens: each lock holder gets a higher fencing token than all previous holders.
+    3. Single acknowledgment: a job is completed once, even if it is enqueued twice. No job is lost, or completed before
+       it was enqueued.
+    4. Complete watch: a watch receives every event in log order, or is notified that it missed some.
+    5. Eventual release: at the end, nothing is blocked by a process that has exited or has stopped waiting.
+    6. Semaphore limit: a resized semaphore never has more holders than its largest size.
+    7. Stable step result: a run has one worker, and a step's acknowledged result never changes.
+    8. Eventual completion: at the end, every run that was started for the workers has finished.
     """
 
     def __init__(self, world: World, shadow: Shadow) -> None:
         self.world = world
         self._events = shadow.events
         self._coordinator: Coordinator = shadow.machine._object
-        self._luck = stream(world.plan.seed, "luck")  # of what nodes hear about workers
+        self._luck = stream(world.plan.seed, "luck")  # decides when nodes are notified of worker exits
         self.workers: list[Worker] = []
         self.dead: set[str] = set()
-        self.put: set[Any] = set()  # jobs that are certainly in the queue, or were
-        self.offered: dict[Any, None] = {}  # and all that may be
+        self.put: set[Any] = set()  # jobs that were definitely enqueued
+        self.offered: dict[Any, None] = {}  # jobs that may have been enqueued
         self.done: set[Any] = set()
-        self.finishing: set[Any] = set()  # jobs that are done, or will be when the command arrives
-        self.runs = 0  # how many were named
-        self.steps: dict[str, dict[str, bytes]] = {}  # of each run, the results that were acknowledged
+        self.finishing: set[Any] = set()  # jobs that are done, or will be once the command arrives
+        self.runs = 0  # the number of run names issued
+        self.steps: dict[str, dict[str, bytes]] = {}  # acknowledged step results, by run
         self._newest: dict[str, int] = {}
         self._notify_leaders()
 
@@ -75,105 +76,113 @@ class Referee:
         believers = [other for other, held in claims if (held.name, held.run) == (claim.name, claim.run)]
         if (claim.name in LOCKS or claim.run) and len(believers) > 1:
             names = " and ".join(other.name for other in believers)
-            raise self.world.fail("one holder", f"{names} have {claim.run or claim.name}")
+            raise self.world.fail("mutual exclusion", f"{names} hold {claim.run or claim.name} at the same time")
         if claim.name == GPUS and (users := len(believers)) > max(SIZES):
-            raise self.world.fail("no more than there is", f"{worker.name} is one of {users} at {GPUS}")
+            raise self.world.fail("semaphore limit", f"{worker.name} is one of {users} holders of {GPUS}")
         if claim.name in LOCKS:
             if claim.token <= self._newest.get(claim.name, 0) and claim.token not in worker.tokens:
-                raise self.world.fail("newer tokens", f"{worker.name} gets {claim.name} with {claim.token}")
+                raise self.world.fail(
+                    "increasing tokens", f"{worker.name} acquired {claim.name} with old token {claim.token}"
+                )
             self._newest[claim.name] = max(claim.token, self._newest.get(claim.name, 0))
             worker.tokens.add(claim.token)
         if claim.job is not None and (claim.job in self.done or claim.job not in self.offered):
-            raise self.world.fail("one acknowledgement", f"{worker.name} gets job {claim.job} once more")
+            raise self.world.fail(
+                "single acknowledgment", f"{worker.name} received job {claim.job}, which is done or was never enqueued"
+            )
 
     def finished(self, worker: Worker, job: Any) -> None:
         if job in self.done:
-            raise self.world.fail("one acknowledgement", f"{worker.name} has done job {job} after another")
+            raise self.world.fail("single acknowledgment", f"{worker.name} completed job {job}, which was already done")
         self.done.add(job)
         self.world.story.counts["jobs done"] += 1
 
     def steps_of(self, run: str) -> int:
-        """Return how many steps a run has done, as its worker reads it, and check them."""
+        """Check a run's stored steps, and return how many are complete, as its worker would read them."""
         _, outcome, _, count, steps = self._coordinator.run(run) or (b"", None, "", 0, [])
         stored = {key: step[3] for key, step in steps}
         if outcome is None and not self.steps.get(run, {}).items() <= stored.items():
-            raise self.world.fail("a step once", f"{run} has {stored}, and had {self.steps[run]}")
+            raise self.world.fail(
+                "stable step result", f"{run} stores {stored}, but {self.steps[run]} was acknowledged"
+            )
         return int(count)
 
     def stepped(self, run: str, key: str, result: bytes) -> None:
         if self.steps.setdefault(run, {}).setdefault(key, result) != result:
-            raise self.world.fail("a step once", f"step {key} of {run} was acknowledged to two workers")
+            raise self.world.fail("stable step result", f"step {key} of {run} was acknowledged to two workers")
         self.world.story.counts["steps done"] += 1
 
     @property
     def open_runs(self) -> dict[str, str]:
-        """The states of the runs that are not over."""
+        """The states of the unfinished runs."""
         found = self._coordinator.runs()
         return {run: told["state"] for run, told in found.items() if told["state"] not in ("done", "failed")}
 
     def saw(self, watcher: str, poll: Poll, news: News) -> None:
-        """Check the answer to a poll for all events."""
+        """Check the response to a poll for all events."""
         missed = poll.after != FROM_NOW and news.state is not None
         self.world.story.counts["events missed"] += missed
         if missed and news.position - poll.after <= KEPT_EVENTS:
-            raise self.world.fail("whole watch", f"{watcher} is told that it missed {poll.after + 1}")
+            raise self.world.fail(
+                "complete watch", f"{watcher} was wrongly reported to have missed event {poll.after + 1}"
+            )
         if news.state is None and news.events != self._events[poll.after : news.position]:
-            raise self.world.fail("whole watch", f"{watcher} gets {news} after {poll.after}")
+            raise self.world.fail("complete watch", f"{watcher} received {news} after position {poll.after}")
 
     def died(self, name: str) -> None:
-        """Tell most nodes soon that this process has ended, as they learn when its connection closes."""
+        """Notify most nodes of this process's exit after a short delay, as a closed connection would."""
         self.dead.add(name)
         for node in self.world.nodes.values():
             if self._luck.random() < 0.6:
                 self.world.scheduler.after(self._luck.uniform(0.0, 0.05), partial(node.hear_ends, [name]))
 
     def _notify_leaders(self) -> None:
-        """Tell the leaders what they have not heard."""
+        """Periodically notify the leaders of exits they have missed."""
         for node in self.world.nodes.values():
             if node.leads and node.replica is not None:
                 node.hear_ends([name for name in node.replica.awaited_processes if name in self.dead])
-                self.world.story.counts["given up"] += node.give_up()
+                self.world.story.counts["workers declared dead"] += node.give_up()
         self.world.scheduler.after(NOTIFY_EVERY, self._notify_leaders)
 
     def still_waits(self, ticket: str) -> bool:
-        """Return whether a ticket is in line. Otherwise its process will be told what it has got."""
+        """Return whether a ticket is still queued. If not, its process will be notified of the outcome."""
         name = self._coordinator._where(ticket)
         return bool(name) and self._coordinator._places[name].waits(ticket)
 
     @property
     def settled(self) -> bool:
-        """Whether nobody has or awaits anything any more, and all runs are over."""
+        """Whether nothing is held or awaited, and all runs have finished."""
         return not self._coordinator._tickets and not self.open_runs
 
     def check_end(self) -> None:
-        """Check that no job was lost: each is done, or waits."""
+        """Check that no job was lost: each one is either done or still queued."""
         self._coordinator.check()
         jobs: Any = self._coordinator._places.get(QUEUE)
         queued = {value for value, _ in jobs.jobs.values()} if jobs is not None else set()
         if lost := self.put - self.finishing - queued:
-            raise self.world.fail("one acknowledgement", f"the jobs {lost} are lost")
+            raise self.world.fail("single acknowledgment", f"jobs {lost} were lost")
         if again := self.done & queued:
-            raise self.world.fail("one acknowledgement", f"the jobs {again} are done and wait")
+            raise self.world.fail("single acknowledgment", f"jobs {again} are done but still queued")
 
 
 @dataclass(slots=True)
 class Command:
-    """A command under way, and what it is for."""
+    """An in-flight command and the claim it belongs to."""
 
     method: str
     args: tuple[Any, ...]
     claim: Claim
-    ended: Claim | None  # on a job that the same command ends
+    ended: Claim | None  # the claim on a job that the same command completes
 
 
 class Worker(Caller[Command]):
-    """A process that takes and gives back locks, jobs and runs. After its end another one begins in its place."""
+    """A process that acquires and releases locks, jobs and runs. When it exits, a new process replaces it."""
 
     def __init__(self, world: World, number: int, referee: Referee) -> None:
         super().__init__(world, number)
         self._referee, self._life = referee, 0
         self._dice = stream(world.plan.seed, f"worker {number}")
-        self._fastest = max(world.plan.clock_rates[1], 1.1)  # rate of a clock
+        self._fastest = max(world.plan.clock_rates[1], 1.1)  # the fastest possible clock rate
         self._awake_at = self._cut_off_until = 0.0
         self.tokens: set[int] = set()
         referee.workers.append(self)
@@ -185,17 +194,17 @@ class Worker(Caller[Command]):
         self._life += 1
         self.name = f"machine/{-self.id}/{self._life}"
         self._tickets = 0
-        self.trusted = float("inf")  # until when it is certainly not given up
+        self.trusted = float("inf")  # the process cannot be declared dead before this time
         self.held: dict[str, Claim] = {}
         self._waits: dict[str, Claim] = {}
-        self._mailbox = ("", FROM_NOW)  # how far it has read what is addressed to it
-        self._all = ("", FROM_NOW)  # and all events
+        self._mailbox = ("", FROM_NOW)  # the position in the events addressed to this process
+        self._all = ("", FROM_NOW)  # the position in the stream of all events
 
     @property
     def idle(self) -> bool:
         return super().idle and not self.held and not self._waits and not self._referee.open_runs
 
-    # --- what it does -------------------------------------------------------------------------------------------------
+    # --- actions ------------------------------------------------------------------------------------------------------
 
     def _think(self) -> None:
         plan, dice, now = self.world.plan, self._dice, self.world.now
@@ -235,8 +244,8 @@ class Worker(Caller[Command]):
                 self._serve()
         elif self._waits and dice.random() < 0.1:
             ticket = dice.choice([*self._waits])
-            self._ask("put_back", self._waits.pop(ticket), ticket)  # also if its request is under way
-        elif self._mailbox[1] != FROM_NOW:  # it hears what is addressed to it
+            self._ask("put_back", self._waits.pop(ticket), ticket)  # even if its request is still in flight
+        elif self._mailbox[1] != FROM_NOW:  # the mailbox is open, so no notification can be missed
             self._begin_something()
 
     def _new_ticket(self) -> str:
@@ -270,12 +279,12 @@ class Worker(Caller[Command]):
             self._take(dice.random() < 0.5)
 
     def _serve(self) -> None:
-        """Ask for any run that waits, as the workers do that Ray keeps."""
+        """Request any waiting run, as a pool worker on Ray does."""
         ticket = self._new_ticket()
         self._ask("join_run", Claim(ticket, RUNS), RUNS, ticket, "", self.world.now)
 
     def _go_on(self, ticket: str) -> None:
-        """Do the next step of a run, put it down for a while, or end it."""
+        """Execute a run's next step, suspend the run for a while, or finish it."""
         claim, now = self.held[ticket], self.world.now
         if any(request.purpose and request.purpose.claim.ticket == ticket for request in self._open.values()):
             return
@@ -287,7 +296,7 @@ class Worker(Caller[Command]):
             self._ask("record_step", claim, ticket, f":{done + 1}", "step()", b"mark", True, ticket.encode())
 
     def _take(self, wait: bool, ended: Claim | None = None) -> None:
-        """Ask for a job. The same request may end another one."""
+        """Request a job. The same request can complete a previous job."""
         ticket, limit = self._new_ticket(), self._dice.choice([0, 0, 2])
         claim, finished = Claim(ticket, QUEUE, job=""), [ended.ticket] if ended else []
         self._ask("take", claim, QUEUE, ticket, wait, True, None, finished, limit, ended=ended)
@@ -298,24 +307,24 @@ class Worker(Caller[Command]):
         self._submit([encode_call(method, args, {})], Command(method, args, claim, ended))
 
     def _die(self) -> None:
-        """End, and let another process begin. What was sent may still arrive."""
-        self.world.story.fault("worker dies", "{} had {}", self.name, [*self.held])
+        """Exit and start a new process. Requests that were already sent may still arrive."""
+        self.world.story.fault("worker dies", "{} held {}", self.name, [*self.held])
         self._referee.died(self.name)
         self._open.clear()
         self._begin()
         self._open_session()
 
     def _be_cut_off(self, seconds: float) -> None:
-        """Reach no node for a while."""
+        """Isolate this worker from all nodes for ``seconds``."""
         world = self.world
-        world.story.fault("worker cut off", "{} has {}", self.name, [*self.held])
+        world.story.fault("worker cut off", "{} holds {}", self.name, [*self.held])
         self._cut_off_until = world.now + seconds
         world.scheduler.after(seconds, world.network.cut(split([self.id], [*world.nodes])))
 
-    # --- answers ------------------------------------------------------------------------------------------------------
+    # --- replies ------------------------------------------------------------------------------------------------------
 
     def _on_expiry(self) -> None:
-        """Begin anew as another process: nobody knows which of its commands took effect."""
+        """Restart as a new process, because it is unknown which of the session's commands took effect."""
         self._die()
 
     def _on_results(self, command: Command, results: list[Any]) -> None:
@@ -330,13 +339,14 @@ class Worker(Caller[Command]):
             self._referee.stepped(command.claim.run, command.args[1], command.args[-1])
         elif command.method == "record_step":
             self.held.pop(command.claim.ticket, None)
-        if command.ended is not None and self.believes(command.claim):  # else it may have been given up, and knows that
+        # Otherwise the worker may have been declared dead, which it can detect.
+        if command.ended is not None and self.believes(command.claim):
             self._referee.finished(self, command.ended.job)
         if command.method in MAY_WAIT and result is not None:
             self._got(command.claim.ticket, result)
 
     def _got(self, ticket: str, answer: Any, *, later: bool = False) -> None:
-        """Take what a ticket was given. It may be told twice, or after the ticket was given up."""
+        """Accept a grant for a ticket. A grant can arrive twice, or after the ticket was abandoned."""
         claim = self._waits.pop(ticket, None)
         if claim is None or not answer:
             return
@@ -355,17 +365,17 @@ class Worker(Caller[Command]):
             self.world.story.counts["locks taken over"] += claim.name in LOCKS
         self._referee.got(self, claim)
 
-    # --- news ---------------------------------------------------------------------------------------------------------
+    # --- long polls ---------------------------------------------------------------------------------------------------
 
     def _watch(self) -> None:
         self._poll(self.name, mine=True)
         self._poll(self.name, mine=False)
 
     def _poll(self, name: str, *, mine: bool) -> None:
-        """Ask for what is addressed to this process, or for all events, until the process ends."""
+        """Poll for events addressed to this process, or for all events, until the process exits."""
         if name != self.name:
             if mine:
-                self._watch()  # for the process that has taken its place
+                self._watch()  # on behalf of the replacement process
             return
         home, after = self._mailbox if mine else self._all
         poll = Poll(home, after, f"@{name}", True, False) if mine else Poll(home, after, "", False, False)
@@ -397,12 +407,12 @@ class Worker(Caller[Command]):
         self.world.scheduler.after(patience, lambda: again(0.0))
 
     def believes(self, claim: Claim) -> bool:
-        """Return whether it still takes this for its own."""
+        """Return whether this process still considers ``claim`` valid."""
         return self.world.now < min(claim.until, self.trusted)
 
     def _be_trusted(self, asked: float, news: News) -> None:
         assert news.trust is not None
-        if self.world.now >= self.trusted:  # a real process asks what it still has; this one begins anew
+        if self.world.now >= self.trusted:  # a real process would verify its holdings; this one restarts
             self._die()
         else:
             self.trusted = asked + news.trust / self._fastest
@@ -421,5 +431,5 @@ class Worker(Caller[Command]):
                 self.held.pop(ticket, None)
             else:
                 self._got(ticket, answer, later=True)
-        if missed:  # a real process asks for the state of its tickets; this one begins anew
+        if missed:  # a real process would query the state of its tickets; this one restarts
             self._die()

@@ -1,4 +1,4 @@
-"""One simulated group: its nodes and their network, its faults and operators, and the invariants that observe it."""
+"""One simulated group with its nodes, network, faults, operators and invariant checks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rayraft.raft.types import Configuration, NodeId
 
 
 class World:
-    """Starts the nodes of ``plan``, which are compared with ``model``. Other groups may share the ``scheduler``."""
+    """Starts the nodes of ``plan`` and checks them against ``model``. Several groups can share a ``scheduler``."""
 
     def __init__(
         self, plan: Plan, scheduler: Scheduler, model: Model, new_machine: Callable[[Node], WatchedMachine]
@@ -26,7 +26,7 @@ class World:
         self.story = Story(scheduler)
         self.network = Network(scheduler, stream(plan.seed, "network"), plan)
         self.nodes: dict[NodeId, Node] = {}
-        self.healed = False  # there are no more faults and orders
+        self.healed = False  # once set, there are no more faults or admin requests
         peers = tuple(range(1, plan.nodes + 1))
         founders = Configuration(peers, witnesses=peers[plan.nodes - plan.witnesses :])
         self.invariants = Invariants(self, founders, model)
@@ -47,16 +47,16 @@ class World:
 
     @property
     def leaders(self) -> list[Raft]:
-        """The cores of all nodes that believe to lead."""
+        """The Raft cores of all nodes in the leader role, including deposed leaders."""
         return [raft for node in self.nodes.values() if (raft := node.raft) is not None and raft.is_leader]
 
     @property
     def members(self) -> list[Node]:
-        """The nodes of the newest committed configuration that still have their disks."""
+        """The members of the latest committed configuration that still have their disks."""
         return [self.nodes[node] for node in self.invariants.configuration.members() if not self.nodes[node].spoilt]
 
     def add_node(self, founders: Configuration, *, witness: bool) -> NodeId:
-        """Start a node with an empty disk and a new id. ``founders`` is empty for one that is not a member yet."""
+        """Start a node with an empty disk and a new ID. ``initial_configuration`` is empty for a joining node."""
         node = Node(self, len(self.nodes) + 1, founders, witness=witness)
         self.nodes[node.id] = node
         self.invariants.watch(node)
@@ -70,23 +70,23 @@ class World:
         self.network.send((client, node), self.scheduler.now, self.nodes[node].deliver, call)
 
     def ask(self, client: NodeId, node: NodeId, kind: Ask, data: bytes, on_answer: Callable[[bytes], None]) -> None:
-        """Send a call whose answer comes back over the network."""
+        """Send a call whose reply returns over the network."""
         call = ClientCall(data, kind, lambda answer, at: self.network.send((node, client), at, on_answer, answer))
         self.send(client, node, call)
 
-    # --- the end of a run ---------------------------------------------------------------------------------------------
+    # --- end of a run -------------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """End all faults and orders, repair what is broken, and start the nodes that are down."""
+        """Stop all faults and admin requests, repair the network and disks, and start the nodes that are down."""
         self.healed = True
         self.network.heal()
         self.invariants.log_time.advance()
         for node in self.nodes.values():
             node.heal()
-        self.story.headline("everything heals")
+        self.story.headline("all faults healed")
 
     def settled(self) -> bool:
-        """Return whether all members agree on everything, no call is due later, and removed nodes have stopped."""
+        """Return whether all members have converged, no timer is pending, and removed nodes have stopped."""
         members = self.members
         return (
             {node.raft.log.applied if node.raft else 0 for node in members} == {self.invariants.committed}
@@ -98,7 +98,7 @@ class World:
         )
 
     def _lingers(self, node: Node) -> bool:
-        """Return whether a removed node still runs, although a voter that it knows could tell it of its removal."""
+        """Return whether a removed node is still running although a voter it knows could notify it."""
         if node.raft is None or not is_outcast(node.id, self.invariants.configuration):
             return False
         return any(member.id in node.raft.configuration.all_voters() for member in self.members)
@@ -106,6 +106,6 @@ class World:
     def compare_states(self) -> None:
         machines = [node.machine for node in self.members if node.machine is not None and not node.witness]
         if len({machine.digest() for machine in machines}) != 1:
-            raise self.fail("state machine safety", "equal applied indexes, different states")
+            raise self.fail("state machine safety", "nodes with the same applied index have different states")
         if any(machine.state() != self.invariants.model.state for machine in machines):
-            raise self.fail("reference replay", "the final state is not that of the model")
+            raise self.fail("reference replay", "the final state differs from the model")
