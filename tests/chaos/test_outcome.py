@@ -87,7 +87,7 @@ def test_a_wrong_recovery_fails_the_run(outcome: Outcome) -> None:
     wrong = replace(outcome, injections=[rebuilt])
     assert not wrong.good
     assert wrong.recovery_errors == ["machine replaced: a node was rebuilt"]
-    assert str(rebuilt) == "m2; whole 2.0 s later; WRONG RECOVERY: a node was rebuilt"
+    assert str(rebuilt) == "m2; healthy 2.0 s later; INCORRECT RECOVERY: a node was rebuilt"
 
 
 def test_the_copies_of_one_group_are_compared_and_not_those_of_several(outcome: Outcome) -> None:
@@ -114,4 +114,4 @@ def test_a_spread_object_has_a_row_for_each_group(outcome: Outcome) -> None:
     assert leader_rows(outcome) == ["m1", "m2", "m3", "m4", "m5"]
     leaders = [(0.0, 1, 1, 1, 0), (0.0, 1, 2, 3, 1), (9.0, 2, 1, 2, 1)]
     spread = replace(outcome, plan=replace(outcome.plan, shards=2), leaders=leaders)
-    assert leader_rows(spread) == ["group 0", "group 1"]
+    assert leader_rows(spread) == ["shard 0", "shard 1"]

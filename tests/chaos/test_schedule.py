@@ -44,7 +44,7 @@ def test_the_plan_is_printed_without_machines() -> None:
     assert first.exit_code == 0
     assert first.output == second.output
     assert len(first.output.splitlines()) == 4
-    assert "bridge for" in first.output
+    assert "bridge (partial partition) for" in first.output
 
 
 def test_an_unknown_kind_is_refused() -> None:

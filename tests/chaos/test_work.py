@@ -35,12 +35,12 @@ def test_good_work_has_no_problem() -> None:
     ("more", "left", "problem"),
     [
         (Worked(4.0, "c", "done", "job a.1"), LEFT, "acknowledged 2 times"),
-        (Worked(4.0, "c", "died"), ["a.2", "a.1"], "job a.1 was done, and was still in the queue"),
-        (Worked(4.0, "c", "died"), [], "job a.2 is lost"),
+        (Worked(4.0, "c", "died"), ["a.2", "a.1"], "job a.1 was done but still in the queue"),
+        (Worked(4.0, "c", "died"), [], "job a.2 was lost"),
         (Worked(4.0, "", "saw", "step 3 of a.3", token=6), LEFT, "step 3 of a.3 had 2 results"),
-        (Worked(4.0, "c", "started", "c.1"), LEFT, "run c.1 has not ended"),
-        (Worked(3.35, "c", "locked", "one", token=8, began=3.15), LEFT, "had the lock at the same time"),
-        (Worked(9.0, "c", "locked", "one", token=8, began=8.0), LEFT, "had the lock at the same time"),
+        (Worked(4.0, "c", "started", "c.1"), LEFT, "run c.1 did not finish"),
+        (Worked(3.35, "c", "locked", "one", token=8, began=3.15), LEFT, "held the lock at the same time"),
+        (Worked(9.0, "c", "locked", "one", token=8, began=8.0), LEFT, "held the lock at the same time"),
     ],
 )
 def test_bad_work_has_one(more: Worked, left: list[str], problem: str) -> None:

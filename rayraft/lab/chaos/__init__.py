@@ -1,1 +1,1 @@
-"""Fault injection: a Ray cluster of several machines in namespaces of one computer, and a nemesis that harms them."""
+"""Chaos testing: a multi-machine Ray cluster in Linux namespaces, and a nemesis that injects faults."""

@@ -1,4 +1,4 @@
-"""Damage the disk of a node as failing hardware does: flip bits in its files, also while the node runs."""
+"""Corrupt a node's files by flipping bits, as failing hardware does. The node may be running."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 from rayraft.lab.chaos.machines import BedError
 from rayraft.storage.records import HARD_STATE, BadRecord, unpack
 
-_SET: Final = b"\x01\x01" + HARD_STATE  # how RocksDB stores a value: its type, the length of the key, the key
+_SET: Final = b"\x01\x01" + HARD_STATE  # the prefix of a RocksDB put record: type, key length, key
 
 
 class Part(enum.Enum):
@@ -20,7 +20,7 @@ class Part(enum.Enum):
 
 
 def flip_bit(path: Path, offset: int) -> None:
-    """Flip one bit in place, so that a process that has the file open goes on using this file."""
+    """Flip one bit in place, so a process that has the file open sees the change."""
     file = os.open(path, os.O_RDWR)
     try:
         (byte,) = os.pread(file, 1, offset)
@@ -30,20 +30,20 @@ def flip_bit(path: Path, offset: int) -> None:
 
 
 def flip(node: Path, part: Part) -> Path:
-    """Flip a bit in this part of the disk of ``node``, and return the file. Raise BedError if the part is empty."""
+    """Flip a bit in ``part`` of the directory ``node``, and return the file. Raise BedError if the part is empty."""
     return {Part.LOG: _flip_log, Part.HARD_STATE: _flip_hard_state, Part.SNAPSHOT: _flip_snapshot}[part](node)
 
 
 def _flip_log(node: Path) -> Path:
     path = max(_logs(node), default=None)
     if path is None or not (written := len(path.read_bytes().rstrip(b"\0"))):
-        raise BedError(f"{node} has written nothing since it came up")
+        raise BedError(f"{node} has written nothing since it started")
     flip_bit(path, written // 2)
     return path
 
 
 def _flip_hard_state(node: Path) -> Path:
-    """Damage the newest record of term and vote that RocksDB did not split into two pieces."""
+    """Corrupt the latest term and vote record that RocksDB did not split across blocks."""
     for path in sorted(_logs(node), reverse=True):
         data = path.read_bytes()
         found = data.rfind(_SET)
@@ -56,11 +56,11 @@ def _flip_hard_state(node: Path) -> Path:
                 continue
             flip_bit(path, begin + data[begin - 1] - 1)
             return path
-    raise BedError(f"{node} has written no term or vote since it came up")
+    raise BedError(f"{node} has written no term or vote since it started")
 
 
 def _flip_snapshot(node: Path) -> Path:
-    """Damage every snapshot: the newest may not be in use before the next turn, and the others are deleted then."""
+    """Corrupt all snapshots: the latest may not be in use until the next iteration, which deletes the others."""
     paths = sorted((node / "snapshots").glob("*.snapshot"))
     if not paths:
         raise BedError(f"{node} has no snapshot yet")
@@ -70,5 +70,5 @@ def _flip_snapshot(node: Path) -> Path:
 
 
 def _logs(node: Path) -> list[Path]:
-    """Return the files of RocksDB's write-ahead log."""
+    """Return RocksDB's write-ahead log files."""
     return list((node / "log" / "rocksdb").glob("*.log"))

@@ -1,4 +1,4 @@
-"""A disk that can lose power: a file system in a file that can be shut down without a flush."""
+"""A disk that can lose power: a loop-mounted file system that can be shut down without flushing."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import time
 from pathlib import Path
 from typing import Final
 
-SHUT_DOWN: Final = 0x8004587D  # the ioctl of ext4 and others that shuts a file system down as a power loss does
+SHUT_DOWN: Final = 0x8004587D  # the ioctl that shuts down ext4 and other file systems, as in a power loss
 WITHOUT_FLUSH: Final = 2
 UNMOUNT_SECONDS: Final = 60.0
 
 
 class LoopDisk:
-    """An ext4 file system in a file. Methods that return a string return what went wrong, or "" if nothing did."""
+    """An ext4 file system in an image file. Methods that return a string return an error message, or "" on success."""
 
     def __init__(self, image: Path, mount: Path) -> None:
         self._image = image
@@ -35,16 +35,16 @@ class LoopDisk:
     def unmount(self) -> str:
         deadline = time.monotonic() + UNMOUNT_SECONDS
         while problem := _run("umount", self.mount_point):
-            # A process that was just killed, or the child that saves its snapshot, may still use the disk.
+            # A process that was just killed, or its forked snapshot child, may still be using the disk.
             if time.monotonic() > deadline:
                 return problem
             time.sleep(0.05)
         return ""
 
     def mount_again(self) -> str:
-        """Mount what is on the disk after a power loss.
+        """Remount the disk after a power loss.
 
-        A mount namespace made in the meantime may still hold the dead file system. Then this mounts a copy.
+        If a mount namespace created in the meantime still holds the old file system, mount a copy of the image.
         """
         if problem := self.unmount():
             return problem
@@ -56,7 +56,7 @@ class LoopDisk:
         return self.mount()
 
     def lose_power(self) -> None:
-        """Shut the file system down: nothing more reaches the disk, and every sync fails until `mount_again`."""
+        """Shut down the file system. No more writes reach the disk, and every sync fails until `mount_again`."""
         fd = os.open(self.mount_point, os.O_RDONLY)
         try:
             fcntl.ioctl(fd, SHUT_DOWN, struct.pack("I", WITHOUT_FLUSH))
@@ -65,7 +65,7 @@ class LoopDisk:
 
 
 def why_not() -> str | None:
-    """Return why such a disk cannot be made here, or None if it can."""
+    """Return the reason why loop disks are unavailable on this computer, or None if they are available."""
     return None if shutil.which("mkfs.ext4") else "mkfs.ext4 is not installed"
 
 

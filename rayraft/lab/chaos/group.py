@@ -1,4 +1,4 @@
-"""The replicated object of a chaos run, seen through journals that no fault reaches."""
+"""The replicated object of a chaos run, observed through journals that faults cannot affect."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from rayraft.lab.history.models import KeyValueEntry
 from rayraft.ray.names import SHARD_DIRECTORY, shard_name
 from rayraft.ray.settings import Settings
 
-NODES: Final = 3  # of each group of a spread object
-FRESH_SECONDS: Final = 1.0  # older reports of a node are ignored
-EVERYTHING_SECONDS: Final = 120.0  # the limit of most waits: the machines may be slow
-DRIVER_SECONDS: Final = 400.0  # the limit for a driver that carries out an order
+NODES: Final = 3  # per shard of a sharded object
+FRESH_SECONDS: Final = 1.0  # node reports older than this are ignored
+EVERYTHING_SECONDS: Final = 120.0  # the default timeout for waits; generous because the machines can be slow
+DRIVER_SECONDS: Final = 400.0  # the timeout for a driver that runs an admin operation
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What the histories of all clients prove."""
+    """The result of checking all client histories."""
 
-    commands: int  # acknowledged
+    commands: int  # the number of acknowledged commands
     history: Report
     lost: list[Operation]
     repeated: list[str]
@@ -42,10 +42,10 @@ class Verdict:
 
 
 class Group:
-    """The group and its clients. Call `poll` often: it reads what the stations have written since the last call.
+    """The group under test and its clients. Call `poll` regularly to read new journal records.
 
-    The object may also be spread over several groups. One of them is the ``chosen`` one then: what is said of a leader,
-    or of the node on a machine, is said of this group.
+    If the object is sharded, methods that refer to the leader or to the node on a machine apply to the ``chosen``
+    shard.
     """
 
     def __init__(
@@ -59,8 +59,8 @@ class Group:
     ) -> None:
         """Place one node on each machine in ``homes``: node 1 on the first, and so on.
 
-        With ``shards`` so many groups have `NODES` nodes each, on any of these machines. With ``by_label`` the
-        placement is a label selector, which also matches replacement machines, and the nodes come in any order.
+        With ``shards``, create that many shards of `NODES` nodes each, on any of these machines. With ``by_label``, the
+        placement is a label selector that also matches replacement machines, and nodes are placed in any order.
         """
         self.machines = machines
         self.homes = list(homes)
@@ -72,16 +72,16 @@ class Group:
         self.books = Books()
         self.worked: list[Worked] = []
         self.seen: list[Seen] = []
-        self._newest: dict[tuple[int, int], Seen] = {}  # by group and machine
+        self._newest: dict[tuple[int, int], Seen] = {}  # by (shard, machine)
         self._journals = machines.shared / "journals"
         self._journals.mkdir(exist_ok=True)
-        self._polling = threading.Lock()  # the status line may call `poll` at the same time as the nemesis
+        self._polling = threading.Lock()  # the status line and the nemesis can call `poll` concurrently
         self._tail = Tail(self._journals)
 
-    # --- its life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def order(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function as an operator does: in a new driver, on the machine of Ray's head."""
+        """Run an admin operation: call ``function`` in a new driver on the head machine, as an operator would."""
         return self.machines.call(HEAD, function, *arguments, timeout_s=DRIVER_SECONDS)
 
     def start(self) -> None:
@@ -89,27 +89,27 @@ class Group:
         self.order(start_group, self._placement, self.nodes, self.shards, self.machines.data, self.settings)
 
     def start_stations(self, plan: ClientPlan) -> None:
-        """Start clients and an observer on every machine."""
+        """Start a station (clients and an observer) on every machine."""
         self.order(start_on_each, sorted(self.machines.machines), Station, NAME, self._journals, plan)
         wait_for(self.leader, EVERYTHING_SECONDS, "no observer reports a leader")
 
     def start_workers(self) -> None:
-        """Start a coordinator, and a worker on every machine."""
+        """Start a Coordinator group, and one worker on every machine."""
         self.order(start_workers, sorted(self.machines.machines), self.machines.data, self._journals)
 
     def finish_work(self) -> list[str]:
-        """Have the rest of the work done, and return what was wrong with it. The stations must have stopped."""
+        """Finish the remaining work, and return any violations. The stations must have stopped."""
         try:
             left = self.order(finish_work)
         except (BedError, RayraftError) as error:
-            return [f"the work was not finished: {error}"]
+            return [f"the remaining work could not be finished: {error}"]
         self.poll()
         return work_problems(self.worked, left)
 
     def stop_stations(self) -> None:
         (self._journals / STOP).touch()
 
-    # --- what is seen -------------------------------------------------------------------------------------------------
+    # --- observation --------------------------------------------------------------------------------------------------
 
     def poll(self) -> None:
         with self._polling:
@@ -128,11 +128,11 @@ class Group:
 
     @property
     def numbers(self) -> range:
-        """The groups of the object."""
+        """The shard numbers. An unsharded object has only shard 0."""
         return range(self.shards or 1)
 
     def now(self, group: int | None = None) -> dict[int, Seen]:
-        """Return, by machine, the newest report of each node that answers."""
+        """Return the latest report from each responsive node, by machine."""
         self.poll()
         group = self.chosen if group is None else group
         horizon = time.monotonic() - FRESH_SECONDS
@@ -141,20 +141,23 @@ class Group:
         }
 
     def leader(self, among: list[int] | None = None, group: int | None = None) -> Seen | None:
-        """Return the newest term's leader if it serves, else None. Consider only the machines ``among``, if given."""
+        """Return the leader of the highest term if it is serving, else None. ``among`` filters by machine."""
         leaders = [seen for machine, seen in self.now(group).items() if among is None or machine in among]
         newest = max((seen for seen in leaders if seen.role == "leader"), key=lambda seen: seen.term, default=None)
         return newest if newest is not None and newest.serves else None
 
     def wait_for_leader(self, among: list[int] | None = None, timeout_s: float = EVERYTHING_SECONDS) -> Seen:
-        where = f" on the machines {among}" if among else ""
-        return wait_for(lambda: self.leader(among), timeout_s, f"no leader serves{where}")
+        where = f" on machines {among}" if among else ""
+        return wait_for(lambda: self.leader(among), timeout_s, f"no leader is serving{where}")
 
     def wait_until_whole(self, timeout_s: float = EVERYTHING_SECONDS) -> None:
-        """Wait until every node votes, runs, knows the one leader, and has applied what is committed now."""
+        """Wait until the group is healthy.
+
+        Every node must be a running voter, agree on the leader, and have applied everything that is committed now.
+        """
         goals = {group: max((seen.commit for seen in self.now(group).values()), default=0) for group in self.numbers}
         self.wait_until(
-            lambda: all(self._is_whole(*each) for each in goals.items()), "the group is not whole", timeout_s
+            lambda: all(self._is_whole(*each) for each in goals.items()), "the group is not healthy", timeout_s
         )
 
     def _is_whole(self, group: int, goal: int) -> bool:
@@ -169,18 +172,18 @@ class Group:
         )
 
     def wait_until_replaced(self, node: int, timeout_s: float = EVERYTHING_SECONDS) -> None:
-        """Wait until ``node`` is no voter any more."""
+        """Wait until ``node`` is no longer a voter."""
         self.wait_until(
-            lambda: (leader := self.leader()) and node not in leader.voters, f"node {node} is not replaced", timeout_s
+            lambda: (leader := self.leader()) and node not in leader.voters, f"node {node} was not replaced", timeout_s
         )
 
     def nodes_on(self, machine: int) -> dict[int, int]:
-        """Return, by group, the id of the node that runs on ``machine``."""
+        """Return the ID of each node running on ``machine``, by shard."""
         found = {group: self.now(group).get(machine) for group in self.numbers}
         return {group: seen.node for group, seen in found.items() if seen is not None and seen.state == "running"}
 
     def voters(self) -> dict[int, list[int]]:
-        """Return the voters of each group, as soon as all groups have a leader."""
+        """Wait until every shard has a leader, and return the voters by shard."""
 
         def find() -> dict[int, list[int]] | None:
             leaders = {group: self.leader(group=group) for group in self.numbers}
@@ -190,7 +193,7 @@ class Group:
         return wait_for(find, EVERYTHING_SECONDS, "a group has no leader")
 
     def disk_of(self, seen: Seen) -> Path:
-        """Return the directory of a node, as a path for this process."""
+        """Return a node's data directory, as seen from this process."""
         disk = self.machines.machines[seen.machine].disk
         return (disk if self.shards is None else disk / f"{SHARD_DIRECTORY}{seen.group}") / f"node-{seen.node}"
 
@@ -204,14 +207,14 @@ class Group:
         machines = sorted(self.machines.machines)
         if self.shards is None:
             now = self.now()
-            return "; ".join(f"m{each}: {_describe(now[each]) if each in now else 'no answer'}" for each in machines)
+            return "; ".join(f"m{each}: {_describe(now[each]) if each in now else 'no response'}" for each in machines)
         return "; ".join(
-            f"group {group}: " + (", ".join(f"m{at}: {_describe(seen)}" for at, seen in now.items()) or "no answer")
+            f"shard {group}: " + (", ".join(f"m{at}: {_describe(seen)}" for at, seen in now.items()) or "no response")
             for group, now in ((group, self.now(group)) for group in self.numbers)
         )
 
     def process(self, machine: int) -> Process:
-        """Return the process of the node on this machine."""
+        """Return the process of the node on ``machine``."""
 
         def find() -> Process | None:
             seen = self.now().get(machine)
@@ -219,12 +222,12 @@ class Group:
                 return None
             return next((each for each in self.machines.processes(machine) if each.inner_id == seen.pid), None)
 
-        return wait_for(find, EVERYTHING_SECONDS, f"no node runs on m{machine}")
+        return wait_for(find, EVERYTHING_SECONDS, f"no node is running on m{machine}")
 
-    # --- the verdict --------------------------------------------------------------------------------------------------
+    # --- verdict ------------------------------------------------------------------------------------------------------
 
     def verdict(self) -> Verdict:
-        """Read the whole state, and look for one order of all operations that explains every answer."""
+        """Read the final state, and check the history for linearizability and for lost or duplicated commands."""
         begun = time.monotonic()
         final = self.order(read_everything)
         ended = time.monotonic()
@@ -237,14 +240,16 @@ class Group:
         return Verdict(len(self.books.acknowledged), report, lost, repeated_commands(final))
 
     def transfer_to(self, machine: int) -> Seen:
-        """Transfer leadership to the node of ``machine``, and return its report as the leader."""
+        """Transfer leadership to the node on ``machine``, and return its report once it is leader."""
         node = self.now()[machine].node
         self.order(transfer_leadership, self.name, node)
-        self.wait_until(lambda: (leader := self.leader()) and leader.machine == machine, f"m{machine} does not lead")
+        self.wait_until(
+            lambda: (leader := self.leader()) and leader.machine == machine, f"m{machine} did not become leader"
+        )
         return self.now()[machine]
 
     def wait_until(self, condition: Callable[[], Any], otherwise: str, timeout_s: float = EVERYTHING_SECONDS) -> Any:
-        """Wait until ``condition`` holds, and `poll` meanwhile. Raise BedError with ``otherwise`` and all reports."""
+        """Poll until ``condition`` holds. On timeout, raise BedError with the message ``otherwise`` and all reports."""
 
         def probe() -> Any:
             self.poll()
@@ -258,4 +263,4 @@ class Group:
 
 def _describe(seen: Seen) -> str:
     leads = f" (voters: {', '.join(map(str, seen.voters))})" if seen.role == "leader" else ""
-    return f"node {seen.node} {seen.state} {seen.role} of {seen.term}{leads}, applied {seen.applied} {seen.error}"
+    return f"node {seen.node} {seen.state} {seen.role} in term {seen.term}{leads}, applied {seen.applied} {seen.error}"

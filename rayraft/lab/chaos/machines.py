@@ -1,16 +1,16 @@
-"""A Ray cluster of several machines on one computer, each with its own network, processes, disk and host name.
+"""A test bed: a multi-machine Ray cluster on one computer, with separate networks, processes and disks.
 
-A machine is a set of Linux namespaces (network, processes, mounts, host name, shared memory) that a small init process
-keeps alive. The machines' networks meet at a bridge without an address, so nothing outside can reach them or
-collide with them. Faults have the same effects as on real machines:
+A machine is a set of Linux namespaces (network, processes, mounts, hostname, shared memory) kept alive by a small init
+process. The machines share a network bridge that has no address, so nothing outside can reach them or conflict with
+them. Faults have the same effects as on real machines:
 
-1. Killing the init process kills every process of the machine at once and takes its network away, as a power cut does:
-   connections are not closed. The disk stays.
-2. A cut drops packets at the receiver. Connections stay open, and neither side is notified.
-3. Every machine sees its own disk under the same path (`Machines.data`), and no other machine's. What was written and
-   not synced outlives the death of a machine, as when a computer is reset; only `lose_power` loses it.
-4. All processes of the machines end when this process ends, for any reason. `close` also removes the bridge and the
-   directories.
+1. Killing the init process kills all of the machine's processes at once and removes its network without closing
+   connections, like a power cut. The disk is preserved.
+2. A network cut drops packets at the receiver. Connections stay open, and neither side is notified.
+3. Each machine sees only its own disk, at the same path on every machine (`Machines.data`). Unsynced writes survive
+   when a machine is killed; only `lose_power` discards them.
+4. All processes on the machines terminate when this process exits for any reason. `close` also removes the bridge and
+   the directories.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ from rayraft.ray.placement import MACHINE_LABEL
 
 T = TypeVar("T")
 
-HEAD: Final = 1  # the machine of Ray's head
+HEAD: Final = 1  # the machine that runs the Ray head node
 RAY_PORT: Final = 6379
 INDEX_LABEL: Final = "rayraft.io/chaos-index"  # unlike its name and address, a machine's index survives replacement
 OBJECT_STORE_BYTES: Final = 80_000_000  # Ray's minimum; rayraft stores nothing there
 SHARED_MEMORY: Final = "160m"
-LOOP_DISK_BYTES: Final = 2 << 30  # a sparse file: only what is written takes room on the real disk
+LOOP_DISK_BYTES: Final = 2 << 30  # a sparse file, so only written data takes up space on the real disk
 START_SECONDS: Final = 240.0
 START_ATTEMPTS: Final = 3
 SHUTDOWN_SECONDS: Final = 30.0  # the default grace period of a Kubernetes pod
-# Ray gives up its start if one of its processes takes longer than 15 s to get ready. That can happen here, where all
-# machines share the processors. So these processes start with a higher priority, and lose it once Ray runs.
+# Ray aborts its startup if one of its processes is not ready within 15 s, which can happen when all machines share the
+# same CPUs. Ray's processes therefore run at a higher priority until startup completes.
 START_NICENESS: Final = -10
-BEGUN: Final = ".begun"  # ends the name of the file that a driver creates just before it calls its function
+BEGUN: Final = ".begun"  # suffix of the file that a driver creates just before it calls its function
 TOOLS: Final = ("ip", "iptables", "unshare", "nsenter", "setpriv", "mount", "umount")
 _INIT: Final = """
 import os, time
@@ -66,34 +66,34 @@ _HIDE_RAYRAFT: Final = "import sys\nsys.modules['rayraft'] = None\n"
 
 
 class BedError(Exception):
-    """A machine of this test bed could not be set up, or an action on it failed."""
+    """A test bed machine could not be set up, or an operation on it failed."""
 
 
 class Direction(enum.Enum):
     BOTH = "both"
-    FORTH = "forth"  # drop what the first sends to the second
-    BACK = "back"  # drop what the second sends to the first
+    FORTH = "forth"  # drop packets from the first machine to the second
+    BACK = "back"  # drop packets from the second machine to the first
 
 
 def why_not() -> str | None:
-    """Return why machines cannot be made here, or None if they can."""
+    """Return the reason why machines cannot be simulated on this computer, or None if they can."""
     if not sys.platform.startswith("linux"):
-        return "namespaces need Linux"
+        return "namespaces require Linux"
     if os.geteuid() != 0:
-        return "namespaces, bridges and iptables need root"
+        return "namespaces, bridges and iptables require root"
     missing = [tool for tool in TOOLS if shutil.which(tool) is None]
-    return f"not installed: {', '.join(missing)}" if missing else None
+    return f"required tools are not installed: {', '.join(missing)}" if missing else None
 
 
 @dataclass(slots=True)
 class Machine:
     index: int
     address: str
-    room: Path  # its directories, as a path for this process
+    room: Path  # the machine's base directory, as seen from this process
     holder: subprocess.Popen[bytes] | None = None
-    init: int = 0  # the process that keeps the namespaces alive, by its id for this process
+    init: int = 0  # the host PID of the process that keeps the namespaces alive
     boots: int = 0
-    generation: int = 0  # how often it was replaced
+    generation: int = 0  # how many times the machine has been replaced
     has_rayraft: bool = True
 
     @property
@@ -102,12 +102,12 @@ class Machine:
 
     @property
     def labels(self) -> dict[str, str]:
-        """Its Ray labels. Like a Kubernetes pod, a replacement has no label that names it."""
+        """The machine's Ray labels. Like a Kubernetes pod, a replacement has no machine name label."""
         name = {} if self.generation else {MACHINE_LABEL: self.name}
         return name | ({INDEX_LABEL: str(self.index)} if self.has_rayraft else {})
 
     def rename(self) -> None:
-        """Take a new host name and address. The head keeps its address, as it does behind a Kubernetes service."""
+        """Assign a new hostname and address. The head keeps its address, as it would behind a Kubernetes service."""
         self.generation += 1
         if self.index != HEAD:
             self.address = _address(self.index, self.generation)
@@ -122,7 +122,7 @@ class Machine:
         return self.holder is not None
 
     def enter(self, *, processes: bool = True) -> list[str]:
-        """Return the words to put before a command, so that it runs on this machine."""
+        """Return the command prefix that runs a command on this machine."""
         if not self.up:
             raise BedError(f"{self.name} is down")
         also = ["--pid"] if processes else []
@@ -131,26 +131,26 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """A process of a machine."""
+    """A process on a machine."""
 
-    id: int  # for this process, to send it signals
-    inner_id: int  # for the processes of its machine
+    id: int  # the host PID, for sending signals
+    inner_id: int  # the PID inside the machine's namespace
     command: str
 
 
 @dataclass(frozen=True, slots=True)
 class RayOptions:
-    """How Ray runs on the machines."""
+    """Options for running Ray on the machines."""
 
-    # Keep the state of Ray's head on its disk, so that the head can be restarted (Ray's `RAY_gcs_storage=rocksdb`).
+    # Persist the head node's state on its disk so that the head can restart (Ray's `RAY_gcs_storage=rocksdb`).
     durable_head: bool = True
     environment: Mapping[str, str] = field(default_factory=dict)
-    # The part of a core that each machine but the first gets, once Ray runs there; 0: no limit.
+    # The CPU limit, in cores, for each machine except the head, applied after Ray starts. 0 means no limit.
     cores: float = 0.0
 
 
 class Machines:
-    """``with Machines(5) as machines:`` gives a Ray cluster of five machines. Machine 1 runs Ray's head."""
+    """A simulated Ray cluster. ``with Machines(5) as machines:`` starts five machines; machine 1 is the head."""
 
     def __init__(
         self,
@@ -160,10 +160,10 @@ class Machines:
         disk_bytes: Mapping[int, int] | None = None,
         loop_disks: Sequence[int] = (),
     ) -> None:
-        """Raise BedError if machines cannot be made here; `why_not` says why.
+        """Raise BedError if machines cannot be simulated here. `why_not` returns the reason.
 
-        With ``ray=None`` the machines run no Ray. ``disk_bytes`` gives machines a small disk of this size, which `fill`
-        can fill. The machines in ``loop_disks`` get a disk that can `lose_power`.
+        With ``ray=None``, the machines do not run Ray. ``disk_bytes`` maps machines to the size of a small disk that
+        `fill` can fill. The machines in ``loop_disks`` get a disk that supports `lose_power`.
         """
         if reason := why_not() or (shares.why_not() if ray is not None and ray.cores else None):
             raise BedError(reason)
@@ -172,15 +172,15 @@ class Machines:
         self._token = secrets.token_hex(32)
         self._cuts: set[tuple[int, int]] = set()
         self.small_disks = dict(disk_bytes or {})
-        self.base = Path(tempfile.mkdtemp(prefix="rrbed-"))  # short: sockets need short paths
+        self.base = Path(tempfile.mkdtemp(prefix="rrbed-"))  # short, because socket paths are limited in length
         self.data = self.base / "data"
-        self.shared = self.base / "shared"  # seen by all machines, on the disk of none
+        self.shared = self.base / "shared"  # visible to all machines, and not on any machine's disk
         self._ray_dir = self.base / "ray"
         self.machines = {i: Machine(i, _address(i), self.base / f"m{i}") for i in range(1, count + 1)}
         self._outsider = Machine(count + 1, _address(count + 1), self.base / f"m{count + 1}", has_rayraft=False)
         self.loop_disks = {i: LoopDisk(self.machines[i].room / "image", self.machines[i].disk) for i in loop_disks}
 
-    # --- the life of the bed ------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def __enter__(self) -> Machines:
         try:
@@ -198,7 +198,7 @@ class Machines:
         self.close()
 
     def close(self) -> None:
-        """End all processes of the machines and remove all that was made for them. Safe to call twice."""
+        """Kill all processes on the machines, and remove their network and files. Safe to call twice."""
         for i in self.machines:
             self.kill_machine(i)
         _run("ip", "link", "del", self.network, check=False)
@@ -231,13 +231,13 @@ class Machines:
         return [i for i, machine in self.machines.items() if machine.up]
 
     def start_machine(self, *indexes: int) -> None:
-        """Power these machines on with their old disks, and wait until a new Ray node runs on each."""
+        """Power on these machines with their existing disks, and wait until a new Ray node is running on each."""
         starting = {i: self._boot(self.machines[i]) for i in indexes}
         for i, process in starting.items():
             self._wait_for_ray(self.machines[i], process)
 
     def kill_machine(self, i: int) -> None:
-        """Power the machine off without a shutdown. What it has written stays on its disk."""
+        """Power off the machine without a shutdown. Written data stays on its disk."""
         machine = self.machines[i]
         holder, machine.holder = machine.holder, None
         if holder is None:
@@ -247,7 +247,7 @@ class Machines:
                 os.kill(machine.init, signal.SIGKILL)
         machine.init = 0
         with contextlib.suppress(subprocess.TimeoutExpired):
-            holder.wait(5.0)  # it ends after the last process of the machine
+            holder.wait(5.0)  # exits after the machine's last process
         holder.kill()
         holder.wait()
 
@@ -261,23 +261,23 @@ class Machines:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(raylet.id, signal.SIGTERM)
         with contextlib.suppress(BedError):  # killed after the grace period
-            wait_for(lambda: not raylets(), SHUTDOWN_SECONDS, "the raylet does not exit", every_s=0.2)
+            wait_for(lambda: not raylets(), SHUTDOWN_SECONDS, "the raylet did not exit", every_s=0.2)
         self.kill_machine(i)
 
     def replace_machine(self, i: int) -> None:
-        """Kill the machine if it is up, and start one with a new name and address on the same disk."""
+        """Kill the machine if it is up, and start a replacement with a new name and address on the same disk."""
         self.kill_machine(i)
         self.machines[i].rename()
         for source, target in self._cuts:
             if source == i and self.machines[target].up:
                 self._drop(source, target)
-        for other in self.up:  # their ARP caches have the old network card for an address that stays
+        for other in self.up:  # if the address is reused, their ARP caches still hold the old MAC address
             _run(*self.machines[other].enter(processes=False), "ip", "neigh", "flush", "to", self.machines[i].address)
         self.start_machine(i)
 
     @contextlib.contextmanager
     def machine_without_rayraft(self) -> Iterator[int]:
-        """Add a machine that runs Ray but cannot import rayraft for the ``with`` block, and yield its index."""
+        """For the ``with`` block, add a machine that runs Ray but cannot import rayraft, and yield its index."""
         i = self._outsider.index
         self.machines[i] = self._outsider
         try:
@@ -289,18 +289,18 @@ class Machines:
             self._cuts = {cut for cut in self._cuts if i not in cut}
 
     def lose_power(self, i: int) -> None:
-        """Power the machine off and lose what was not synced. It must be one of the ``loop_disks``."""
+        """Power off the machine and discard its unsynced writes. The machine must be listed in ``loop_disks``."""
         if i not in self.loop_disks:
-            raise BedError(f"m{i} has no disk that can lose power: name it in `loop_disks`")
+            raise BedError(f"m{i} has no disk that can lose power; add it to `loop_disks`")
         self.loop_disks[i].lose_power()
         self.kill_machine(i)
         if problem := self.loop_disks[i].mount_again():
             raise BedError(problem)
 
     def _boot(self, machine: Machine) -> subprocess.Popen[bytes] | None:
-        """Power the machine on, and return the command that starts Ray there."""
+        """Power on the machine, and return the process that starts Ray on it."""
         if machine.up:
-            raise BedError(f"{machine.name} is up already")
+            raise BedError(f"{machine.name} is already up")
         self._power_on(machine)
         for source, target in self._cuts:
             if target == machine.index:
@@ -311,7 +311,7 @@ class Machines:
         mounts = [
             f"mount --bind {machine.disk} {self.data}",
             f"mount --bind {machine.room / 'ray'} {self._ray_dir}",
-            *(f"umount {loop.mount_point}" for loop in self.loop_disks.values()),  # or it would stay in use
+            *(f"umount {loop.mount_point}" for loop in self.loop_disks.values()),  # otherwise they stay busy
             f"mount -t tmpfs -o size={SHARED_MEMORY} tmpfs /dev/shm",
             f"hostname {machine.name}",
         ]
@@ -325,12 +325,12 @@ class Machines:
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
-        wait_for(ready.exists, 20.0, f"the namespaces of {machine.name} did not get ready")
+        wait_for(ready.exists, 20.0, f"the namespaces of {machine.name} did not become ready")
         machine.init = int(Path(f"/proc/{machine.holder.pid}/task/{machine.holder.pid}/children").read_text())
         self._connect(machine)
 
     def _connect(self, machine: Machine) -> None:
-        """Connect the machine to the bridge. Its network card and cable vanish with it."""
+        """Connect the machine to the bridge. Its veth pair is removed along with the machine."""
         cable = f"{self.network}{machine.index}b{machine.boots}"[:15]
         _run("ip", "link", "add", cable, "type", "veth", "peer", "name", "eth0", "netns", str(machine.init))
         _run("ip", "link", "set", cable, "master", self.network, "up")
@@ -358,11 +358,11 @@ class Machines:
         environment = {}
         if machine.index == HEAD and options.durable_head:
             environment = {"RAY_gcs_storage": "rocksdb", "RAY_gcs_storage_path": str(self.data / "gcs")}
-        # Not tied: Ray's processes outlive the command that starts them, and end with the machine.
+        # Not tied, because Ray's processes must outlive `ray start`. They terminate with the machine.
         return self.popen(machine.index, command, environment=environment, log=machine.room / "start.log", tied=False)
 
     def _wait_for_ray(self, machine: Machine, process: subprocess.Popen[bytes] | None, attempt: int = 1) -> None:
-        """Wait until Ray runs. Start the machine again if Ray gives up, as it may on a busy computer."""
+        """Wait until Ray is running. Reboot the machine if startup fails, which can happen on a busy computer."""
         if process is None or self._ray is None:
             return
         try:
@@ -372,7 +372,7 @@ class Machines:
             code = -1
         if code == 0:
             while any(map(_reset_priority, self.processes(machine.index))):
-                pass  # one of them may just have started another
+                pass  # a process may have just started another one
             if self._ray.cores and machine.index != HEAD:
                 processes = [each.id for each in self.processes(machine.index)]
                 shares.limit(f"{self.network}-{machine.name}", self._ray.cores, processes)
@@ -381,12 +381,12 @@ class Machines:
             self._wait_for_ray(machine, self._boot(machine), attempt + 1)
         else:
             said = (machine.room / "start.log").read_text(errors="replace")
-            raise BedError(f"Ray did not start on {machine.name} (exit {code}):\n{said[-3000:]}")
+            raise BedError(f"Ray did not start on {machine.name} (exit code {code}):\n{said[-3000:]}")
 
     # --- commands on a machine ----------------------------------------------------------------------------------------
 
     def environment(self) -> dict[str, str]:
-        """Return the environment of the processes on the machines: the path to this project, the cluster's token."""
+        """Return the environment for processes on the machines, including rayraft's path and the cluster token."""
         root = str(Path(rayraft.__file__).resolve().parents[1])
         path = [root, *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
         return {
@@ -396,7 +396,7 @@ class Machines:
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": self._token,
             "RAY_enable_worker_prestart": "0",
-            "RAY_worker_niceness": "0",  # Ray's default, 15, would starve the actors on this one computer
+            "RAY_worker_niceness": "0",  # Ray's default of 15 would starve the actors on a shared computer
             "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
             "RAY_USAGE_STATS_ENABLED": "0",
             **(self._ray.environment if self._ray is not None else {}),
@@ -412,7 +412,7 @@ class Machines:
         tied: bool = True,
         **options: Any,
     ) -> subprocess.Popen[bytes]:
-        """Start a command on machine ``i``. If ``tied``, it ends when the returned process is killed."""
+        """Start a command on machine ``i``. If ``tied``, the command dies when the returned process is killed."""
         words = [*self.machines[i].enter(), *(("setpriv", "--pdeathsig", "KILL") if tied else ()), *command]
         variables = self.environment() | dict(environment or {})
         if not self.machines[i].has_rayraft:
@@ -423,7 +423,7 @@ class Machines:
             return subprocess.Popen(words, env=variables, stdin=subprocess.DEVNULL, **options)
 
     def run(self, i: int, command: Sequence[str], *, timeout_s: float = 120.0) -> str:
-        """Run a command on machine ``i`` and return its output. Raise BedError if it fails or takes too long."""
+        """Run a command on machine ``i`` and return its output. Raise BedError if it fails or times out."""
         process = self.popen(i, command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         try:
             said, complaint = process.communicate(timeout=timeout_s)
@@ -431,16 +431,18 @@ class Machines:
             process.kill()
             said, complaint = process.communicate()
             raise BedError(
-                f"{command} on m{i} took longer than {timeout_s} s:\n{(said + complaint).decode()[-3000:]}"
+                f"{command} on m{i} timed out after {timeout_s} s:\n{(said + complaint).decode()[-3000:]}"
             ) from None
         if process.returncode:
-            raise BedError(f"{command} on m{i} failed ({process.returncode}):\n{(said + complaint).decode()[-3000:]}")
+            raise BedError(
+                f"{command} on m{i} failed with exit code {process.returncode}:\n{(said + complaint).decode()[-3000:]}"
+            )
         return said.decode()
 
     def call(self, i: int, function: Callable[..., Any], *arguments: Any, timeout_s: float = 120.0) -> Any:
-        """Call a function in a new Ray driver on machine ``i``: return its result, or raise its exception.
+        """Call a function in a new Ray driver on machine ``i``, and return its result or raise its exception.
 
-        Raise BedError if the driver itself fails or takes too long.
+        Raise BedError if the driver itself fails or times out.
         """
         file = self.shared / f"call-{secrets.token_hex(4)}"
         self.run(i, self._driver_command(file, function, arguments), timeout_s=timeout_s)
@@ -450,11 +452,11 @@ class Machines:
         return result
 
     def begin_call(self, i: int, function: Callable[..., Any], *arguments: Any) -> subprocess.Popen[bytes]:
-        """Start a `call`, and return the driver's process when it is about to call the function."""
+        """Start a `call` in the background, and return the driver's process just before it calls the function."""
         file = self.shared / f"call-{secrets.token_hex(4)}"
         process = self.popen(i, self._driver_command(file, function, arguments), log=file.with_suffix(".log"))
         begun = file.with_suffix(BEGUN)
-        wait_for(lambda: begun.exists() or process.poll() is not None, 120.0, "the driver did not get ready")
+        wait_for(lambda: begun.exists() or process.poll() is not None, 120.0, "the driver did not become ready")
         return process
 
     def _driver_command(self, file: Path, function: Callable[..., Any], arguments: tuple[Any, ...]) -> list[str]:
@@ -462,7 +464,7 @@ class Machines:
         return [sys.executable, "-m", "rayraft.lab.chaos.remote", str(file)]
 
     def processes(self, i: int, title: str = "") -> list[Process]:
-        """Return the processes of machine ``i``, or those whose command begins with ``title``."""
+        """Return the processes on machine ``i`` whose command line starts with ``title``."""
         machine = self.machines[i]
         if not machine.up:
             return []
@@ -473,26 +475,26 @@ class Machines:
     # --- faults -------------------------------------------------------------------------------------------------------
 
     def cut(self, a: int, b: int, direction: Direction = Direction.BOTH) -> None:
-        """Drop what machines ``a`` and ``b`` send each other, or what one of them sends."""
+        """Drop the packets between machines ``a`` and ``b``, in one or both directions."""
         if direction is not Direction.BACK:
             self._cut_one_way(a, b)
         if direction is not Direction.FORTH:
             self._cut_one_way(b, a)
 
     def isolate(self, i: int, direction: Direction = Direction.BOTH) -> None:
-        """Cut machine ``i`` off from all others. FORTH drops only what it sends, BACK only what it would receive."""
+        """Isolate machine ``i`` from all others. FORTH drops only outbound packets, BACK only inbound ones."""
         for other in self.machines:
             if other != i:
                 self.cut(i, other, direction)
 
     def bridge(self, left: Sequence[int], right: Sequence[int]) -> None:
-        """Cut ``left`` off from ``right``. A machine that is in neither still reaches both."""
+        """Partition ``left`` from ``right``. A machine in neither list can still reach both sides."""
         for a in left:
             for b in right:
                 self.cut(a, b)
 
     def heal(self) -> None:
-        """Undo every cut."""
+        """Undo all network cuts."""
         self._cuts.clear()
         for machine in self.machines.values():
             if machine.up:
@@ -509,7 +511,7 @@ class Machines:
         _run(*self.machines[target].enter(processes=False), "iptables", "-w", *rule)
 
     def fail_sync(self, i: int, process: Process) -> None:
-        """Make the next sync of this process on machine ``i`` fail. Return when it has; raise BedError if it cannot."""
+        """Make the next sync of ``process`` on machine ``i`` fail, and wait until it has. Otherwise raise BedError."""
         if reason := sync_errors.why_not():
             raise BedError(reason)
         try:
@@ -517,24 +519,24 @@ class Machines:
         except OSError as error:
             raise BedError(str(error)) from error
         if not failed.wait(sync_errors.TRACED_SECONDS):
-            raise BedError(f"process {process.inner_id} on m{i} has not synced for {sync_errors.TRACED_SECONDS} s")
+            raise BedError(f"process {process.inner_id} on m{i} did not sync within {sync_errors.TRACED_SECONDS} s")
 
     def fill(self, i: int) -> None:
-        """Fill the disk of machine ``i``, which must be one of the small ones of ``disk_bytes``."""
+        """Fill the disk of machine ``i``, which must be listed in ``disk_bytes``."""
         if i not in self.small_disks:
-            raise BedError(f"m{i} has no disk of its own to fill: give it one with `disk_bytes`")
+            raise BedError(f"m{i} has no disk of its own to fill; add it to `disk_bytes`")
         with contextlib.suppress(OSError), (self.machines[i].disk / "ballast").open("ab", buffering=0) as file:
             while True:
                 file.write(bytes(64 << 10))
 
     def make_room(self, i: int) -> None:
-        """Undo `fill`."""
+        """Free the space that `fill` used."""
         (self.machines[i].disk / "ballast").unlink(missing_ok=True)
 
 
 @contextlib.contextmanager
 def paused(process: Process) -> Iterator[None]:
-    """Stop the process for the time of the ``with`` block."""
+    """Pause the process for the duration of the ``with`` block."""
     os.kill(process.id, signal.SIGSTOP)
     try:
         yield
@@ -544,7 +546,7 @@ def paused(process: Process) -> Iterator[None]:
 
 
 def wait_for(probe: Callable[[], T | None], timeout_s: float, otherwise: str, every_s: float = 0.02) -> T:
-    """Return the first true value of ``probe``. Raise BedError with the message ``otherwise`` after ``timeout_s``."""
+    """Return the first truthy result of ``probe``. After ``timeout_s``, raise BedError with the text ``otherwise``."""
     deadline = time.monotonic() + timeout_s
     while not (found := probe()):
         if time.monotonic() > deadline:
@@ -563,9 +565,9 @@ def _address(index: int, generation: int = 0) -> str:
 
 
 def _reset_priority(process: Process) -> bool:
-    """Take back the higher priority that a process has from Ray's start; return whether it had one."""
+    """Reset the raised priority that a process inherited from Ray's startup. Return whether it was raised."""
     preferred = False
-    with contextlib.suppress(OSError):  # it has ended
+    with contextlib.suppress(OSError):  # the process has exited
         for thread in map(int, os.listdir(f"/proc/{process.id}/task")):
             if os.getpriority(os.PRIO_PROCESS, thread) == START_NICENESS:
                 os.setpriority(os.PRIO_PROCESS, thread, 0)
@@ -574,7 +576,7 @@ def _reset_priority(process: Process) -> bool:
 
 
 def _read_process(pid: int, namespace: str) -> Process | None:
-    """Return the process ``pid``, or None if it has ended or is in another namespace."""
+    """Return the process ``pid``, or None if it has exited or is in another namespace."""
     with contextlib.suppress(OSError):
         if os.readlink(f"/proc/{pid}/ns/pid") == namespace:
             status = Path(f"/proc/{pid}/status").read_text()

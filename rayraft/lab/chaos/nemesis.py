@@ -1,4 +1,4 @@
-"""Injects the faults of a schedule into the machines, and undoes them."""
+"""Inject scheduled faults into the machines, and undo them."""
 
 from __future__ import annotations
 
@@ -25,48 +25,55 @@ from rayraft.storage.identity import read_identity
 
 T = TypeVar("T")
 
-WHOLE_SECONDS: Final = 240.0  # the limit for a group to be whole again after a fault
-ORDER_SECONDS: Final = 4.0  # about as long as an operator's order takes
-LEADER_SECONDS: Final = 20.0  # the limit for finding the leader to strike, also in the middle of another fault
-MOST_GROUPS: Final = 4  # over which keys are spread
+WHOLE_SECONDS: Final = 240.0  # the timeout for a group to become healthy after a fault
+ORDER_SECONDS: Final = 4.0  # the approximate duration of an admin operation
+LEADER_SECONDS: Final = 20.0  # the timeout for finding a leader to target, even during another fault
+MOST_GROUPS: Final = 4  # the largest shard count to reshard to
 
 
 class RecoveryError(Exception):
-    """The group did not recover from a fault the way it must. This fails the run."""
+    """The group did not recover from a fault in the required way. This fails the run."""
 
 
 @dataclass(slots=True)
 class Injection:
-    """A fault that was injected, or could not be."""
+    """The record of an attempt to inject a fault."""
 
     kind: FaultKind
     began: float
     target: str = ""
     healed: float = 0.0
-    whole: float = 0.0  # when all nodes ran and had caught up; 0: not before the next fault
-    failed: str = ""  # why it could not be injected
-    missing: str = ""  # what was still wrong when the wait for a whole group ended
+    whole: float = 0.0  # when all nodes were running and caught up; 0 if not before the next fault
+    failed: str = ""  # why the fault could not be injected
+    missing: str = ""  # what was still wrong when the wait for a healthy group timed out
     recovery_error: str = ""
 
     def __str__(self) -> str:
-        whole = f"whole {self.whole - self.healed:.1f} s later" if self.whole else f"NOT WHOLE in time: {self.missing}"
-        problems = {"failed": self.failed, "WRONG RECOVERY": self.recovery_error}
-        return "; ".join([self.target or "nobody", whole, *(f"{what}: {why}" for what, why in problems.items() if why)])
+        whole = (
+            f"healthy {self.whole - self.healed:.1f} s later"
+            if self.whole
+            else (f"NOT HEALTHY in time: {self.missing}")
+        )
+        problems = {"failed": self.failed, "INCORRECT RECOVERY": self.recovery_error}
+        return "; ".join(
+            [self.target or "no target", whole, *(f"{what}: {why}" for what, why in problems.items() if why)]
+        )
 
 
 Call: TypeAlias = tuple[Any, ...]  # a function and its arguments
-# Injects a fault, yields the name of its victim, and undoes it. An interrupted run need not undo it: its machines end.
+# Injects a fault, yields the name of its target, and undoes it. An interrupted run skips the undo, because its machines
+# are destroyed.
 Effect: TypeAlias = Iterator[str]
 
 
 class Nemesis:
-    """Strikes a group and its machines with one fault after another, and records them in `done`."""
+    """Injects faults into a group and its machines one at a time, and records them in `injections`."""
 
     def __init__(self, group: Group) -> None:
         self._group, self._machines = group, group.machines
         self.done: list[Injection] = []
         self.under_way: Injection | None = None
-        self._pick = 0  # of the fault under way
+        self._pick = 0  # selects the target of the current fault
         self._effects: dict[FaultKind, Callable[[], Effect]] = {
             FaultKind.LEADER_KILLED: lambda: self._kill_process(self._leader()),
             FaultKind.FOLLOWER_KILLED: lambda: self._kill_process(self._follower()),
@@ -100,7 +107,7 @@ class Nemesis:
         }
 
     def strike(self, fault: Fault) -> Injection:
-        """Inject the fault for its time, undo it, and wait until the group is whole again."""
+        """Inject the fault for its duration, undo it, and wait until the group is healthy."""
         time.sleep(fault.rest)
         self._pick = fault.pick
         self._group.chosen = self._choose(self._group.numbers)
@@ -125,24 +132,24 @@ class Nemesis:
                 time.sleep(seconds / 2)
         except RecoveryError as error:
             injection.recovery_error = str(error)
-        except Exception as error:  # an operator's order may fail in a fault: go on
+        except Exception as error:  # an admin operation can fail during a fault; the run continues
             injection.failed = f"{type(error).__name__}: {error}"
         injection.healed = time.monotonic()
         return injection
 
     def _restore(self) -> None:
-        """Undo what the fault has left: cuts, machines that are down, disks of removed nodes."""
+        """Clean up after a fault: heal the network, restart machines, and delete the directories of removed nodes."""
         self._machines.heal()
         for i, machine in self._machines.machines.items():
             if not machine.up:
                 self._machines.start_machine(i)
             for disk in (*machine.disk.glob("node-*"), *machine.disk.glob(f"{SHARD_DIRECTORY}*/node-*")):
-                if _is_of_removed_node(disk):  # as an operator does: a small disk has no room for many
+                if _is_of_removed_node(disk):  # as an operator would, because a small disk cannot hold many
                     shutil.rmtree(disk, ignore_errors=True)
 
-    # --- whom a fault strikes -----------------------------------------------------------------------------------------
+    # --- target selection ---------------------------------------------------------------------------------------------
 
-    def _choose(self, among: Sequence[T], otherwise: str = "no node answers") -> T:
+    def _choose(self, among: Sequence[T], otherwise: str = "no node is responding") -> T:
         if not among:
             raise BedError(otherwise)
         return among[self._pick % len(among)]
@@ -151,7 +158,7 @@ class Nemesis:
         return self._group.wait_for_leader(timeout_s=LEADER_SECONDS)
 
     def _leader_off_head(self) -> Seen:
-        """Return the leader, after moving leadership away from the machine that also runs Ray's head."""
+        """Return the leader, first transferring leadership if it is on the head machine."""
         leader = self._leader()
         if leader.machine != HEAD:
             return leader
@@ -173,7 +180,7 @@ class Nemesis:
     def _host_name(self, seen: Seen) -> str:
         return self._machines.machines[seen.machine].name
 
-    # --- what a fault does --------------------------------------------------------------------------------------------
+    # --- faults -------------------------------------------------------------------------------------------------------
 
     def _kill_process(self, seen: Seen) -> Effect:
         os.kill(self._group.process(seen.machine).id, signal.SIGKILL)
@@ -198,7 +205,7 @@ class Nemesis:
             self._machines.replace_machine(machine)
 
     def _replace_all_machines(self) -> Effect:
-        """Replace one machine after the other, the head included, as a Kubernetes node upgrade does."""
+        """Replace every machine in turn, including the head, as a Kubernetes node upgrade does."""
         self._preempt_balancer()
         order = random.Random(self._pick).sample(self._machines.up, len(self._machines.up))
         yield _names(order)
@@ -208,13 +215,13 @@ class Nemesis:
                 self._machines.replace_machine(machine)
 
     def _preempt_balancer(self) -> None:
-        """Spread the shards' nodes evenly. New machines make the balancer do that, which would look like a rebuild."""
+        """Rebalance up front. A new machine would otherwise trigger rebalancing, which looks like a rebuild."""
         if self._group.shards is not None:
             self._group.order(orders.rebalance)
 
     @contextlib.contextmanager
     def _expect_same_nodes(self, machine: int) -> Iterator[None]:
-        """Raise RecoveryError unless the machine's nodes are back after the block, and no group has a new member."""
+        """Raise RecoveryError unless the machine's nodes resume after the block and no group has a new member."""
         group = self._group
         group.wait_until_whole(WHOLE_SECONDS)
         nodes, voters = group.nodes_on(machine), group.voters()
@@ -227,10 +234,14 @@ class Nemesis:
                 WHOLE_SECONDS,
             )
             if (now := group.voters()) != voters:
-                raise RecoveryError(f"a node was rebuilt although its disk is intact: voters {voters} became {now}")
+                raise RecoveryError(
+                    f"a node was rebuilt although its disk is intact: voters changed from {voters} to {now}"
+                )
 
     def _add_machine_without_rayraft(self) -> Effect:
-        """While it is in the cluster, the supervisor must restart elsewhere and rebuild a node that loses its disk."""
+        """Add a machine without rayraft. The supervisor must restart elsewhere and rebuild a node that lost its
+        disk.
+        """
         with self._machines.machine_without_rayraft():
             seen = self._follower()
             for i in self._machines.up:
@@ -247,7 +258,7 @@ class Nemesis:
         self._machines.heal()
 
     def _bridge(self) -> Effect:
-        """Cut two halves off from each other; one machine in the middle still reaches both."""
+        """Partition the machines into two halves, with one machine that can still reach both."""
         machines = list(self._machines.machines)
         turn = self._pick % len(machines)
         middle, *others = machines[turn:] + machines[:turn]
@@ -269,7 +280,7 @@ class Nemesis:
         self._machines.make_room(machine)
 
     def _flip_bits(self) -> Effect:
-        """Damage the log, the hard state or a snapshot, and kill the process, so that the next one reads it."""
+        """Corrupt the log, hard state or a snapshot, then kill the process so that its restart reads the damage."""
         seen, part = self._follower(), self._choose(list(Part))
         flip(self._group.disk_of(seen), part)
         os.kill(self._group.process(seen.machine).id, signal.SIGKILL)
@@ -296,7 +307,7 @@ class Nemesis:
     def _replace(self) -> Effect:
         old = self._follower()
         new = self._group.order(orders.replace_member, self._group.name, old.node, self._host_name(old))
-        yield f"node {old.node} by node {new} on m{old.machine}"
+        yield f"node {old.node} replaced by node {new} on m{old.machine}"
 
     def _rescale(self) -> Effect:
         """Remove two nodes, then add two on the same machines: a group of 5 shrinks to 3 and grows back to 5."""
@@ -312,7 +323,7 @@ class Nemesis:
         yield f"to {_name(to)}"
 
     def _restart_all(self) -> Effect:
-        """Restart all nodes as an operator does: one after the other, and the leader after a transfer."""
+        """Perform a rolling restart, transferring leadership before the leader restarts."""
         self._group.order(orders.restart_nodes)
         yield "all nodes"
 
@@ -320,7 +331,7 @@ class Nemesis:
         yield self._group.order(orders.upgrade_class)
 
     def _kill_operator(self) -> Effect:
-        """Kill an operator in the middle of an order, and have the next operator repair what was left half done."""
+        """Kill an operator's driver during an admin operation, and have the next operator complete the operation."""
         everybody, old, shards = self._group.nodes, self._follower(), self._other_number()
         replaced = self._group.name, old.node, self._host_name(old)
         calls: dict[str, tuple[Call, Call]] = {
@@ -329,9 +340,9 @@ class Nemesis:
             "replacing": ((orders.replace_member, *replaced), (orders.replaced_or_done, *replaced)),
         }
         if self._group.shards is not None:
-            calls["moving keys"] = (orders.reshard, shards), (orders.reshard, shards)
+            calls["resharding"] = (orders.reshard, shards), (orders.reshard, shards)
         what, (order, remedy) = self._choose(list(calls.items()))
-        if what == "moving keys":
+        if what == "resharding":
             self._group.shards = shards
         if what == "scaling up":
             self._group.order(orders.scale_to, everybody - 2)
@@ -344,36 +355,36 @@ class Nemesis:
         self._group.order(orders.wait_until_tidy)
 
     def _kill_host(self) -> Effect:
-        """Kill an actor that has several nodes of a machine."""
+        """Kill a Host actor, which runs several of a machine's nodes."""
         hosts = [(i, host) for i in self._machines.up for host in self._machines.processes(i, "ray::Host")]
-        machine, host = self._choose(hosts, "all nodes have actors of their own by now")
+        machine, host = self._choose(hosts, "no Host actor is left; every node has its own actor")
         os.kill(host.id, signal.SIGKILL)
         yield f"m{machine}"
 
     def _other_number(self) -> int:
-        """Return another number of groups than the object has."""
+        """Return a shard count that differs from the current one."""
         others = [number for number in range(1, MOST_GROUPS + 1) if number != self._group.shards]
         return others[self._pick // MOST_GROUPS % len(others)]
 
     def _move_keys(self) -> Effect:
         before, shards = self._group.shards, self._other_number()
         operator = self._machines.begin_call(HEAD, orders.reshard, shards)
-        yield f"from {before} to {shards} groups"
+        yield f"from {before} to {shards} shards"
         self._group.shards = shards
         try:
             operator.wait(orders.RESHARD_SECONDS + 60)
         finally:
             operator.kill()
-        self._group.order(orders.reshard, shards)  # if the operator has failed
+        self._group.order(orders.reshard, shards)  # in case the operator failed
 
     def _move_nodes(self) -> Effect:
-        """Spread the nodes evenly: the faults before have driven them together."""
+        """Rebalance the nodes, which earlier faults have concentrated on fewer machines."""
         yield f"{self._group.order(orders.rebalance)} nodes"
 
 
 @contextlib.contextmanager
 def _recovery() -> Iterator[None]:
-    """Turn a wait that times out into a RecoveryError."""
+    """Convert a timed-out wait into a RecoveryError."""
     try:
         yield
     except BedError as error:

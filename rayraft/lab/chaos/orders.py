@@ -1,6 +1,6 @@
-"""What is called on a machine of a chaos run, in a Ray driver of its own: to start the object, change it and read it.
+"""Admin operations that start, change and read the object of a chaos run, whether or not it is sharded.
 
-The object is one group, or it is spread over several.
+Each operation runs in its own Ray driver on one of the machines.
 """
 
 from __future__ import annotations
@@ -48,22 +48,22 @@ def start_group(placement: PlacementLike, nodes: int, shards: int | None, data: 
     ).close()
 
 
-# --- one group --------------------------------------------------------------------------------------------------------
+# --- operations on one group ------------------------------------------------------------------------------------------
 
 
 def replace_member(group: str, node: int, machine: str) -> int:
-    """Replace ``node`` by a new node on the same machine, and return the new id."""
+    """Replace ``node`` with a new node on the same machine, and return the new ID."""
     return find_cluster(group).replace_node(node, machine=machine, timeout_s=100)
 
 
 def replaced_or_done(group: str, node: int, machine: str) -> None:
-    """Replace ``node`` if it is still a member: the remedy after an operator died while replacing it."""
+    """Replace ``node`` if it is still a member. This completes a replacement that was interrupted."""
     if node in find_cluster(group).configuration().members():
         replace_member(group, node, machine)
 
 
 def rescale(group: str, nodes: Sequence[tuple[int, str]]) -> None:
-    """Remove these nodes, each given with its machine, then add a new one on each of these machines."""
+    """Remove the given (node, machine) pairs, then add a new node on each of those machines."""
     cluster = find_cluster(group)
     for node, _ in nodes:
         cluster.remove_node(node)
@@ -75,7 +75,7 @@ def transfer_leadership(group: str, to: int) -> None:
     find_cluster(group).transfer_leadership(to, timeout_s=60)
 
 
-# --- the object -------------------------------------------------------------------------------------------------------
+# --- operations on the whole object -----------------------------------------------------------------------------------
 
 
 def scale_to(nodes: int) -> None:
@@ -87,14 +87,14 @@ def restart_nodes() -> None:
 
 
 def upgrade_class() -> str:
-    """Upgrade the object to the other version of its class, and return the version's name and number."""
+    """Upgrade the object to the other version of its class, and return the class name and version number."""
     reports = [report for group in _groups() for report in group.reports().values() if isinstance(report, NodeReport)]
     other = VERSIONS[(max(report.version for report in reports) + 1) % len(VERSIONS)]
     return f"{other.__name__}, version {_find().upgrade(other)}"
 
 
 def reshard(shards: int) -> None:
-    """Spread the object over ``shards`` groups. What a fault has interrupted is ordered again."""
+    """Reshard the object to ``shards`` shards, retrying if a fault interrupts the operation."""
     deadline = time.monotonic() + RESHARD_SECONDS
     while True:
         try:
@@ -110,21 +110,21 @@ def rebalance() -> int:
 
 
 def wait_until_tidy() -> None:
-    """Wait until there are no learners and no spare actors. Raise BedError if that takes too long."""
+    """Wait until there are no learners or leftover actors. Raise BedError on timeout."""
 
     def tidy() -> bool:
         clusters = _groups()
         found = [(cluster.configuration(), sorted(cluster.nodes)) for cluster in clusters]
         return not any(each.learners or nodes != sorted(each.voters) for each, nodes in found)
 
-    wait_for(tidy, 100.0, "learners or spare nodes of an interrupted order are still there", every_s=0.5)
+    wait_for(tidy, 100.0, "an interrupted operation left learners or extra nodes behind", every_s=0.5)
 
 
 def digests() -> dict[int, dict[int, tuple[int, str]]]:
-    """Return (applied index, hash of the state) by node, for each group. The clients must have stopped."""
+    """Return (applied index, state digest) by shard and node. The clients must have stopped."""
     found = {}
     for group in _groups():
-        with contextlib.suppress(StateDiverged, CommandTimeout):  # the states say it themselves
+        with contextlib.suppress(StateDiverged, CommandTimeout):  # the digests reveal any mismatch
             group.wait_until_equal(60)
         found[number_of(group.name)] = group.digests()
     return found

@@ -1,9 +1,9 @@
-"""The journals of a chaos run: one record a line, written by clients and observers where no fault reaches them.
+"""The journals of a chaos run: JSON lines that clients and observers write outside the machines' disks.
 
-Times are those of the monotonic clock, which all machines share.
+Timestamps come from the monotonic clock, which all machines share.
 
-1. A record is complete when its line has ended. An unfinished last line was cut off by the death of its writer.
-2. Without a recorded answer it is unknown whether an operation took effect.
+1. A record is complete once its newline is written. An unterminated last line means that the writer was killed.
+2. If an operation has no recorded reply, it is unknown whether it took effect.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from rayraft.lab.history.operations import Client
 
 
 class Call(msgspec.Struct, frozen=True, tag="call", omit_defaults=True):
-    """A call of a client: recorded before it is sent, and once more when it has ended."""
+    """A client call, recorded once before it is sent and again when it completes."""
 
     at: float
     operation: Operation
     error: str = ""
-    certain: bool = False  # the call that failed has no effect, now or later
+    certain: bool = False  # the failed call has not taken effect and never will
 
 
 class Seen(msgspec.Struct, frozen=True, tag="seen", omit_defaults=True):
-    """What the node on a machine has reported."""
+    """A status report from the node on a machine."""
 
     at: float
     machine: int
@@ -43,16 +43,16 @@ class Seen(msgspec.Struct, frozen=True, tag="seen", omit_defaults=True):
     term: int = 0
     leader: int = 0
     serves: bool = False
-    last: int = 0  # of its log
+    last: int = 0  # the last log index
     commit: int = 0
     applied: int = 0
     voters: list[int] = []
     error: str = ""
-    group: int = 0  # of the object's groups, if it is spread over several
+    group: int = 0  # the shard number, if the object is sharded
 
 
 class Worked(msgspec.Struct, frozen=True, tag="worked", omit_defaults=True):
-    """What a worker has done (`rayraft.lab.chaos.work`)."""
+    """An action taken by a worker (`rayraft.lab.chaos.work`). ``deed`` names the action and ``what`` its subject."""
 
     at: float
     worker: str
@@ -66,7 +66,7 @@ Record: TypeAlias = Call | Seen | Worked
 
 
 class Journal:
-    """A file to which one process appends records. A record is in the file when `write` returns."""
+    """An append-only file of records with a single writer. A record is in the file when `write` returns."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -76,7 +76,7 @@ class Journal:
 
 
 class Tail:
-    """Reads the journals of a directory while they grow."""
+    """Follows the journals in a directory as they grow."""
 
     _decoder: ClassVar = msgspec.json.Decoder(Record)
 
@@ -86,10 +86,10 @@ class Tail:
         self._newer: list[Record] = []
 
     def poll(self) -> Iterator[Record]:
-        """Yield the records that were completed since the last call, without those from after this one began.
+        """Yield the records completed since the last call, holding back any written after this call began.
 
-        The journals are read one after another: an answer in the last one may be due to a command that was not yet in
-        the first one.
+        The journals are read sequentially, so a reply in the last one could otherwise depend on a command that had not
+        yet appeared in the first one.
         """
         now = time.monotonic()
         records, self._newer = [*self._newer, *self._read()], []
@@ -111,12 +111,12 @@ class Tail:
 
 
 class Books:
-    """All operations of the clients so far, with their answers and errors."""
+    """All client operations so far, with their replies and errors."""
 
     def __init__(self) -> None:
         self._operations: dict[tuple[Client, float], Operation] = {}  # a client makes one call at a time
         self.failures: list[Call] = []
-        self.acknowledged: list[tuple[float, Client]] = []  # when each command was, and its client
+        self.acknowledged: list[tuple[float, Client]] = []  # (time, client) for each acknowledged command
 
     def add(self, call: Call) -> None:
         operation = call.operation
@@ -132,7 +132,7 @@ class Books:
 
     @property
     def errors(self) -> dict[str, int]:
-        """How often each kind of error occurred."""
+        """The number of errors of each type."""
         return dict(Counter(call.error for call in self.failures))
 
     def history(self) -> History:
@@ -140,7 +140,7 @@ class Books:
 
 
 def lost_commands(history: History, final: dict[str, Any], read_at: float) -> list[Operation]:
-    """Return the appends and increments that were acknowledged before ``read_at`` and are missing in ``final``."""
+    """Return the appends and increments that were acknowledged before ``read_at`` but are missing from ``final``."""
     lost: list[Operation] = []
     for key, operations in history.by_key().items():
         done = [each for each in operations if each.returned is not None and each.returned < read_at]
@@ -148,12 +148,12 @@ def lost_commands(history: History, final: dict[str, Any], read_at: float) -> li
         lost += [each for each in done if each.kind is Kind.APPEND and each.input not in items]
         increments = [each for each in done if each.kind is Kind.INCREMENT]
         missing = sum(each.input for each in increments) - (final.get(key) or 0) if increments else 0
-        lost += increments[: max(0, missing)]  # it is unknown which of them
+        lost += increments[: max(0, missing)]  # increments are indistinguishable, so report the first ones
     return lost
 
 
 def repeated_commands(final: dict[str, Any]) -> list[str]:
-    """Return the items that are in a list more than once, although one command added each."""
+    """Return the list items that appear more than once, although each was appended by a single command."""
     return [
         f"{key}: {item}"
         for key, items in final.items()

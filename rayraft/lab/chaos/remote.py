@@ -1,4 +1,4 @@
-"""The other end of `Machines.call`: a Ray driver that calls one function and stores its result or exception."""
+"""The remote side of `Machines.call`: a Ray driver that calls one function and stores its result or exception."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The report of a chaos run: tables of figures, a record in JSON, and a picture."""
+"""The report of a chaos run: summary tables, a JSON file and a timeline plot."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 _WIDTH: Final = 13.0
-_ROW: Final = 0.24  # inches for each machine and each kind of fault
-_TERM_LABELS: Final = 60  # more terms than that get no number
+_ROW: Final = 0.24  # inches per machine and per fault kind
+_TERM_LABELS: Final = 60  # with more terms than this, the labels are omitted
 
 
 def report(outcome: Outcome, console: Console) -> None:
-    """Print the figures and what was wrong, and write the record and the picture."""
+    """Print the summary and any violations, and write the JSON file and the timeline plot."""
     record, picture = outcome.plan.out / "chaos.json", outcome.plan.out / "timeline.png"
     outcome.plan.out.mkdir(parents=True, exist_ok=True)
     write_json(outcome, record)
@@ -39,9 +39,9 @@ def report(outcome: Outcome, console: Console) -> None:
             console.print(f"[red]{escape(line)}[/]", highlight=False)
     try:
         draw_timeline(outcome, picture)
-        console.print(f"Timeline: {picture}; record: {record}")
+        console.print(f"Timeline: {picture}; results: {record}")
     except ImportError as error:
-        console.print(f"[yellow]The picture is left out: {escape(str(error))}[/]")
+        console.print(f"[yellow]Skipped the timeline plot: {escape(str(error))}[/]")
 
 
 def write_json(outcome: Outcome, path: Path) -> None:
@@ -53,21 +53,21 @@ def write_json(outcome: Outcome, path: Path) -> None:
 def figures(outcome: Outcome) -> Table:
     found = table("", "", "value")
     rows = {
-        "lasted": format_duration(outcome.seconds),
+        "duration": format_duration(outcome.seconds),
         "commands acknowledged": f"{outcome.commands:,}",
-        "operations in the histories": f"{outcome.operations:,}",
+        "operations checked": f"{outcome.operations:,}",
         "acknowledged commands lost": _good(not outcome.lost, f"{len(outcome.lost)}"),
         "commands applied twice": _good(not outcome.repeated, f"{len(outcome.repeated)}"),
         "linearizable": _good(outcome.linearizable == "yes", outcome.linearizable),
-        "states of the replicas": _good(outcome.agree, f"{len(outcome.digests)} compared"),
+        "replica states": _good(outcome.agree, f"{len(outcome.digests)} compared"),
         "terms": f"{len(outcome.leaders)}",
-        "longest time without service": f"{format_duration(outcome.longest_gap)}, at {outcome.longest_gap_at:.0f} s",
+        "longest outage": f"{format_duration(outcome.longest_gap)}, at {outcome.longest_gap_at:.0f} s",
         **{name: f"{count:,}" for name, count in outcome.work.items()},
-        "calls that failed": ", ".join(f"{count:,} {error}" for error, count in outcome.errors.items()) or "0",
+        "failed calls": ", ".join(f"{count:,} {error}" for error, count in outcome.errors.items()) or "0",
         "faults": f"{sum(outcome.by_kind.values())}",
         "faults that could not be injected": f"{sum(bool(each.failed) for each in outcome.injections)}",
-        "not whole in time after a fault": _good(not outcome.not_whole, f"{outcome.not_whole}"),
-        "wrong recoveries": _good(not outcome.recovery_errors, f"{len(outcome.recovery_errors)}"),
+        "recovery timeouts": _good(not outcome.not_whole, f"{outcome.not_whole}"),
+        "incorrect recoveries": _good(not outcome.recovery_errors, f"{len(outcome.recovery_errors)}"),
     }
     if outcome.work:
         rows["work lost or done twice"] = _good(not outcome.wrong_work, f"{len(outcome.wrong_work)}")
@@ -77,10 +77,15 @@ def figures(outcome: Outcome) -> Table:
 
 
 def gap_table(outcome: Outcome) -> Table:
-    """Return a table of the times without service, by kind of fault."""
-    found = table("", "fault", "times", "p50", "p90", "longest")
+    """Return a table of outage durations by fault kind."""
+    found = table("", "outage by fault", "count", "p50", "p90", "max")
+    labels = {kind.value: kind.label for kind in FaultKind}
     for kind, gaps in sorted(outcome.gaps.items()):
-        found.add_row(kind, f"{len(gaps)}", *(format_duration(percentile(sorted(gaps), p)) for p in (50, 90, 100)))
+        found.add_row(
+            labels.get(kind, kind),
+            f"{len(gaps)}",
+            *(format_duration(percentile(sorted(gaps), p)) for p in (50, 90, 100)),
+        )
     return found
 
 
@@ -89,12 +94,12 @@ def _good(good: bool, text: str) -> str:
 
 
 def draw_timeline(outcome: Outcome, path: Path) -> None:
-    """Draw commands per second, who led in which term, and the faults. Raises ImportError without matplotlib."""
-    kinds = sorted({injection.kind.value for injection in outcome.injections}, reverse=True)
+    """Plot the throughput, the leader of each term and the faults. Raise ImportError without matplotlib."""
+    kinds = sorted({injection.kind.label for injection in outcome.injections}, reverse=True)
     heights = [2.2, _ROW * len(leader_rows(outcome)) + 0.3, _ROW * max(1, len(kinds)) + 0.3]
     title = (
         f"Chaos, seed {outcome.plan.seed}: {outcome.commands:,} commands acknowledged, {len(outcome.lost)} lost; "
-        f"linearizable: {outcome.linearizable}; longest time without service {outcome.longest_gap:.2f} s"
+        f"linearizable: {outcome.linearizable}; longest outage {outcome.longest_gap:.2f} s"
     )
     drawing = new_drawing(_WIDTH, sum(heights) + 1.3, title)
     throughput, leaders, faults = drawing.subplots(3, 1, sharex=True, height_ratios=heights)
@@ -106,15 +111,15 @@ def draw_timeline(outcome: Outcome, path: Path) -> None:
     _draw_leaders(leaders, outcome)
     _draw_faults(faults, outcome, kinds)
     faults.set_xlim(0, outcome.seconds)
-    faults.set_xlabel("Time since the clients began (s). Pale: until all nodes were back after a fault", color=INK)
+    faults.set_xlabel("Time since the clients started (s). Light bars: recovery after a fault", color=INK)
     path.write_bytes(png(drawing))
 
 
 def leader_rows(outcome: Outcome) -> list[str]:
-    """Return the names of the rows with leaders: machines, or groups if there are several."""
+    """Return the row labels of the leader plot: machines, or shards if the object is sharded."""
     if outcome.plan.shards is None:
         return [f"m{machine}" for machine in range(1, outcome.plan.machines + 1)]
-    return [f"group {number}" for number in range(max((lead[4] for lead in outcome.leaders), default=0) + 1)]
+    return [f"shard {number}" for number in range(max((lead[4] for lead in outcome.leaders), default=0) + 1)]
 
 
 def _draw_leaders(axes: Axes, outcome: Outcome) -> None:
@@ -132,7 +137,7 @@ def _draw_leaders(axes: Axes, outcome: Outcome) -> None:
 
 def _draw_faults(axes: Axes, outcome: Outcome, kinds: list[str]) -> None:
     for injection in outcome.injections:
-        row = kinds.index(injection.kind.value)
+        row = kinds.index(injection.kind.label)
         colour = EVENT_COLOURS[row % len(EVENT_COLOURS)] if not injection.failed else FAINT
         whole = max(injection.whole, injection.healed)
         axes.barh(row, whole - injection.began, left=injection.began, height=0.6, color=colour, alpha=0.25, linewidth=0)

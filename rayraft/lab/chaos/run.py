@@ -1,4 +1,4 @@
-"""A chaos run: it starts machines, a group and clients, lets the nemesis strike, and returns the outcome."""
+"""A chaos run: start the machines, a group and clients, inject faults, and return the outcome."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ from rayraft.lab.chaos.work import work_counts
 from rayraft.ray.settings import Settings
 
 SMALL_DISK_BYTES: Final = 256 << 20
-# How long Ray's machines go on without the head, and how long they may leave the head without an answer before it
-# declares them dead. The latter is longer than any cut and the time that Ray then takes to connect again, but not much
-# longer: a machine that restarts gets its node back only after Ray has declared its former life dead.
+# How long Ray nodes keep running without the head, and how long they can miss health checks before the head declares
+# them dead. The second timeout exceeds the longest partition plus Ray's reconnect time, but only slightly, because a
+# restarted machine gets its node back only after Ray has declared the previous Ray node dead.
 RAY: Final = {
     "RAY_gcs_rpc_server_reconnect_timeout_s": "600",
     "RAY_health_check_period_ms": "1000",
@@ -41,9 +41,9 @@ RAY: Final = {
 }
 WARM_UP_SECONDS: Final = 2.0
 POLL_SECONDS: Final = 0.25
-RATE_SECONDS: Final = 5.0  # over which the status line counts commands
-WRITERS: Final = frozenset({1, 2})  # the machines with clients in a measurement: no fault strikes both
-PEACE: Final = "no fault"  # stands in `Outcome.gaps` for the times between two faults
+RATE_SECONDS: Final = 5.0  # the window for the throughput in the status line
+WRITERS: Final = frozenset({1, 2})  # the machines that run clients in a measurement; no fault affects both
+PEACE: Final = "no fault"  # the key in `Outcome.gaps` for the intervals between faults
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,31 +52,31 @@ class ChaosPlan:
     seed: int = 0
     machines: int = 5
     kinds: tuple[FaultKind, ...] = PLAIN
-    repeats: int | None = None  # to measure: strike this often with each kind, not by a random schedule
-    pause_s: float = 0.0  # between two calls of a client
+    repeats: int | None = None  # measurement mode: inject each kind this many times instead of a random schedule
+    pause_s: float = 0.0  # between a client's calls
     election_timeout: float = Settings().election_timeout
     links: bool = True  # as in `Settings`
     out: Path = Path("chaos-out")
-    shards: int | None = None  # spread the object over so many groups at first
+    shards: int | None = None  # the initial shard count; None for an unsharded object
 
     def faults(self) -> Iterable[Fault]:
         return draw(self.seed, self.kinds) if self.repeats is None else repeat(self.seed, self.kinds, self.repeats)
 
     def possible_faults(self) -> Iterable[Fault]:
-        """Return the schedule without the faults that cannot be injected here. Raise BedError if none is left."""
+        """Return the schedule without faults that cannot be injected here. Raise BedError if none remain."""
         left_out = self.left_out()
         if left_out.keys() >= set(self.kinds):
             raise BedError("; ".join(f"cannot inject {kind.value!r}: {why}" for kind, why in left_out.items()))
         return (fault for fault in self.faults() if fault.kind not in left_out)
 
     def left_out(self) -> dict[FaultKind, str]:
-        """Return the kinds of faults that cannot be injected on this computer, each with the reason."""
+        """Return the fault kinds that cannot be injected on this computer, with the reason for each."""
         reasons = {FaultKind.SYNC_FAILED: sync_errors.why_not(), FaultKind.POWER_LOST: disks.why_not()}
         return {kind: reason for kind, reason in reasons.items() if kind in self.kinds and reason is not None}
 
     @property
     def settings(self) -> Settings:
-        """The group's settings: the defaults to measure it, else frequent snapshots and comparisons of digests."""
+        """The group's settings: defaults for a measurement, otherwise frequent snapshots and digest comparisons."""
         settings = Settings(election_timeout=self.election_timeout, rebuild_after=2.0, links=self.links)
         if self.repeats is not None:
             return settings
@@ -84,21 +84,21 @@ class ChaosPlan:
 
     @property
     def works(self) -> bool:
-        """Whether there are workers. They would disturb a measurement, and need no object with several groups."""
+        """Whether workers run. They would distort a measurement, and they do not exercise sharding."""
         return self.repeats is None and self.shards is None
 
     @property
     def client_plan(self) -> ClientPlan:
-        """What the clients do. A measurement has two, on different machines, so that one goes on when a fault strikes.
+        """The client workload. A measurement uses two clients on separate machines, so one survives any fault.
 
-        More clients would compete with the nodes for the processors that all machines share.
+        More clients would compete with the nodes for the shared CPUs.
         """
         if self.repeats is not None:
             return ClientPlan(clients=1, pause_s=self.pause_s, machines=WRITERS)
         return ClientPlan(pause_s=self.pause_s)
 
     def make_machines(self) -> Machines:
-        """Return the machines of this plan, with the disks that its faults need."""
+        """Return the machines for this plan, with the disks that its faults require."""
         small = {self.machines: SMALL_DISK_BYTES} if FaultKind.DISK_FULL in self.kinds else {}
         others = [i for i in range(1, self.machines + 1) if i != HEAD and i not in small]
         loops = FaultKind.POWER_LOST in self.kinds and FaultKind.POWER_LOST not in self.left_out()
@@ -109,11 +109,11 @@ class ChaosPlan:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The results of a run. Times are in seconds since the clients began."""
+    """The results of a run. Times are in seconds since the clients started."""
 
     plan: ChaosPlan
     seconds: float
-    commands: int  # acknowledged
+    commands: int  # the number of acknowledged commands
     operations: int
     lost: list[str]
     repeated: list[str]
@@ -124,11 +124,11 @@ class Outcome:
     longest_gap: float
     longest_gap_at: float
     gaps: dict[str, list[float]]  # see `gaps_by_kind`
-    leaders: list[tuple[float, int, int, int, int]]  # since when, term, node, machine, group
+    leaders: list[tuple[float, int, int, int, int]]  # (start time, term, node, machine, shard)
     throughput: list[tuple[float, float]]
-    digests: dict[str, tuple[int, str]]  # by node; "0.1" is node 1 of group 0
-    not_whole: int  # faults after which the group was not whole in time
-    work: dict[str, int] = field(default_factory=dict)  # what the workers did, and how often
+    digests: dict[str, tuple[int, str]]  # by node; "0.1" is node 1 of shard 0
+    not_whole: int  # the number of faults after which the group did not become healthy in time
+    work: dict[str, int] = field(default_factory=dict)  # worker actions and their counts
     wrong_work: list[str] = field(default_factory=list)
 
     @property
@@ -142,7 +142,7 @@ class Outcome:
 
     @property
     def agree(self) -> bool:
-        """Whether the copies of each group are equal."""
+        """Whether all replicas within each group have the same state."""
         found: dict[str, set[tuple[int, str]]] = defaultdict(set)
         for node, state in self.digests.items():
             found[node.rpartition(".")[0]].add(state)
@@ -154,13 +154,13 @@ class Outcome:
 
 
 def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
-    """Carry out the plan, and print what happens. Raise BedError if the machines or the group do not start."""
+    """Execute the plan and print its progress. Raise BedError if the machines or the group fail to start."""
     say = partial(console.print, highlight=False, soft_wrap=True)
     faults = plan.possible_faults()
     for kind, reason in plan.left_out().items():
-        say(f"[yellow]{kind.value} is left out: {reason}[/]")
+        say(f"[yellow]skipping {kind.value!r}: {reason}[/]")
     with plan.make_machines() as machines:
-        say(f"{plan.machines} machines are up, Ray's head is on m1")
+        say(f"{plan.machines} machines are up; the Ray head node is on m1")
         group = Group(machines, sorted(machines.machines), plan.settings, plan.shards, by_label=True)
         group.start()
         group.start_stations(plan.client_plan)
@@ -177,13 +177,13 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
                 say(f"   {escape(str(nemesis.strike(fault)))}")
             end = time.monotonic()
         group.stop_stations()
-        say("reading the state, and checking that all answers are linearizable")
+        say("reading the final state and checking linearizability")
         return _outcome(plan, group, nemesis.done, origin, end)
 
 
 @contextlib.contextmanager
 def _polling(group: Group, console: Console, line: Callable[[], str]) -> Iterator[None]:
-    """Read the journals in a thread while the nemesis works. A terminal shows a ``line`` that is always new."""
+    """Read the journals in a background thread. On a terminal, show ``line()`` as a live status line."""
     over, status = threading.Event(), console.status("Starting")
 
     def poll() -> None:
@@ -204,18 +204,18 @@ def _status_line(plan: ChaosPlan, group: Group, nemesis: Nemesis, origin: float)
     now, acknowledged, fault = time.monotonic(), group.books.acknowledged, nemesis.under_way
     total = "" if plan.repeats is not None else f" of {plan.minutes * 60:.0f}"
     recent = sum(1 for at, _ in acknowledged[-10_000:] if at > now - RATE_SECONDS) / RATE_SECONDS
-    struck = f"[red]{fault.kind.value}[/] {fault.target}" if fault is not None else "[green]peace[/]"
+    struck = f"[red]{fault.kind.label}[/] {fault.target}" if fault is not None else "[green]no fault[/]"
     return (
         f"[bold]{now - origin:.0f}{total} s[/]   {len(acknowledged):,} commands   {recent:,.0f}/s   "
         f"{len(nemesis.done)} faults   {struck}\n{escape(group.explain())}"
     )
 
 
-# --- figures ----------------------------------------------------------------------------------------------------------
+# --- results ----------------------------------------------------------------------------------------------------------
 
 
 def _outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], origin: float, end: float) -> Outcome:
-    """Check what the group and the workers have done. The stations must have stopped."""
+    """Check the results of the group and the workers. The stations must have stopped."""
     verdict = group.verdict()
     wrong_work = group.finish_work() if plan.works else []
     states = group.order(digests)
@@ -253,15 +253,15 @@ def _outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], origin: f
 
 
 def longest_gap(times: Sequence[float], begin: float, end: float) -> tuple[float, float]:
-    """Return the length and beginning of the longest gap in the sorted ``times`` that overlaps ``begin`` to ``end``."""
+    """Return the length and start of the longest gap in the sorted ``times`` that overlaps ``begin`` to ``end``."""
     first, last = bisect_right(times, begin), bisect_left(times, end)
     return stats.longest_gap(times, times[first - 1] if first else begin, times[last] if last < len(times) else end)
 
 
 def gaps_by_kind(times: Sequence[float], done: Sequence[Injection]) -> dict[str, list[float]]:
-    """Return the longest time without service in each fault, until the group was whole again, by kind of fault.
+    """Return each fault's longest outage, measured until the group was healthy again, by fault kind.
 
-    `PEACE` has the longest times between two faults. They show how much of the others is not due to the fault.
+    `NO_FAULT` holds the longest gaps between faults, as a baseline for the other values.
     """
     gaps: dict[str, list[float]] = defaultdict(list)
     for injection in done:
@@ -270,13 +270,13 @@ def gaps_by_kind(times: Sequence[float], done: Sequence[Injection]) -> dict[str,
             gaps[injection.kind.value].append(longest_gap(times, injection.began, until)[0])
     for earlier, later in pairwise(done):
         if 0.0 < earlier.whole < later.began:
-            peace = times[: bisect_right(times, later.began)]  # the gap after it belongs to the fault
+            peace = times[: bisect_right(times, later.began)]  # the following gap belongs to the fault
             gaps[PEACE].append(longest_gap(peace, earlier.whole, later.began)[0])
     return dict(gaps)
 
 
 def _leaders(group: Group, origin: float) -> list[tuple[float, int, int, int, int]]:
-    """Return (time, term, node, machine, group) for each term: when its leader was first seen to lead."""
+    """Return (time, term, node, machine, shard) for the first observation of each term's leader."""
     first: dict[tuple[int, int], Seen] = {}
     for seen in sorted(group.seen, key=lambda seen: seen.at):
         if seen.role == "leader":

@@ -1,7 +1,7 @@
-"""The schedule of a chaos run. It is drawn from a seed: the same seed gives the same schedule.
+"""The fault schedule of a chaos run. The same seed always produces the same schedule.
 
-The victim of a fault is chosen when it strikes, because nobody knows before who will lead. The number ``pick`` decides
-among several possible victims.
+A fault's target is chosen at injection time, because the leader is not known in advance. ``pick`` selects among the
+possible targets.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from typing import Final
 
 
 class FaultKind(enum.Enum):
-    """Each with the shortest and longest time that it lasts: if it is over at once, the time to show its effects."""
+    """A kind of fault, with its ``--faults`` name and its minimum and maximum duration in seconds.
+
+    For an instantaneous fault, the duration is the time allowed for its effects to show.
+    """
 
     def __new__(cls, name: str, shortest: float, longest: float) -> FaultKind:
         kind = object.__new__(cls)
@@ -54,11 +57,26 @@ class FaultKind(enum.Enum):
     KEYS_MOVED = "keys moved", 1, 6
     NODES_MOVED = "nodes moved", 1, 2
 
+    @property
+    def label(self) -> str:
+        """The ``--faults`` name, followed by an explanation if the name is not self-explanatory."""
+        return f"{self.value} ({_EXPLANATIONS[self]})" if self in _EXPLANATIONS else self.value
 
-# Only an object that is spread over groups has keys that go from one to another, and actors with several nodes.
+
+_EXPLANATIONS: Final = {
+    FaultKind.LEADER_NOT_HEARD: "outbound packets dropped",
+    FaultKind.LEADER_HEARS_NOTHING: "inbound packets dropped",
+    FaultKind.BRIDGE: "partial partition",
+    FaultKind.HOST_KILLED: "multi-node actor",
+    FaultKind.KEYS_MOVED: "resharding",
+    FaultKind.NODES_MOVED: "rebalancing",
+}
+
+
+# Only a sharded object has keys that move between groups, and actors that host several nodes.
 SPREAD: Final = (FaultKind.HOST_KILLED, FaultKind.KEYS_MOVED, FaultKind.NODES_MOVED)
 PLAIN: Final = tuple(kind for kind in FaultKind if kind not in SPREAD)
-# These may strike in the middle of another fault: of five nodes, a majority is left.
+# These can be injected during another fault, because a majority of five nodes remains.
 COMPANIONS: Final = (FaultKind.LEADER_KILLED, FaultKind.FOLLOWER_KILLED, FaultKind.LEADER_PAUSED)
 ALONE: Final = (
     FaultKind.HEAD_KILLED,
@@ -72,7 +90,7 @@ ALONE: Final = (
     FaultKind.MACHINE_WITHOUT_RAYRAFT,
     FaultKind.NODES_MOVED,
 )
-# One of these always strikes while keys move.
+# One of these is always injected during resharding.
 WHILE_KEYS_MOVE: Final = (
     *COMPANIONS,
     FaultKind.HOST_KILLED,
@@ -87,18 +105,18 @@ ACCOMPANIED: Final = 0.25
 class Fault:
     number: int
     kind: FaultKind
-    rest: float  # seconds of peace before it
-    seconds: float  # how long it lasts
+    rest: float  # seconds without faults before this one
+    seconds: float  # duration
     pick: int
     companion: FaultKind | None = None
 
     def __str__(self) -> str:
-        also = f", and {self.companion.value} meanwhile" if self.companion else ""
-        return f"{self.number}. after {self.rest:.1f} s: {self.kind.value} for {self.seconds:.1f} s{also}"
+        also = f", overlapping with {self.companion.label}" if self.companion else ""
+        return f"{self.number}. after {self.rest:.1f} s: {self.kind.label} for {self.seconds:.1f} s{also}"
 
 
 def draw(seed: int, kinds: Sequence[FaultKind] = PLAIN) -> Iterator[Fault]:
-    """Yield faults without end: one of each kind in random order, then again."""
+    """Yield faults forever, in rounds that contain each kind once in random order."""
     rng = random.Random(seed)
     numbers = count(1)
     while True:
@@ -113,7 +131,7 @@ def draw(seed: int, kinds: Sequence[FaultKind] = PLAIN) -> Iterator[Fault]:
 
 
 def repeat(seed: int, kinds: Sequence[FaultKind], times: int) -> Iterator[Fault]:
-    """Yield a fault of each kind ``times`` times, without companions, to measure them."""
+    """Yield each kind of fault ``times`` times, without overlapping faults, for measurement."""
     rng = random.Random(seed)
     numbers = count(1)
     for _ in range(times):

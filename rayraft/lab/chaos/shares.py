@@ -1,4 +1,4 @@
-"""Give a machine's processes a part of a core: a control group of Linux, of version 1 or 2."""
+"""Limit a machine's CPU usage with a Linux control group (cgroup v1 or v2)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path("/sys/fs/cgroup")
-PERIOD_US: Final = 20_000  # short, so that a process does not stand still for long once its part is used up
-REMOVE_SECONDS: Final = 5.0  # for the last processes of a group to end
+PERIOD_US: Final = 20_000  # short, so that a throttled process does not stall for long
+REMOVE_SECONDS: Final = 5.0  # how long to wait for a cgroup's last processes to exit
 
 
 def _directory(name: str) -> Path:
@@ -19,17 +19,17 @@ def _directory(name: str) -> Path:
 
 
 def why_not() -> str:
-    """Return why processes cannot be limited here, or nothing if they can."""
+    """Return the reason why CPU limits are unavailable on this computer, or an empty string."""
     if os.geteuid() != 0:
-        return "control groups need root"
+        return "cgroups require root"
     place = _directory("")
     if place == ROOT and "cpu" not in (ROOT / "cgroup.subtree_control").read_text().split():
-        return "the control group for processors is not in use"
-    return "" if (place / "cgroup.procs").exists() else f"there are no control groups at {place}"
+        return "the cgroup CPU controller is not enabled"
+    return "" if (place / "cgroup.procs").exists() else f"no cgroup hierarchy is mounted at {place}"
 
 
 def limit(name: str, cores: float, processes: Iterable[int]) -> None:
-    """Let ``processes``, and those that they start, use ``cores`` cores together. Raises OSError."""
+    """Limit ``processes`` and their future children to ``cores`` cores in total. Raise OSError on failure."""
     directory, quota = _directory(name), max(1000, round(cores * PERIOD_US))
     directory.mkdir(exist_ok=True)
     if (directory / "cpu.max").exists():
@@ -43,7 +43,7 @@ def limit(name: str, cores: float, processes: Iterable[int]) -> None:
 
 
 def remove(prefix: str) -> None:
-    """Remove the groups whose names begin so, once their processes have ended."""
+    """Remove the cgroups whose names start with ``prefix``, once their processes have exited."""
     deadline = time.monotonic() + REMOVE_SECONDS
     for directory in _directory("").glob(f"{prefix}*"):
         while directory.exists() and time.monotonic() < deadline:

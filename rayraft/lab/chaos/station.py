@@ -1,4 +1,4 @@
-"""The station on each machine: clients that record their history, and an observer of the machine's own nodes."""
+"""The per-machine agent (station): clients that record their history, and an observer of the local nodes."""
 
 from __future__ import annotations
 
@@ -26,30 +26,30 @@ from rayraft.ray.names import number_of, pauses
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.cluster import groups_of
 
-STOP: Final = "stop"  # a file of this name ends the clients
-KEYS: Final = 3  # of each kind, used at the same time
-ROTATION_SECONDS: Final = 2.0  # how long a key is used; histories are checked key by key, and long ones take long
-REPORT_SECONDS: Final = 0.1  # between two reports of a node
-SEARCH_SECONDS: Final = 2.0  # between two searches for groups, and for nodes of a spread object on this machine
-PAUSE_SECONDS: Final = 0.1  # after a call that failed
-SEARCH_PAUSES: Final = 0.1, 1.0  # between two searches for the group at Ray's head: at first, and at most
+STOP: Final = "stop"  # the clients stop when a file with this name exists
+KEYS: Final = 3  # keys of each type in use at a time
+ROTATION_SECONDS: Final = 2.0  # how long a key is used; histories are checked per key, and long ones are slow to check
+REPORT_SECONDS: Final = 0.1  # the interval between node reports
+SEARCH_SECONDS: Final = 2.0  # the interval between lookups of shards and their local nodes
+PAUSE_SECONDS: Final = 0.1  # the delay after a failed call
+SEARCH_PAUSES: Final = 0.1, 1.0  # the initial and maximum backoff between lookups of the group at the Ray head
 
 
 @dataclass(frozen=True, slots=True)
 class ClientPlan:
-    """What the clients of a station do."""
+    """The workload of a station's clients."""
 
     clients: int = 2
     timeout_s: float = 10.0
-    pause_s: float = 0.0  # between two calls
-    machines: frozenset[int] | None = None  # those with clients; None: all
+    pause_s: float = 0.0  # between calls
+    machines: frozenset[int] | None = None  # the machines that run clients; None means all
 
     def clients_on(self, machine: int) -> int:
         return self.clients if self.machines is None or machine in self.machines else 0
 
 
 def start_on_each(machines: Sequence[int], kind: type, *arguments: Any) -> None:
-    """Start a detached actor on each machine. Ray starts it again when it has died, or its machine is back."""
+    """Start a detached actor on each machine. Ray restarts it after a crash, or when its machine is back."""
     actor = ray.remote(num_cpus=0, max_restarts=-1)(kind)
     options: dict[str, Any] = {"namespace": "rayraft-chaos", "lifetime": "detached"}
     started = [
@@ -62,7 +62,7 @@ def start_on_each(machines: Sequence[int], kind: type, *arguments: Any) -> None:
 
 
 def connect(group: str, timeout_s: float) -> rayraft.Handle:
-    """Connect to a group as soon as Ray's head and the group answer."""
+    """Connect to a group, retrying until the Ray head and the group respond."""
     waits = pauses(*SEARCH_PAUSES)
     while True:
         try:
@@ -78,7 +78,7 @@ def in_thread(target: Callable[..., None], *arguments: Any) -> threading.Thread:
 
 
 class Station:
-    """The clients of a machine, and its observer. When the machine restarts, it gets new clients."""
+    """The actor that runs a machine's clients and observer. A restarted machine gets new clients."""
 
     def __init__(self, machine: int, group: str, directory: Path, plan: ClientPlan) -> None:
         self._group, self._machine, self._stop, self._plan = group, machine, directory / STOP, plan
@@ -91,7 +91,7 @@ class Station:
     # --- clients ------------------------------------------------------------------------------------------------------
 
     def _run_client(self, client: str, reads: bool) -> None:
-        """Make one call after another until the file `STOP` exists; without ``reads``, only commands."""
+        """Make sequential calls until the `STOP_FILE` exists. Unless ``reads`` is set, send only commands."""
         rng, numbers = random.Random(client), count(1)
         with connect(self._group, self._plan.timeout_s) as handle:
             while not self._stop.exists():
@@ -112,13 +112,13 @@ class Station:
             ended = time.monotonic()
             self._journal.write(Call(ended, Operation(client, kind, key, given, output, begun, ended)))
 
-    # --- the observer -------------------------------------------------------------------------------------------------
+    # --- observer -----------------------------------------------------------------------------------------------------
 
     def _observe(self) -> None:
-        """Have a thread for the node of each group, also of those that are started later."""
+        """Run one observer thread per group, including groups that start later."""
         watched: dict[str, threading.Thread] = {}
         while not self._stop.exists():
-            with contextlib.suppress(Exception):  # Ray's head does not answer
+            with contextlib.suppress(Exception):  # the Ray head is unreachable
                 for group in groups_of(self._group):
                     if group not in watched or not watched[group].is_alive():
                         watched[group] = in_thread(self._observe_node, group)
@@ -140,13 +140,13 @@ class Station:
                 time.sleep(max(0.0, REPORT_SECONDS - (time.monotonic() - started)))
             except NoSuchGroup:
                 return
-            except Exception:  # the node is dead or hangs, or there is none: search again
+            except Exception:  # the node is dead, stalled or missing; look it up again
                 actor = None
                 time.sleep(next(waits))
 
 
 def _find_own(group: str) -> Any:
-    """Return the actor of the node on this machine, or of the newest if there are several; None without any."""
+    """Return the actor of the newest node on this machine, or None if there is no node."""
     cluster = find_cluster(group)
     reports = [report for report in cluster.reports(2.0).values() if isinstance(report, NodeReport)]
     own = [report.node_id for report in reports if report.host == os.uname().nodename]
@@ -164,7 +164,7 @@ def _seen(report: NodeReport, machine: int, group: int) -> Seen:
 def _choose(
     handle: rayraft.Handle, token: str, rng: random.Random, reads: bool
 ) -> tuple[Kind, str, Any, Callable[[], Any]]:
-    """Choose a call on one of the keys now in use. All clients change to new keys at the same time."""
+    """Choose a call on one of the current keys. All clients rotate to new keys at the same time."""
     epoch = int(time.monotonic() / ROTATION_SECONDS)
     which = f"{epoch}.{rng.randrange(KEYS)}"
     register, number, items = f"register-{which}", f"number-{which}", f"list-{which}"
@@ -187,5 +187,5 @@ def _choose(
 
 
 def _certain(error: Exception) -> bool:
-    """Return whether the call certainly has no effect, now or later."""
+    """Return whether the failed call has not taken effect and never will."""
     return isinstance(error, Overloaded | TooStale) or (isinstance(error, CommandTimeout) and error.outcome_known)

@@ -1,6 +1,6 @@
-"""The replicated object of a chaos run: a key-value store with lists, which show lost and repeated commands.
+"""The replicated object of a chaos run: a key-value store whose lists reveal lost and duplicated commands.
 
-Its class has two versions, with states of different shape. Each upgrade changes the group to the other version.
+The class has two versions with different state layouts. Each upgrade switches the group to the other version.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ class Store(KeyValue):
 
     @command(key="key")
     def append(self, key: str, item: Any) -> int:
-        """Add ``item`` to the list at ``key``, and return the new length."""
+        """Append ``item`` to the list at ``key``, and return the new length."""
         items = (*self._data.get(key, ()), item)
         self._set(key, items)
         return len(items)
 
 
 class CountingStore(Store):
-    """Also counts how often each key was changed under this version."""
+    """A `Store` that also counts the changes to each key made under this version."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,4 +61,4 @@ class CountingStore(Store):
         self._changes.update(changes)
 
 
-VERSIONS: Final = (Store, CountingStore)  # a group begins with the first; each upgrade leads to the other
+VERSIONS: Final = (Store, CountingStore)  # a group starts with the first version; each upgrade switches to the other

@@ -1,4 +1,4 @@
-"""Make a sync fail in a running process: strace answers the system call in place of the kernel."""
+"""Make a sync fail in a running process, using strace to inject the error."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ import subprocess
 import threading
 from typing import Final
 
-TRACED_SECONDS: Final = 20  # a process that does not sync in this time is released
-# If the process ends just when strace lets go of it, strace waits for ever and keeps it from ending: kill it then.
+TRACED_SECONDS: Final = 20  # strace detaches if the process does not sync within this time
+# If the process exits just as strace detaches, strace hangs and blocks the exit, so it must then be killed.
 _LIMITED: Final = ("timeout", "--kill-after=1", f"{TRACED_SECONDS}")
 _EVERY_CALL: Final = ("-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO:when=1")
 
 
 def why_not() -> str | None:
-    """Return why syncs cannot be made to fail here, or None if they can."""
+    """Return the reason why sync errors cannot be injected on this computer, or None if they can."""
     return None if shutil.which("strace") else "strace is not installed"
 
 
 def fail_next_sync(pid: int) -> threading.Event:
-    """Make the next fdatasync of the process fail, in any thread; the returned event is set when it has.
+    """Make the next fdatasync in any thread of the process fail. Return an event that is set once it has.
 
-    The process's children are not affected. Raise OSError if the process cannot be traced.
+    Child processes are not affected. Raise OSError if the process cannot be traced.
     """
     threads = os.listdir(f"/proc/{pid}/task")
     tracer = subprocess.Popen(
@@ -33,7 +33,7 @@ def fail_next_sync(pid: int) -> threading.Event:
         text=True,
     )
     assert tracer.stderr is not None
-    said = [tracer.stderr.readline() for _ in threads]  # whether strace is attached to each; one may have ended
+    said = [tracer.stderr.readline() for _ in threads]  # one attach message per thread; a thread may have exited
     if not any("attached" in line for line in said):
         tracer.wait()
         raise OSError(f"process {pid} cannot be traced: {said[0].strip()}")
@@ -43,7 +43,7 @@ def fail_next_sync(pid: int) -> threading.Event:
 
 
 def _follow(tracer: subprocess.Popen[str], failed: threading.Event) -> None:
-    """Release the process after the first sync that failed."""
+    """Detach from the process after the first failed sync."""
     with tracer:
         assert tracer.stderr is not None
         for line in tracer.stderr:

@@ -1,8 +1,8 @@
-"""The workers of a chaos run: they lock, queue, work off a ledger and start runs, while faults strike and some die.
+"""The workers of a chaos run, which use locks, queues, a batch job and workflows, and occasionally crash.
 
-Their coordinator is a group of its own on the same machines. In the end every job and every part must be done, none of
-them acknowledged twice, and the tokens of a lock must have grown with its holders. Every run must be over
-without anybody asking for it, and its function must have got the same result of a step each time.
+Their Coordinator is a separate group on the same machines. At the end, every job and batch part must be done, none may
+have been acknowledged twice, and a lock's fencing tokens must have increased with each holder. Every run must have
+finished without a client waiting on it, and each step must have returned the same result on every replay.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from rayraft.lab.chaos.station import STOP, connect, in_thread, start_on_each
 GROUP: Final = "chaos-coordinator"
 NODES: Final = 3
 LOCK, JOBS, LEDGER = "one", "jobs", "ledger"
-PARTS: Final = 20  # that are planned at a time
-DEATH: Final = 0.01  # the probability that a worker dies in the middle of its work
-STEPS, RUN_EVERY = 4, 5.0  # of a run, and the seconds between two that a worker starts
-TTL: Final = 20.0  # so that a machine that was switched off does not hold up all others
+PARTS: Final = 20  # batch parts registered at a time
+DEATH: Final = 0.01  # the probability that a worker crashes in the middle of a task
+STEPS, RUN_EVERY = 4, 5.0  # steps per run, and seconds between the runs that a worker starts
+TTL: Final = 20.0  # keeps a powered-off machine from blocking all the others
 PAUSE_SECONDS: Final = 0.05
 TIMEOUT_SECONDS: Final = 10.0
-REST_SECONDS: Final = 180.0  # for the work that is left in the end: until then the dead have let go
+REST_SECONDS: Final = 180.0  # the timeout for the remaining work; the claims of dead workers expire within it
 COUNTED: Final = {
     "locked": "locks taken",
     "put": "jobs put",
@@ -47,7 +47,7 @@ COUNTED: Final = {
 
 @rayraft.step
 def draw(_: int) -> int:
-    """Return something else each time, or die."""
+    """Return a different value on each execution, or occasionally crash."""
     if random.random() < DEATH:
         os.kill(os.getpid(), signal.SIGKILL)
     return secrets.randbits(62)
@@ -67,7 +67,7 @@ def run_steps(name: str, directory: Path) -> None:
 
 
 class Worker:
-    """Takes locks and does jobs on one machine, and dies now and then."""
+    """Acquires locks and processes jobs on one machine, and occasionally crashes."""
 
     def __init__(self, machine: int, directory: Path) -> None:
         self._name = f"work-m{machine}-{secrets.token_hex(3)}"
@@ -141,7 +141,7 @@ class Worker:
         self._note("finishes", what)
         try:
             done = task.done()
-        except CommandTimeout:  # it may be done, now or later
+        except CommandTimeout:  # the acknowledgment may have taken effect, or still may
             return
         self._note("done" if done else "lost", what)
 
@@ -152,26 +152,26 @@ def work_counts(records: Sequence[Worked]) -> dict[str, int]:
 
 
 def work_problems(records: Sequence[Worked], left: Sequence[str]) -> list[str]:
-    """Return what is wrong. ``left`` are the jobs that were still to do in the end, and were done then."""
+    """Return all violations. ``remaining`` lists the jobs that were still queued at the end and drained then."""
     deeds = defaultdict[str, list[str]](list)
     for record in records:
         deeds[record.deed].append(record.what)
     done, finishing = Counter(deeds["done"]), set(deeds["finishes"])
     found = [f"{what} was acknowledged {times} times" for what, times in done.items() if times > 1]
-    found += [f"job {job} was done, and was still in the queue" for job in left if done[f"job {job}"]]
+    found += [f"job {job} was done but still in the queue" for job in left if done[f"job {job}"]]
     lost = {f"job {job}" for job in deeds["put"]} - finishing - {f"job {job}" for job in left}
-    found += [f"{job} is lost" for job in sorted(lost)]
+    found += [f"{job} was lost" for job in sorted(lost)]
     results = Counter(what for what, _ in {(each.what, each.token) for each in records if each.deed == "saw"})
     found += [f"{what} had {count} results" for what, count in results.items() if count > 1]
-    found += [f"run {run} has not ended" for run in deeds["started"] if not results[f"step {STEPS - 1} of {run}"]]
+    found += [f"run {run} did not finish" for run in deeds["started"] if not results[f"step {STEPS - 1} of {run}"]]
     locked = sorted((record for record in records if record.deed == "locked"), key=lambda each: each.token)
     for earlier, later in pairwise(locked):
         if earlier.token == later.token or earlier.at > later.began:
-            found.append(f"{earlier.worker} and {later.worker} had the lock at the same time")
+            found.append(f"{earlier.worker} and {later.worker} held the lock at the same time")
     return found
 
 
-# --- called on a machine ----------------------------------------------------------------------------------------------
+# --- functions that run on a machine ----------------------------------------------------------------------------------
 
 
 def start_workers(machines: Sequence[int], data: Path, directory: Path) -> None:
@@ -188,7 +188,7 @@ def start_workers(machines: Sequence[int], data: Path, directory: Path) -> None:
 
 
 def finish_work() -> list[str]:
-    """Do what is left, and return the jobs among it. Raise RayraftError if it is not done in time."""
+    """Drain the remaining work, and return the jobs that were still queued. Raise RayraftError on timeout."""
     coord = rayraft.connect(GROUP, timeout_s=60)
     jobs, found = rayraft.Queue(coord, JOBS), list[str]()
     deadline = time.monotonic() + REST_SECONDS
@@ -204,9 +204,9 @@ def finish_work() -> list[str]:
             pass
     while runs := {run: told["state"] for run, told in coord.runs(limit=0).items() if told["state"] != "done"}:
         if time.monotonic() > deadline:
-            raise RayraftError(f"runs are left: {runs}")
+            raise RayraftError(f"some runs did not finish: {runs}")
         time.sleep(1.0)
     counts = rayraft.Progress(coord, LEDGER).counts()
     if jobs.qsize() or jobs.taken() or counts["todo"] or counts["doing"]:
-        raise RayraftError(f"work is left: {jobs.qsize()} jobs, {jobs.taken()} taken, parts {counts}")
+        raise RayraftError(f"work remains: {jobs.qsize()} jobs queued, {jobs.taken()} in progress, parts {counts}")
     return found
