@@ -1,1 +1,1 @@
-"""Locks, queues and the like, as programs use them. `rayraft.machine.coordination` keeps their state in a group."""
+"""Client API for locks, queues and workflows. `rayraft.machine.coordination` holds their replicated state."""

@@ -55,14 +55,14 @@ from rayraft.machine.coordination.runs import (
 from rayraft.machine.coordination.workflows import Submission
 
 log = logging.getLogger("rayraft")
-RESTORE_SECONDS: Final = 10.0  # for Ray's head to answer; the command itself has taken effect
-CLEANUP_SECONDS = 10.0  # for which `Flow.result` waits for the cleanup of a cancelled run
-# This process's worker pools, by the hash of their modules.
+RESTORE_SECONDS: Final = 10.0  # how long to wait for Ray's head; the command itself has already taken effect
+CLEANUP_SECONDS = 10.0  # how long `Flow.result` waits for a cancelled run to clean up
+# This process's worker pools, keyed by the hash of their modules.
 _pools: weakref.WeakKeyDictionary[Handle, dict[str, str]] = weakref.WeakKeyDictionary()
 
 
 class _Result(Both[[float | None], Any]):
-    """`Flow.result` of one run. Its steps return an `Outcome`, because generators cannot raise StopIteration."""
+    """`Flow.result` bound to a run. Its generator returns an `Outcome`, since it cannot raise StopIteration."""
 
     def __call__(self, timeout: float | None = None) -> Any:
         if running_loop() is not None:
@@ -99,21 +99,21 @@ class Flow(Structure):
     """
 
     kind = "flow"
-    # Pickles of earlier versions lack these.
+    # Defaults for attributes that pickles from earlier versions lack.
     _timeout, _is_detached, _is_started = 0.0, False, False
-    _code: tuple[PackedCode, bytes] | None = None  # as it was submitted, with the signature of the arguments
+    _code: tuple[PackedCode, bytes] | None = None  # the submitted code and the signature of its arguments
 
     def __init__(
         self, coordinator: Handle, name: str, function: Callable[..., Any] | None = None, /, *args: Any, **kwargs: Any
     ) -> None:
-        """Make no request yet.
+        """Create a reference to a run without contacting the coordinator.
 
         Args:
             coordinator: The handle of a `rayraft.Coordinator`.
-            name: The name of the run, which is its idempotency key: one name is executed once.
-            function: The workflow, a function or a coroutine function. Without it this refers to an existing run, which
-                continues with its stored code.
-            args: Arguments for the function.
+            name: The name of the run. This is its idempotency key: each name is executed once.
+            function: The workflow, either a function or a coroutine function. Omit it to refer to an existing run,
+                which continues with its stored code.
+            args: Positional arguments for the function.
             kwargs: Keyword arguments for the function.
         """
         if "join_run" not in check_handle(coordinator)._group.commands:
@@ -122,41 +122,44 @@ class Flow(Structure):
             raise BadCall(not_a_coordinator(coordinator))
         super().__init__(coordinator, name)
         if function is not None and (not callable(function) or inspect.isgeneratorfunction(function)):
-            raise BadCall(f"a run is of a function that returns its result, not of {function!r}")
+            raise BadCall(f"a workflow must be a function that returns its result, not {function!r}")
         self._function: Call | None = None if function is None else (function, args, kwargs)
-        self._is_fresh = function is not None  # then it stands for a program that was started again
+        self._is_fresh = function is not None  # a new Flow with a function represents a restarted application
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_code": None}
 
     def options(self, *, timeout: float | timedelta | None = None, detached: bool | None = None) -> Flow:
-        """Return the same run with options. They apply if `start` or `result` creates it.
+        """Return a reference to the same run with options, which apply if `start` or `result` creates the run.
 
         Args:
-            timeout: Seconds after which the run is cancelled, and `result` raises `FlowTimeout`. They count from its
-                start, through suspensions and crashes.
-            detached: Whether a child goes on when its parent is cancelled.
+            timeout: Seconds after which the run is cancelled and `result` raises `FlowTimeout`. The timeout counts from
+                the start of the run and includes suspensions and crashes.
+            detached: Whether a child run continues when its parent is cancelled.
         """
         other = copy.copy(self)
         if timeout is not None:
             limit = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
             if type(limit) not in (int, float) or not 0 < limit < 9e8:
-                raise BadCall(f"the timeout of a run is a number of seconds above 0, or a timedelta, not {timeout!r}")
-            require_lifecycle(self._coordinator, "timeouts for runs")
+                raise BadCall(
+                    f"the timeout of a run must be a positive number of seconds or a timedelta, not {timeout!r}"
+                )
+            require_lifecycle(self._coordinator, "run timeouts")
             other._timeout = limit
         other._is_detached = self._is_detached if detached is None else bool(detached)
         return other
 
-    # --- executing it -------------------------------------------------------------------------------------------------
+    # --- execution ----------------------------------------------------------------------------------------------------
 
     @_result
     def result(self, timeout: float | None = None) -> Steps[Any]:
-        """Return what the function returned, or raise what it raised.
+        """Return the workflow's return value, or raise its exception.
 
-        This process executes the run if no other one does, and takes over when that one dies; after `start` it waits
-        for Ray's workers. After ``timeout`` seconds this raises TimeoutError, and the run goes on.
+        This process executes the run unless another process is already doing so, and takes over if that process dies.
+        After `start`, this method waits for Ray's workers instead. It raises TimeoutError after ``timeout`` seconds,
+        and the run continues.
 
-        A run that had failed before this `Flow` was created with a function is retried from the failed step.
+        A run that failed before this `Flow` was created with a function is retried from the failed step.
         """
         limit = seconds(timeout)
         if isinstance(scope := SCOPE.get(), Branch):
@@ -164,7 +167,7 @@ class Flow(Structure):
         return (yield from self._finish(Limits(limit, self._coordinator._timeout_s), None))
 
     def _future(self) -> StepResult:
-        """Return a future of the result, for `rayraft.wait` and the like."""
+        """Return a future for the result, for use with `rayraft.wait` and similar functions."""
         if isinstance(scope := SCOPE.get(), Branch):
             return ChildResult(scope, self).start()
         future = StepResult(f"the run {self.name!r}")
@@ -177,7 +180,7 @@ class Flow(Structure):
         if self._is_started and (outcome := (yield from self._outcome(must_exist=False))) is not None:
             return outcome
         code, signature = (self._code if self._is_started or parent else None) or self._pack(parent, must=False)
-        cleanup: Limits | None = None  # once the run is known to be cancelled
+        cleanup: Limits | None = None  # set once the run is known to be cancelled
 
         def send(data: bytes, *submission: Any) -> Steps[Any]:
             awaits_cleanup = [cleanup is not None or parent is not None] if submission else []
@@ -187,7 +190,7 @@ class Flow(Structure):
         while True:
             try:
                 run = yield from self._submit(send, code, signature, parent, keep=False)
-            except LockLost:  # the answer was missed
+            except LockLost:  # the response was missed
                 continue
             self._is_fresh, outcome = False, None
             if run == CANCELLED:
@@ -201,14 +204,14 @@ class Flow(Structure):
             if run is None or (run is not False and limits.seconds_left == 0):
                 status, cleanup = (yield from self._status()), None
                 if status["state"] == CANCELLED and parent is None:
-                    more = ", and its cleanup is not finished" if status.get("cleaning_up") else ""
+                    more = " and has not finished cleaning up" if status.get("cleaning_up") else ""
                     return Outcome(error=self._cancelled(status.get("cancelled_by", ""), more))
                 if limits.seconds_left == 0:
-                    late = f"the run {self.name!r} is not done within {limits.timeout_s:g} s"
-                    raise TimeoutError(f"{late}, it is {status['state']}")
+                    late = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
+                    raise TimeoutError(f"{late} (state: {status['state']})")
 
     def _work(self, run: TakenRun, code: PackedCode, limits: Limits) -> Steps[Outcome | None]:
-        """Execute the run here. With a time limit that happens in another thread, which goes on afterwards."""
+        """Execute the run in this process. With a timeout, use another thread, which outlives the timeout."""
         working = partial(work, run, self._function, code.classes.copy() if self._function else None)
         try:
             if limits.seconds_left is None:
@@ -234,7 +237,9 @@ class Flow(Structure):
         else:
             found = (stored := (yield Calling(group.run, self.name, sys.maxsize))) and [*stored[1:3], ""]
         if found is None and must_exist:
-            raise BadCall(f"there is no run {self.name!r}: rayraft.Flow(coordinator, name, function, ...) begins it")
+            raise BadCall(
+                f"the run {self.name!r} does not exist: create it with rayraft.Flow(coordinator, name, function, ...)"
+            )
         if found is None or found[0] is None:
             return None
         (state, data), trace, reason = found
@@ -244,22 +249,22 @@ class Flow(Structure):
         if state == CANCELLED:
             return Outcome(error=with_remote_traceback(self._cancelled(reason), trace))
         if not data:
-            return Outcome(
-                error=FlowStopped(f"the run {self.name!r} has lost {DEATHS} workers at the same step: {trace}")
-            )
+            return Outcome(error=FlowStopped(f"the run {self.name!r} lost {DEATHS} workers at the same step: {trace}"))
         return Outcome(error=with_remote_traceback(loads(data), trace, as_cause=True), data=data)
 
     def _cancelled(self, reason: str, more: str = "") -> CancelledError:
         if reason == TIMED_OUT:
-            return FlowTimeout(f"the run {self.name!r} exceeded its timeout{more}: retry() resumes it with a new one")
+            return FlowTimeout(
+                f"the run {self.name!r} exceeded its timeout{more}: retry() resumes it with a new timeout"
+            )
         return CancelledError(f"the run {self.name!r} was cancelled{more}: retry() resumes it")
 
     @both
     def start(self, delay: float | timedelta | datetime = 0) -> Steps[Flow]:
-        """Have Ray's workers execute the run, whatever becomes of this process. Return this run.
+        """Submit the run to Ray's workers, which execute it even if this process exits. Return this `Flow`.
 
-        The workers have the Ray runtime environment of this process. With a ``delay`` the run begins so many seconds
-        later, or at that moment. A run that exists keeps its arguments, and gets this version of the code.
+        The workers use this process's Ray runtime environment. ``delay`` postpones the start by a duration or until a
+        `datetime`. An existing run keeps its arguments and switches to this version of the code.
         """
         check_delay(delay := seconds_until(delay, host_for(self._coordinator)))
         scope = SCOPE.get()
@@ -276,7 +281,8 @@ class Flow(Structure):
 
         def send(data: bytes, *submission: Any) -> Steps[Any]:
             while True:
-                if (pool := pools.get(modules)) is None:  # before the run: this process may end between the two
+                # Create the pool before the run, because this process may exit between the two.
+                if (pool := pools.get(modules)) is None:
                     pool = pools[modules] = yield ensure_workers
                 rest = () if pool == SHARED_POOL and not submission else (pool, *submission)
                 if (answer := (yield Calling(group.begin_run, self.name, data, host.now(), delay, *rest))) != CLOSED:
@@ -290,7 +296,7 @@ class Flow(Structure):
             yield ensure_workers
 
     def _pack(self, parent: TakenRun | None, *, must: bool) -> tuple[PackedCode, bytes]:
-        """Return the function with its arguments and what it uses of the user's modules, and the arguments' hash."""
+        """Return the packed call, including the user modules it needs, and the hash of its arguments."""
         if self._function is None:
             return PackedCode(b"", Classes()), b""
         function = self._function[0]
@@ -298,12 +304,14 @@ class Flow(Structure):
         try:
             code = pack_code(self._function, parent.classes if parent is not None else None)
             fitting(
-                self._coordinator, f"{name}, with its arguments and what it uses,", code.data + code.modules.sources
+                self._coordinator,
+                f"{name}, including its arguments and dependencies,",
+                code.data + code.modules.sources,
             )
         except Exception as error:
             if must:
                 raise BadCall(
-                    f"Ray's workers cannot get {name}: {error}. Make what cannot be sent in a step"
+                    f"cannot send {name} to Ray's workers: {error}. Create objects that cannot be pickled inside a step"
                 ) from error
             code = PackedCode(CODELESS, Classes() if parent is None else parent.classes.copy())
         self._code = code, signature_of(self._function)
@@ -318,7 +326,7 @@ class Flow(Structure):
         *,
         keep: bool,
     ) -> Steps[Any]:
-        """Call ``send(code, submission)`` until the coordinator takes it. Code with other arguments is left out."""
+        """Call ``send(code, submission)`` until the coordinator accepts it. Omit the code if arguments conflict."""
         group, data = self._coordinator, code.data
         is_child = parent is not None and parent.coordinator.name == group.name
         submitter = parent.ticket if parent is not None and is_child else ""
@@ -340,30 +348,30 @@ class Flow(Structure):
                 return answer
 
     def _may_replace(self, signature: bytes, *, keep: bool) -> Steps[bool]:
-        """Compare the arguments with those of a run that the coordinator has no signature of."""
+        """Compare the arguments with those of a stored run for which the coordinator has no signature."""
         found = yield Calling(self._coordinator.run, self.name, sys.maxsize)
         if found is None or not (keep or (yield from self._status()).get("kept")):
             return True
-        with suppress(Exception):  # it is done, or its code cannot be loaded here
+        with suppress(Exception):  # the run is done, or its code cannot be loaded here
             return signature_of(loads_result(found[0])) == signature
         return True
 
     def _report_conflict(self) -> Steps[None]:
-        problem = f"the run {self.name!r} exists with other arguments, and keeps them"
+        problem = f"the run {self.name!r} already exists with different arguments"
         advice = "Use another name, or forget() the run first"
         if (yield from self._status())["state"] == FAILED:
-            raise BadCall(f"{problem}. It has failed: retry() resumes it with its own arguments. {advice}")
-        log.warning("%s: those of this call are ignored. %s", problem, advice)
+            raise BadCall(f"{problem}. It has failed: retry() resumes it with its original arguments. {advice}")
+        log.warning("%s, so the arguments of this call are ignored. %s", problem, advice)
 
-    # --- inspecting and controlling it --------------------------------------------------------------------------------
+    # --- inspection and control ---------------------------------------------------------------------------------------
 
     @both
     def send(self, message: Any) -> Steps[None]:
-        """Send the function a message, which it gets from `rayraft.receive`. It is queued until then."""
+        """Send a message to the run. The message is queued until the workflow calls `rayraft.receive`."""
         scope = SCOPE.get()
         data = scope.run.classes.dumps(message, portable=True) if isinstance(scope, Branch) else pickled(message)
         fitting(self._coordinator, "the message", data)
-        refusal = BadCall(f"nobody will read this: the run {self.name!r} has not begun, or is over")
+        refusal = BadCall(f"cannot deliver the message: the run {self.name!r} has not started or has already finished")
 
         def sending() -> Steps[None]:
             if not (yield Calling(self._coordinator.send_to_run, self.name, data)):
@@ -377,7 +385,7 @@ class Flow(Structure):
             yield from self._restore_workers()
 
     def _restore_workers(self) -> Steps[None]:
-        """Make sure that the run gets a worker if it waits for one: without a supervisor, killed actors stay dead."""
+        """Ensure that a waiting run gets a worker. Without a supervisor, nothing else restarts killed actors."""
         group = self._coordinator
         if "lacks_workers" in group._group.queries and not isinstance(SCOPE.get(), Branch):
             with suppress(Exception):  # the caller must not repeat a command that has taken effect
@@ -386,10 +394,11 @@ class Flow(Structure):
 
     @both
     def status(self) -> Steps[dict[str, Any]]:
-        """Return its ``state``, how many ``steps`` are recorded, and more.
+        """Return the run's ``state``, the number of recorded ``steps``, and other details.
 
-        The states are working, waiting (for one of Ray's workers), left (until a program calls `result`), resting
-        (suspended), done, failed, cancelled, and not begun. ``cleaning_up`` says that a cancelled run still executes.
+        The states are ``working``, ``waiting`` (for one of Ray's workers), ``left`` (until an application calls
+        `result`), ``resting`` (suspended), ``done``, ``failed``, ``cancelled`` and ``not begun``. ``cleaning_up``
+        indicates that a cancelled run is still executing.
         """
         return (yield from recorded(self, "status", self._status, has_effect=False))  # type: ignore[no-any-return]
 
@@ -399,15 +408,16 @@ class Flow(Structure):
 
     @both
     def cancel(self) -> Steps[bool]:
-        """Cancel the run and its children. Return False if it was done or cancelled.
+        """Cancel the run and its children. Return False if the run is already done or cancelled.
 
-        The function gets `asyncio.CancelledError` at its next step or wait, and may run steps to clean up.
+        `asyncio.CancelledError` is raised in the workflow at its next step or wait. The workflow may then run steps to
+        clean up.
         """
         return (yield from recorded(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
 
     @both
     def terminate(self) -> Steps[bool]:
-        """Cancel the run and its children without cleanup, or end their cleanup. No further step starts."""
+        """Cancel the run and its children without cleanup, or abort their cleanup. No further step starts."""
         return (yield from recorded(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
 
     def _cancel(self, *, cleanup: bool) -> Steps[bool]:
@@ -420,13 +430,13 @@ class Flow(Structure):
 
     @both
     def retry(self, step: int | None = None) -> Steps[bool]:
-        """Resume a run that has failed or was cancelled. Otherwise change nothing, and return False.
+        """Resume a failed or cancelled run. For any other run, change nothing and return False.
 
-        The failed steps are repeated, and no completed one. With ``step``, a number from `rayraft flows steps`, that
-        step and all after it are repeated.
+        Failed steps are repeated, but completed steps are not. If ``step`` is a step number from `rayraft flows steps`,
+        that step and all later ones are repeated.
         """
         if step is not None and (type(step) is not int or step < 1):
-            raise BadCall(f"step is a number from 1 on, as `rayraft flows steps` shows it, not {step!r}")
+            raise BadCall(f"step must be a positive integer, as shown by `rayraft flows steps`, not {step!r}")
         return (yield from recorded(self, "retry", partial(self._retry, step)))  # type: ignore[no-any-return]
 
     def _retry(self, step: int | None) -> Steps[bool]:
@@ -438,13 +448,13 @@ class Flow(Structure):
     def _rewind(self, step: int) -> Steps[bool]:
         group, status, history = self._coordinator, (yield from self._status()), (yield from self._history())
         if status["state"] in (DONE, "working", "not begun"):
-            raise BadCall(f"the run {self.name!r} cannot go back to step {step}: it is {status['state']}")
+            raise BadCall(f"cannot rewind the run {self.name!r} to step {step}: it is {status['state']}")
         if status["state"] not in (FAILED, CANCELLED) and not (status["state"] == "resting" and status["failures"]):
             return False
         kept = entries_before(history, step)
         if kept is None:
             raise BadCall(
-                f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']}"
+                f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
         if has_lifecycle(group):
             rewound: bool = yield Calling(group.rewind_run, self.name, kept)
@@ -458,7 +468,7 @@ class Flow(Structure):
 
     @both
     def forget(self) -> Steps[bool]:
-        """Delete the run, so that its name can be used again. Return False if it is unknown or executing."""
+        """Delete the run so that its name can be reused. Return False if the run is unknown or executing."""
         forgotten: bool = yield from recorded(self, "forget", self._forget)
         self._is_started &= not forgotten
         return forgotten
@@ -470,7 +480,7 @@ class Flow(Structure):
         return forgotten
 
     def _has_stored_code(self) -> bool:
-        """Return whether the run has the code that this object has submitted."""
+        """Return whether the run's stored code is the code that this object submitted."""
         return self._code is not None and self._coordinator.run(self.name, sys.maxsize)[0] == self._code[0].data
 
     def _history(self) -> Steps[list[tuple[str, Step]]]:
@@ -481,7 +491,7 @@ class Flow(Structure):
 
 
 def entries_before(history: list[tuple[str, Step]], step: int) -> int | None:
-    """Return how many entries to keep so that a step is repeated; None if there is no such step and no step before it.
+    """Return how many entries to keep in order to repeat ``step``, or None if the history ends too early.
 
     The decisions and the message that lead up to the step are dropped with it.
     """
@@ -492,7 +502,7 @@ def entries_before(history: list[tuple[str, Step]], step: int) -> int | None:
 
 
 def signature_of(call: Call) -> bytes:
-    """Return a hash of a run's arguments. The ``self`` of a method and the arguments of a partial are among them."""
+    """Return a hash of a run's arguments, including a bound method's ``self`` and a partial's arguments."""
     function, args, kwargs = call
     while isinstance(function, partial):
         args, kwargs = (*function.args, *args), function.keywords | kwargs
@@ -509,17 +519,18 @@ def require_lifecycle(coordinator: Handle, what: str) -> None:
 
 
 def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
-    """Restart the current run with these arguments and an empty history, so that an endless loop does not grow it.
+    """Restart the current run with these arguments and an empty history.
 
-    The function unwinds as for a ``return``. The run keeps its name, its unread messages and its children.
+    This keeps the history of an endless loop from growing. The workflow unwinds as it would for a ``return``. The run
+    keeps its name, its unread messages and its children.
     """
     scope = SCOPE.get()
     if not isinstance(scope, Branch):
-        raise BadCall("rayraft.continue_as_new() is for the function of a rayraft.Flow, outside of its steps")
+        raise BadCall("rayraft.continue_as_new() must be called in the function of a rayraft.Flow, outside its steps")
     run = scope.run
     require_lifecycle(run.coordinator, "continue_as_new")
     try:
         data = run.classes.dumps((args, kwargs), portable=True)
     except Exception as error:
         raise BadCall(f"the arguments of continue_as_new() cannot be stored ({error}): pass plain data") from error
-    raise ContinueAsNew(fitting(run.coordinator, "the call of continue_as_new()", data))
+    raise ContinueAsNew(fitting(run.coordinator, "the call to continue_as_new()", data))

@@ -36,30 +36,30 @@ class Flows:
     """
 
     def __init__(self, coordinator: Handle) -> None:
-        """Make no request yet. ``coordinator`` is the handle of a `rayraft.Coordinator`."""
+        """Create the view without contacting ``coordinator``, the handle of a `rayraft.Coordinator`."""
         self._handle = Flow(coordinator, "any")._coordinator
 
     @property
     def _coordinator(self) -> Handle:
         if isinstance(SCOPE.get(), Branch):
-            raise BadCall("a replay would see other runs than this execution does: use rayraft.Flows inside a step")
+            raise BadCall("a replay would see different runs than this execution: use rayraft.Flows inside a step")
         return self._handle
 
     def list(
         self, prefix: str = "", *, state: States = None, after: str = "", limit: int | None = None
     ) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Yield the name and `Flow.status` of each matching run, in the order of their names. It pages by itself.
+        """Yield the name and `Flow.status` of each matching run, sorted by name. Pagination is automatic.
 
         Args:
-            prefix: Only runs whose names start with this.
-            state: Only runs in this state, or in one of these.
-            after: Only names that sort after this one: the last name of the previous page.
-            limit: At most so many runs. Default: all.
+            prefix: Include only runs whose names start with this prefix.
+            state: Include only runs in this state, or in one of these states.
+            after: Include only names that sort after this one, typically the last name of the previous page.
+            limit: The maximum number of runs. Default: no limit.
         """
         if not isinstance(prefix, str) or not isinstance(after, str):
-            raise BadCall(f"prefix and after are strings, not {prefix!r} and {after!r}")
+            raise BadCall(f"prefix and after must be strings, not {prefix!r} and {after!r}")
         if limit is not None and (type(limit) is not int or limit < 0):
-            raise BadCall(f"limit is an integer from 0 on, or None for all runs, not {limit!r}")
+            raise BadCall(f"limit must be a non-negative integer, or None for all runs, not {limit!r}")
         return islice(self._pages(prefix, _states(state, STATES), after, min(PAGE, limit or PAGE)), limit)
 
     def _pages(self, prefix: str, states: tuple[str, ...], after: str, size: int) -> Iterator[tuple[str, Any]]:
@@ -75,20 +75,20 @@ class Flows:
             after = next(reversed(page))
 
     def counts(self, prefix: str = "") -> dict[str, int]:
-        """Return how many runs whose names start with ``prefix`` are in each state."""
+        """Return the number of runs in each state, counting those whose names start with ``prefix``."""
         if has_lifecycle(self._coordinator):
             return self._coordinator.count_runs(prefix)  # type: ignore[no-any-return]
         return dict(Counter(status["state"] for _, status in self.list(prefix)))
 
     def forget(self, prefix: str = "", *, state: States = DONE, older_than: float | timedelta = 0) -> int:
-        """Delete the runs that are done, or in another final state, and return how many.
+        """Delete finished runs, by default those that succeeded, and return how many were deleted.
 
-        Their names can then be executed again.
+        Their names can then be reused.
 
         Args:
-            prefix: Only runs whose names start with this.
+            prefix: Delete only runs whose names start with this prefix.
             state: ``"done"``, ``"failed"``, ``"cancelled"``, or several of these.
-            older_than: Only runs that finished at least so many seconds ago.
+            older_than: Delete only runs that finished at least this many seconds ago.
         """
         group, age = self._coordinator, _seconds("older_than", older_than, 0)
         require_lifecycle(group, "bulk deletion of runs")
@@ -101,7 +101,7 @@ class Flows:
         return count
 
     def _forget(self, steps: dict[str, int], state: str) -> int:
-        """Forget runs unless their state has changed. Those with steps may have results in files."""
+        """Delete runs unless their state has changed. Runs with steps may have spilled results to files."""
         group, count = self._coordinator, 0
         for name in filter(steps.get, steps):
             files = files_of(entry[3] for _, entry in wait(Flow(group, name)._history()))
@@ -111,8 +111,8 @@ class Flows:
         return count + (int(group.forget_runs(names, state)) if names else 0)
 
     def set_retention(self, period: float | timedelta | None) -> None:
-        """Have the coordinator delete each run so many seconds after it has finished. None, the default: never."""
-        require_lifecycle(self._coordinator, "retention for runs")
+        """Delete each run automatically ``period`` seconds after it finishes. None, the default, keeps all runs."""
+        require_lifecycle(self._coordinator, "run retention")
         self._coordinator.retain_runs(None if period is None else _seconds("the retention period", period, 1))
 
     def retention(self) -> float | None:
@@ -129,12 +129,12 @@ def _states(given: States, allowed: tuple[str, ...]) -> tuple[str, ...]:
         else (given,)
     )
     if any(state not in allowed for state in states):
-        raise BadCall(f"state is one or several of {', '.join(allowed)}, not {given!r}")
+        raise BadCall(f"state must be one or more of {', '.join(allowed)}, not {given!r}")
     return states
 
 
 def _seconds(what: str, given: float | timedelta, least: float) -> float:
     value = given.total_seconds() if isinstance(given, timedelta) else given
     if type(value) not in (int, float) or not least <= value < 9e8:
-        raise BadCall(f"{what} is a timedelta or a number of seconds, from {least} s to 28 years, not {given!r}")
+        raise BadCall(f"{what} must be a timedelta or a number of seconds, from {least} s to 28 years, not {given!r}")
     return value

@@ -1,4 +1,4 @@
-"""What a process has got from a coordinator, until it gives that back or loses it."""
+"""The base class for locks, jobs and runs that a process holds until it releases or loses them."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from rayraft.client.waiting import Calling, Steps, both
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
 
-MAX_DRIFT = 0.01  # by how much the clock of this machine may go slower than that of the leader
+MAX_DRIFT = 0.01  # the fraction by which this machine's clock may run slower than the leader's
 NEVER = float("inf")
 
 
 class Lost(threading.Event):
-    """An event that is also set when the time is over, even if nobody can be asked."""
+    """An event that is also set when the TTL or the lease expires, even if the group is unreachable."""
 
     def __init__(self, holding: Holding) -> None:
         super().__init__()
@@ -28,23 +28,24 @@ class Lost(threading.Event):
     def wait(self, timeout: float | None = None) -> bool:
         end = NEVER if timeout is None else uptime() + timeout
         while not self.is_set() and (left := end - uptime()) > 0:
-            left = min(left, self._holding.sure_until - uptime(), threading.TIMEOUT_MAX)  # which may move meanwhile
+            # The deadline may be extended during the wait.
+            left = min(left, self._holding.sure_until - uptime(), threading.TIMEOUT_MAX)
             if wait_for(super().wait, left):
                 return True
         return self.is_set()
 
 
 class Holding:
-    """Something that this process has until it gives it back, its time is over, or the process ends.
+    """A grant from the coordinator, held until it is released, its TTL expires, or the process exits.
 
-    1. It is ended once: given back, finished or lost.
-    2. It is given back when nobody refers to it any more.
+    1. A holding ends exactly once: it is released, finished or lost.
+    2. A holding is released when it is garbage collected.
     """
 
     __slots__ = ("__weakref__", "_lost", "_mailbox", "ended", "ticket", "ttl", "until", "was_lost")
 
     def __init__(self, mailbox: Mailbox, ticket: str, ttl: float | None, asked: float) -> None:
-        """``asked`` is when this process has asked for it: its time to live began later."""
+        """Count the TTL from ``requested_at``, which is conservative: the group starts counting later."""
         self._mailbox = mailbox
         self.ticket = ticket
         self.ttl = ttl
@@ -58,37 +59,37 @@ class Holding:
 
     @property
     def lost(self) -> threading.Event:
-        """Is set when somebody else may have it: its time is over, or this process may have been taken for dead."""
+        """An event that is set when ownership may be lost: the TTL expired or this process may be presumed dead."""
         if self._lost is None:
             self._lost = Lost(self)
-            if self.was_lost:  # perhaps just now, in another thread
+            if self.was_lost:  # another thread may have set the flag just now
                 self._lost.set()
         return self._lost
 
     @property
     def sure_until(self) -> float:
-        """Until when nobody else can have it, as far as is known now."""
+        """The uptime until which ownership is guaranteed, as far as this process currently knows."""
         return min(self.until, self._mailbox.lease.until)
 
     @property
     def is_lost(self) -> bool:
         if not self.was_lost and not self.ended and self._mailbox.lease.is_over():
-            self.lose()  # for good: whoever was told so may have stopped
+            self.lose()  # the loss is permanent, because the holder may already have stopped its work
             self._mailbox.release_later(self.ticket)
         return self.was_lost or (self.until != NEVER and uptime() >= self.until)
 
     @property
     def is_over(self) -> bool:
-        """Whether it was given back, or is lost."""
+        """Whether the holding was released or lost."""
         return self.ended or self.is_lost
 
     @property
     def in_a_loop(self) -> bool:
-        """Nothing needs this any more, but a release has shown it."""
+        """Always False. Kept for compatibility with an earlier release."""
         return False
 
     def update(self, answer: Any) -> None:
-        """Take what the group says about it after it was granted."""
+        """Apply an update that the group sends after the grant."""
 
     def lose(self) -> None:
         self.ended = self.was_lost = True
@@ -96,7 +97,7 @@ class Holding:
             self._lost.set()
 
     def _end(self, command: str, *args: Any) -> None:
-        """Send what ends it. This does not wait for the answer, and does nothing the second time."""
+        """Send the command that ends the holding, without waiting for a reply. Later calls do nothing."""
         if self.ended:
             return
         self.ended = True
@@ -108,22 +109,24 @@ class Holding:
 
     @both
     def renew(self) -> Steps[None]:
-        """Begin its time to live anew. Raises LockLost if that was over."""
+        """Restart the TTL. Raise LockLost if it has already expired."""
         if self.ttl is None:
             return
         asked = uptime()
         if self.is_over or not (yield Calling(self._mailbox.coordinator.renew, self.ticket, self.ttl)):
             self.lose()
-            raise LockLost(f"its {self.ttl} s were over before it was renewed, so somebody else may have it")
+            raise LockLost(
+                f"the TTL of {self.ttl} s expired before it was renewed, so another process may have taken over"
+            )
         self._live_from(asked)
 
     def catch_up(self, asked: float) -> Steps[None]:
-        """Renew it if it may have been granted long after ``asked``: nobody knows when its time began."""
+        """Renew if the grant may have come long after ``asked``, because the start of the TTL is then unknown."""
         if self.ttl is not None and uptime() - asked > self.ttl / 4:
             self._live_from(uptime())
             try:
                 yield from self.renew.steps()
-            except BaseException:  # which may be kept, and this with it
+            except BaseException:  # the caller may keep the exception, which keeps this holding alive
                 self._end("leave")
                 raise
 

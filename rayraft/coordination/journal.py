@@ -1,4 +1,4 @@
-"""Where the current code is in a workflow run: in a branch of its function, or in a step."""
+"""The execution scope of a workflow run: whether the current code is in a branch or in a step."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ticks = itertools.count()  # orders events across the branches of a run
 
 
 class Stop(BaseException):
-    """Unwinds a workflow function past any ``except Exception``. ``then`` runs once it has unwound."""
+    """Unwinds a workflow function past any ``except Exception``. ``then`` runs after the unwinding."""
 
     def __init__(self, then: Steps[None] | None) -> None:
         super().__init__()
@@ -31,27 +31,28 @@ class RunCancelled(asyncio.CancelledError):
 
 
 class ThisStep(NamedTuple):
-    """What a running step knows about itself: see `rayraft.this_step`."""
+    """Information about the running step. See `rayraft.this_step`."""
 
-    run: str  # the name of the run; empty outside of one
-    call: str  # the call as text
-    attempt: int  # above 1 if the step may have started before
+    run: str  # the name of the run, or empty outside a run
+    call: str  # the call, formatted for display
+    attempt: int  # greater than 1 if the step may have started before
     fence: str  # for ``handle.options(fence=...)``
 
 
 class Branch:
-    """The sequential part of a run that one thread or asyncio task executes. It names its entries in the history.
+    """The sequential part of a run that one thread or asyncio task executes. It assigns the history keys.
 
-    Decisions and child branches are numbered from the last step on, so adding one does not renumber any step.
+    Decisions and child branches are numbered relative to the last step, so adding one does not renumber any step.
     """
 
     def __init__(self, run: TakenRun, owner: object, parent: Branch | None = None, name: str = "") -> None:
         self.run, self.owner, self.parent = run, owner, parent
         self.path: str = "" if parent is None else f"{parent.path}/{name}"
-        self.is_task = False  # asyncio propagates cancellation to it
-        self.is_cancelled = False  # it has seen the run's cancellation, or was created by the cleanup
-        self.is_new = False  # it has seen a result that no earlier execution saw, so its next step is a first attempt
-        self.namesakes: dict[bytes, int] = {}  # how many child branches were named after each first call
+        self.is_task = False  # asyncio propagates cancellation to tasks
+        self.is_cancelled = False  # the branch has seen the run's cancellation, or was created during cleanup
+        # True once the branch has seen a result that no earlier execution saw, so its next step is a first attempt.
+        self.is_new = False
+        self.namesakes: dict[bytes, int] = {}  # the number of child branches named after each first call
         self._steps = self._decisions = self._children = 0
         self._ticks: list[int] = []
         self._log: list[str | Branch] = []
@@ -68,14 +69,14 @@ class Branch:
         return f"{INTERNAL}{self.path}:{self._steps}.{self._decisions}"
 
     def spawn(self, *, is_task: bool) -> Branch:
-        """Return the branch of a task or thread that this one creates now."""
+        """Return the branch for a task or thread that this branch is creating."""
         self._children += 1
         child = Branch(self.run, None, self, f"{self._steps}.{self._children}")
         child.is_task, child.is_cancelled, child.is_new = is_task, self.is_cancelled, self.is_new
         return child
 
     def for_another_thread(self) -> Branch:
-        """Return this branch, which the next thread that uses it takes over."""
+        """Release ownership of this branch to the next thread that uses it, and return the branch."""
         self.owner = None
         return self
 
@@ -87,11 +88,14 @@ class Branch:
         self._note(key)
 
     def keys_after(self, tick: int) -> Iterator[str]:
-        """Yield the keys that may depend on what this branch saw at ``tick``: its ancestors' and new children's too."""
+        """Yield the keys that may depend on what this branch saw at ``tick``.
+
+        This includes the keys of its ancestors and of children created after ``tick``.
+        """
         branch: Branch | None = self
         while branch is not None:
             pending = [(branch, bisect(branch._ticks, tick))]
-            for each, start in pending:  # grows meanwhile
+            for each, start in pending:  # the list grows during iteration
                 for at in range(start, len(each._log)):
                     if isinstance(event := each._log[at], str):
                         yield event

@@ -1,4 +1,4 @@
-"""The lease of this process: for how long it may trust that the group takes it for alive."""
+"""The process lease: how long this process can rely on the group considering it alive."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import threading
 
 from rayraft.client.uptime import uptime
 
-NEWS_SECONDS = 1.0  # for the news that a process which stood still finds in its sockets
+NEWS_SECONDS = 1.0  # time for a stalled process to read the poll responses waiting in its sockets
 
 
 class ProcessLease:
-    """A process has what it holds only until ``until``: then the group may give it up (`rayraft.replica.liveness`).
+    """Guards what a process holds. After ``expires_at``, the group may declare the process dead.
 
-    1. The group gives this process up only after ``until``.
-    2. Once that is over, it moves on only after the group was asked what this process still has.
+    See `rayraft.replica.liveness` for the group's side.
+
+    1. The group declares this process dead only after ``expires_at``.
+    2. An expired lease is extended only after the process has verified its holdings with the group.
     """
 
     def __init__(self) -> None:
@@ -22,9 +24,9 @@ class ProcessLease:
         self._moved = threading.Condition()
 
     def renew(self, seconds: float | None) -> bool:
-        """Note that the group trusts this process for so long from now. None: for ever.
+        """Extend the lease to ``seconds`` from now, or indefinitely if ``seconds`` is None.
 
-        Return False if the time was over before: find out what this process still has, and call `resume`.
+        Return False if the lease had already expired. The caller must then verify its holdings and call `resume`.
         """
         now = uptime()
         self._next = float("inf") if seconds is None else now + seconds
@@ -34,13 +36,13 @@ class ProcessLease:
         return True
 
     def resume(self) -> None:
-        """Note that this process knows what it still has."""
+        """Extend an expired lease after the process has verified its holdings."""
         with self._moved:
             self.until = self._next
             self._moved.notify_all()
 
     def is_over(self) -> bool:
-        """Return whether this process may have been given up. It may only have stood still: then wait for the news."""
+        """Return whether the lease has expired. Wait briefly for a renewal first, in case the process stalled."""
         if uptime() < self.until:
             return False
         with self._moved:

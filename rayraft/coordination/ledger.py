@@ -1,4 +1,4 @@
-"""`rayraft.Progress`: a batch job that goes on where it was."""
+"""`rayraft.Progress`: checkpoints a batch job so that it resumes where it stopped."""
 
 from __future__ import annotations
 
@@ -15,19 +15,20 @@ from rayraft.coordination.tasks import Task, Tasks
 from rayraft.machine.digest import digest_of
 
 log = logging.getLogger("rayraft")
-PLANNED = 10_000  # parts in one command
+PLANNED = 10_000  # parts per command
 
 
 class Part(Task):
-    """A part of a batch job that this process works on. Do its work in a ``with`` block.
+    """A part of a batch job that this process is working on. Do the work in a ``with`` block.
 
-    The part is done, for good, when the block has ended. It is free again when the block raises an exception, when the
-    process ends, and when nobody refers to the part any more. If it has failed several times, it rests for a while.
+    The part is permanently done when the block exits normally. It becomes available again if the block raises an
+    exception, the process exits, or the part is garbage collected. A part that fails repeatedly is retried with
+    exponential backoff.
 
     Attributes:
-        key: What it is called in the list of items.
-        attempt: How often it was begun, this time included.
-        lost: A `threading.Event` that is set when its ``ttl`` is over, so that somebody else may work on it.
+        key: The part's entry in the list of items.
+        attempt: The number of times the part has been started, including this one.
+        lost: A `threading.Event` that is set when the ``ttl`` expires and another worker may take the part.
     """
 
     __slots__ = ("key",)
@@ -41,7 +42,7 @@ class Part(Task):
 
 
 class Progress(Tasks[Part]):
-    """A ledger of a batch job: what is done stays done, over every crash and restart.
+    """Tracks a batch job. Completed parts stay completed across crashes and restarts.
 
     ```python
     work = rayraft.Progress(coord, "embed-v3", items=files)
@@ -50,8 +51,8 @@ class Progress(Tasks[Part]):
             embed(part.key)
     ```
 
-    Run the loop in as many tasks as you like: each part goes to one of them. The loop ends when all parts are done. As
-    long as others still work on the last ones, it waits, because these may fail. ``async for`` works as well.
+    Run the loop in any number of tasks: each part goes to one of them. The loop ends when all parts are done. It waits
+    while other workers process the last parts, because those parts may still fail. ``async for`` is also supported.
     """
 
     kind, command, _task = "progress", "work", Part
@@ -65,21 +66,21 @@ class Progress(Tasks[Part]):
         ttl: float | None = None,
         attempts: int | None = None,
     ) -> None:
-        """Make no request yet.
+        """Create a reference to a batch job without contacting the coordinator.
 
         Args:
             coordinator: The handle of a `rayraft.Coordinator`.
             name: The name of the batch job.
-            items: Its parts: names, numbers or anything else that a dictionary takes as a key. This program gets no
-                others. Without ``items`` it gets those that others have given.
-            ttl: After how many seconds a part is free again, unless its worker calls `Part.renew`: for workers that may
-                hang.
-            attempts: After how many failures a part that was taken here is set aside for good (`failed`), as with
-                `Queue`. Without a limit the loop ends when the others are done and the part has failed 8 times. It is
-                tried again when the program is started again.
+            items: The parts of the job: names, numbers or any other hashable values. This object hands out only these
+                parts. Without ``items``, it hands out the parts that other clients have added.
+            ttl: Seconds after which a part becomes available again, unless its worker calls `Part.renew`. Use this if
+                workers may hang.
+            attempts: The number of failures after which a part taken through this object is dead-lettered (see
+                `failed`), as in `Queue`. Without a limit, the loop ends once the other parts are done and the part has
+                failed 8 times. The part is retried when the application restarts.
         """
         super().__init__(coordinator, name, ttl, attempts)
-        # An empty list means that nothing is to be done; an empty tuple is the default, as in a release.
+        # An empty list means that there is no work. An empty tuple is the default, for compatibility.
         self._new = None if isinstance(items, tuple) and not items else [*dict.fromkeys(items)]
         self._items = None if self._new is None else _name_of(self._new)
 
@@ -93,7 +94,7 @@ class Progress(Tasks[Part]):
 
     @both
     def plan(self, items: Iterable[Hashable] = ()) -> Steps[None]:
-        """Add parts, those that `Progress` was made with first. A loop does this when it begins."""
+        """Add parts, starting with those passed to the constructor. A loop calls this when it starts."""
         if self._new is not None:
             of: tuple[Any, ...] = (self._items, len(self._new)) if self.knows_failures else ()
             for start in range(0, max(1, len(self._new)), PLANNED):
@@ -119,42 +120,44 @@ class Progress(Tasks[Part]):
             if left := [repr(each[0]) for each in found.get(self._place, ())]:
                 names = ", ".join([*left[:3], "others"][: len(left)])
                 log.warning(
-                    "the loop over %r ends without %s: failed() says why, retry() tries again", self.name, names
+                    "the loop over %r ended without completing %s: failed() shows the errors, and retry() tries again",
+                    self.name,
+                    names,
                 )
         return part
 
     @both
     def take(self) -> Steps[Part | None]:
-        """Return a part to work on, or None if all are done."""
+        """Return a part to work on, or None if all parts are done."""
         return (yield from self._next(None))
 
     @both
     def counts(self) -> Steps[dict[str, int]]:
-        """Return how many parts are ``todo``, ``doing`` and ``done``, and how many have ``failed`` for good, if any."""
+        """Return the number of parts that are ``todo``, ``doing``, ``done`` and, if any, permanently ``failed``."""
         if self._new is not None:
             yield from self.plan.steps()
         found = yield from self._summary()
-        if self.knows_failures:  # then it also knows lists, and only this one counts
+        if self.knows_failures:  # Such a coordinator also tracks item lists, and only this object's list counts.
             found = yield Calling(self._coordinator.counts, self._place, self._items)
         counts = {state: found.get(state, 0) for state in ("todo", "doing", "done")}
         return {**counts, "failed": found["failed"]} if "failed" in found else counts
 
     @both
     def retry(self, *ids: Any) -> Steps[int]:
-        """Have these parts done anew, also if they are done; without any, all that have failed. Return how many."""
+        """Redo the given parts, even if they are done, or by default all failed parts. Return how many."""
         self._need("retry()")
         return (yield Calling(self._coordinator.retry, self._place, ids, self._items))  # type: ignore[no-any-return]
 
     @both
     def forget(self) -> Steps[bool]:
-        """Forget what was done, so that all begins anew. Return False if somebody works on a part."""
+        """Discard all progress so that the job starts over. Return False if a part is being worked on."""
         forgotten: bool = yield Calling(self._coordinator.forget, self._place)
         return forgotten
 
 
 def _name_of(items: list[Hashable]) -> str:
-    """Return a name for a list: the same in all programs that have the same one."""
+    """Return an identifier for a list of items. Equal lists get the same identifier in every process."""
     try:
         return blake2b(msgpack.encode(items), digest_size=8).hexdigest()
-    except Exception:  # it has other things than text and numbers
+    except Exception:  # the list contains values other than strings and numbers
         return digest_of(items).hex()[:16]

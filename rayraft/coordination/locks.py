@@ -16,15 +16,15 @@ from rayraft.errors import BadCall, LockLost
 
 
 class Held(Holding):
-    """A lock that this process holds, a part of a semaphore, or an election that it has won.
+    """A lock, semaphore permits or an election's leadership that this process holds.
 
-    It is given back by `release`, at the end of a ``with`` block, when nobody refers to it any more, and when the
-    process ends, however that comes.
+    It is released by `release`, at the end of a ``with`` block, on garbage collection, and when the process exits for
+    any reason.
 
     Attributes:
-        token: A number that is larger than that of everybody who had the lock before.
-        fence: The name of the lock with the token, for ``handle.options(fence=...)``.
-        lost: A `threading.Event` that is set when somebody else may have the lock.
+        token: A fencing token that is greater than the token of every previous holder.
+        fence: The name of the lock together with the token, for ``handle.options(fence=...)``.
+        lost: A `threading.Event` that is set when another process may hold the lock.
     """
 
     __slots__ = ("fence", "place", "token")
@@ -37,17 +37,17 @@ class Held(Holding):
         self.fence = f"{coordinator.name}/{place}:{token}"
 
     def release(self) -> None:
-        """Give it back. The next in line gets it. Does nothing if that was done, or if it is lost."""
+        """Release the lock to the next waiter. Do nothing if it is already released or lost."""
         self._end("leave")
 
     def check(self) -> None:
-        """Raise LockLost if somebody else may have it.
+        """Raise LockLost if another process may hold the lock.
 
-        This knows what has reached this process. Only a fence knows what is true at the moment of a command.
+        This check uses only local information. Only a fence verifies ownership at the moment a command is applied.
         """
         if self.is_lost:
             raise LockLost(
-                f"{self.fence} is lost: its time was over, its handle was closed, or this process was taken for dead"
+                f"{self.fence} is lost: its TTL expired, its handle was closed, or this process was presumed dead"
             )
 
     def __repr__(self) -> str:
@@ -55,24 +55,24 @@ class Held(Holding):
 
 
 class Holder(NamedTuple):
-    """One who has a lock, or a part of a semaphore."""
+    """A holder of a lock or of semaphore permits."""
 
-    process: str  # machine/number/mark
-    since: float  # by the log's time (`rayraft.now`)
+    process: str  # machine/pid/unique suffix
+    since: float  # in log time (`rayraft.now`)
     amount: int
     token: int
     value: Any
 
 
 class _Turns(Structure):
-    """What locks, semaphores and elections share: turns, and a line of those who wait for one."""
+    """The base class of locks, semaphores and elections: a set of holders and a FIFO queue of waiters."""
 
     _size = 1
 
     def __init__(self, coordinator: Handle, name: str, *, ttl: float | None = None) -> None:
         super().__init__(coordinator, name)
         self._ttl = check_ttl(ttl)
-        self._entered: dict[object, list[Held]] = {}  # by thread or task
+        self._entered: dict[object, list[Held]] = {}  # keyed by thread or task
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_entered": {}}
@@ -102,12 +102,12 @@ class _Turns(Structure):
         entered = self._entered.get(who, [])
         if self._size == 1 and any(not held.is_over for held in entered):
             raise BadCall(
-                f"{self!r} is held by this very {'task' if isinstance(who, asyncio.Task) else 'thread'}, which would "
-                "wait for itself for ever"
+                f"{self!r} is already held by this {'task' if isinstance(who, asyncio.Task) else 'thread'}, so "
+                "acquiring it again would deadlock"
             )
         held = yield from self._acquire(None)
         if held is None:
-            raise LockLost(f"{self!r} was withdrawn from while this waited for it")
+            raise LockLost(f"the request for {self!r} was withdrawn while it was waiting")
         self._entered.setdefault(who, []).append(held)
         return held
 
@@ -119,7 +119,7 @@ class _Turns(Structure):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         who = task_or_thread()
-        if who not in self._entered:  # a fixture of a test, for example, is left by another task than entered
+        if who not in self._entered:  # A different task may exit the block than entered it, as in a test fixture.
             who = next(reversed(self._entered))
         self._entered[who].pop().release()
         if not self._entered[who]:
@@ -130,19 +130,19 @@ class _Turns(Structure):
 
     @both
     def holders(self) -> Steps[list[Holder]]:
-        """Return who has it now."""
+        """Return the current holders."""
         found = yield from self._summary()
         return [Holder(**each) for each in found.get("holding", ())]
 
     @both
     def waiting(self) -> Steps[list[str]]:
-        """Return the processes that wait in line, the next one first."""
+        """Return the waiting processes, in the order in which they will be served."""
         found = yield from self._summary()
         return list(found.get("waiting", ()))
 
 
 class Lock(_Turns):
-    """A lock for all processes of the cluster. It goes to those who wait in the order in which they came.
+    """A cluster-wide lock. Waiters acquire it in FIFO order.
 
     ```python
     lock = rayraft.Lock(coord, "nightly")
@@ -150,35 +150,36 @@ class Lock(_Turns):
         ledger.options(fence=held).close_day()
     ```
 
-    When its holder's process ends, however that comes, the next one has it within milliseconds. There is no time after
-    which it must be renewed, unless you set one. ``async with`` works as well, and ``await lock.acquire.remote()``.
+    If the holder's process exits for any reason, the next waiter acquires the lock within milliseconds. The lock needs
+    no renewal unless you set a ``ttl``. ``async with`` and ``await lock.acquire.remote()`` are also supported.
     """
 
     kind = "lock"
 
     def __init__(self, coordinator: Handle, name: str, *, ttl: float | None = None) -> None:
-        """Make no request yet.
+        """Create a reference to a lock without contacting the coordinator.
 
         Args:
             coordinator: The handle of a `rayraft.Coordinator`.
             name: The name of the lock.
-            ttl: After how many seconds the holder loses it, unless it calls `Held.renew`: for holders that may hang.
+            ttl: Seconds after which the holder loses the lock, unless it calls `Held.renew`. Use this if holders may
+                hang.
         """
         super().__init__(coordinator, name, ttl=ttl)
 
     @both
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> Steps[Held | None]:
-        """Wait for the lock and return it as a `Held`. Return None if it is not free within ``timeout`` seconds."""
+        """Acquire the lock and return a `Held`. Return None if it is not available within ``timeout`` seconds."""
         return (yield from self._acquire(timeout if blocking else 0))
 
     @both
     def locked(self) -> Steps[bool]:
-        """Return whether somebody has the lock."""
+        """Return whether any process holds the lock."""
         return bool((yield from self._summary()).get("holding"))
 
 
 class Semaphore(_Turns):
-    """So many parts of something, for all processes of the cluster: GPUs, licences, connections to a database.
+    """A cluster-wide semaphore for a limited resource, such as GPUs, licenses or database connections.
 
     ```python
     gpus = rayraft.Semaphore(coord, "gpus", 4)
@@ -186,43 +187,45 @@ class Semaphore(_Turns):
         train()
     ```
 
-    Requests are served in their order, so small ones never starve a large one. ``with gpus:`` takes one part. `resize`
-    changes how many there are.
+    Requests are served in FIFO order, so small requests never starve a large one. ``with gpus:`` acquires one permit.
+    `resize` changes the number of permits.
     """
 
     kind = "semaphore"
 
     def __init__(self, coordinator: Handle, name: str, value: int = 1, *, ttl: float | None = None) -> None:
-        """Make no request yet.
+        """Create a reference to a semaphore without contacting the coordinator.
 
         Args:
             coordinator: The handle of a `rayraft.Coordinator`.
             name: The name of the semaphore.
-            value: How many parts there are. All who use it at the same time must give the same number, unless it was
+            value: The number of permits. All concurrent users must pass the same number, unless the semaphore has been
                 resized.
-            ttl: After how many seconds a holder loses its parts, unless it calls `Held.renew`.
+            ttl: Seconds after which a holder loses its permits, unless it calls `Held.renew`.
         """
         super().__init__(coordinator, name, ttl=ttl)
         self._size = _check_parts(value)
 
     @both
     def acquire(self, n: int = 1, *, blocking: bool = True, timeout: float | None = None) -> Steps[Held | None]:
-        """Wait for ``n`` parts and return them as one `Held`. Return None if they are not free within ``timeout`` s."""
+        """Acquire ``n`` permits and return them as one `Held`. Return None after ``timeout`` seconds."""
         if not isinstance(n, int) or not 1 <= n <= self._size:
-            raise BadCall(f"{self.name!r} has {self._size} parts, so acquire(n) takes 1 to {self._size}, not {n!r}")
+            raise BadCall(f"{self.name!r} has {self._size} permits, so acquire(n) accepts 1 to {self._size}, not {n!r}")
         return (yield from self._acquire(timeout if blocking else 0, n))
 
     @both
     def resize(self, value: int) -> Steps[None]:
-        """Change how many parts there are, for all who use the semaphore, whatever number they gave. It stays so.
+        """Permanently change the number of permits for all users, whatever ``value`` they passed.
 
-        More parts go to those who wait at once. When there are fewer, all keep what they have, and nobody gets more
-        until enough has come back. Who waits for more than there is now lets others go first, until it grows again.
+        Added permits go to waiters immediately. If the semaphore shrinks, holders keep their permits, and no more are
+        granted until enough have been released. A request for more permits than the new size is skipped until the
+        semaphore grows again.
         """
         if "resize" not in self._coordinator._group.commands:
             raise BadCall(
-                f"{self._coordinator.name!r} runs the code of an earlier version of rayraft: call "
-                "cluster.upgrade(rayraft.Coordinator), then rayraft.connect(...) gives a handle that can do this"
+                f"{self._coordinator.name!r} runs code from an earlier version of rayraft: call "
+                "cluster.upgrade(rayraft.Coordinator), then rayraft.connect(...) to get a handle that supports "
+                "resize()"
             )
         yield Calling(self._coordinator.resize, self._place, _check_parts(value))
         self._size = value
@@ -230,17 +233,17 @@ class Semaphore(_Turns):
 
 def _check_parts(value: int) -> int:
     if not isinstance(value, int) or value < 1:
-        raise BadCall(f"a semaphore has a whole number of parts above 0, not {value!r}")
+        raise BadCall(f"the number of permits in a semaphore must be a positive integer, not {value!r}")
     return value
 
 
 class Leader(NamedTuple):
-    value: Any  # what the leader gave to `Election.lead`
+    value: Any  # the value that the leader passed to `Election.lead`
     token: int
 
 
 class Election(_Turns):
-    """One leader among all processes that want to lead, and a way for others to find it.
+    """Elects one leader among candidate processes and lets other processes discover it.
 
     ```python
     election = rayraft.Election(coord, "scheduler")
@@ -254,26 +257,27 @@ class Election(_Turns):
 
     @both
     def lead(self, value: Any = None, *, timeout: float | None = None) -> Steps[Held | None]:
-        """Wait until this process leads. Return None after ``timeout`` seconds, or when `withdraw` is called.
+        """Wait until this process is the leader. Return None after ``timeout`` seconds or on `withdraw`.
 
-        ``value`` is what `leader` returns to others: an address, for example.
+        ``value``, such as an address, is published to other processes through `leader`.
         """
         return (yield from self._acquire(timeout, value=value))
 
     def withdraw(self) -> None:
-        """Stop standing for election, and stop leading.
+        """Withdraw from the election and resign the leadership.
 
-        Whoever waits in `lead` in this process, through the same handle, gets None. Who leads there has ``lost`` it.
+        Calls to `lead` that are waiting in this process on the same handle return None. If this process is the leader
+        through that handle, its ``lost`` event is set.
         """
         Mailbox.of(self._coordinator).withdraw(self._place)
 
     @both
     def leader(self) -> Steps[Leader | None]:
-        """Return who leads now, or None."""
+        """Return the current leader, or None."""
         for each in (yield from self._summary()).get("holding", ()):
             return Leader(each["value"], each["token"])
         return None
 
     def changes(self) -> Watch:
-        """Follow the election: the value of each `Change` is a pair of the leader's value and its token."""
+        """Watch the election. The value of each `Change` is a pair of the leader's value and its token."""
         return watch(self._coordinator, key=self._place)

@@ -1,4 +1,4 @@
-"""What the coordinator has to tell this process: that its turn has come, or that it has lost something."""
+"""Receives the coordinator's notifications for this process: granted requests and lost holdings."""
 
 from __future__ import annotations
 
@@ -29,21 +29,23 @@ if TYPE_CHECKING:
     from rayraft.coordination.held import Holding
 
 _numbers = itertools.count(1)
-_unsent: dict[str, list[tuple[str, tuple[Any, ...]]]] = {}  # by group: commands that a closed client could not send
+_unsent: dict[str, list[tuple[str, tuple[Any, ...]]]] = {}  # commands that a closed client could not send, by group
 _making = threading.Lock()
 _mailboxes: weakref.WeakSet[Mailbox] = weakref.WeakSet()
-_deferred: SimpleQueue[tuple[float, Callable[[], None]]] = SimpleQueue()  # when, and what
+_deferred: SimpleQueue[tuple[float, Callable[[], None]]] = SimpleQueue()  # pairs of due time and callback
 _NOTHING: Final = object()
-# Called before a workflow waits for others. Its worker then takes another run, which may be one of those.
+# Called before a workflow blocks on other runs. Its worker then takes another run, possibly one of those.
 FREE_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_slot", default=lambda: None)
-GOODBYE_SECONDS = 0.5  # for one whose time is over to hear that the line was left; if the group is silent, later
-AGAIN_SECONDS = 1.0  # between two attempts to reach a group that is away
+# How long a timed-out request waits for its withdrawal to be confirmed. If the group does not reply, the withdrawal
+# completes later.
+GOODBYE_SECONDS = 0.5
+AGAIN_SECONDS = 1.0  # between attempts to reach an unavailable group
 
 
 class Contender:
-    """One who wants something of a coordinator, from before the request is sent until that is got or given up.
+    """A request to the coordinator, tracked from before it is sent until it is granted or abandoned.
 
-    1. Whoever neither has it nor knows that there is nothing leaves the line, however the waiting ends.
+    1. However the wait ends, the request leaves the wait queue unless it is known to be granted or refused.
     """
 
     __slots__ = (
@@ -53,20 +55,21 @@ class Contender:
     def __init__(self, mailbox: Mailbox, ticket: str, place: str) -> None:
         self._mailbox = mailbox
         self.ticket, self.place = ticket, place
-        self.answer: Any = _NOTHING  # one that came before anybody waited for it
-        self.latest: Any = _NOTHING  # the last news for the ticket, which may overtake the answer; None: it is lost
+        self.answer: Any = _NOTHING  # a response that arrived before the caller started waiting
+        # The latest event for the ticket, which may overtake the response. None means that the ticket is lost.
+        self.latest: Any = _NOTHING
         self.arrival: Arrival | None = None
         self.is_settled = self.is_withdrawn = False
 
     def end(self) -> None:
-        """Leave the line, unless there is nothing to give up."""
+        """Leave the wait queue, unless the request is already settled."""
         if not self.is_settled:
             self._mailbox.give_up(self.ticket)
             self.is_settled = True
         self._mailbox.contenders.pop(self.ticket, None)
 
     def wait_in_line(self) -> Arrival:
-        """Return what gets the answer."""
+        """Return a future for the response."""
         arrival = Arrival()
         with self._mailbox.lock:
             self.arrival = arrival
@@ -77,7 +80,7 @@ class Contender:
         return arrival
 
     def deliver(self, answer: Any) -> None:
-        """Take what the group has given to the ticket. It may be told twice."""
+        """Accept the group's response for the ticket. The same response may be delivered twice."""
         with self._mailbox.lock:
             arrival = self.arrival
             if arrival is None and self.answer is _NOTHING:
@@ -86,20 +89,20 @@ class Contender:
             arrival.offer(answer)
 
     def __del__(self) -> None:
-        if not getattr(self, "is_settled", True):  # Ctrl-C came at an awkward moment
+        if not getattr(self, "is_settled", True):  # Ctrl-C interrupted the normal cleanup
             defer(partial(self._mailbox.give_up, self.ticket))
 
 
 class Mailbox:
-    """The news for this process from one coordinator. All its waiting threads and coroutines share one poll.
+    """The events from one coordinator for this process. All waiting threads and coroutines share one poll.
 
-    1. A ticket is registered before its command is sent, so no answer is missed.
-    2. Every ticket that waits gets one answer, or an error.
-    3. What `post` sends arrives, unless the process ends before, which does the same.
+    1. A ticket is registered before its command is sent, so no response is missed.
+    2. Every waiting ticket gets one response or an error.
+    3. A command sent with `post` arrives unless the process exits first, which has the same effect.
     """
 
     def __init__(self, coordinator: Handle) -> None:
-        """Hear nothing yet: `connect` comes first."""
+        """Create the mailbox. It receives no events until `connect` is called."""
         if "acquire" not in coordinator._group.commands:
             raise BadCall(not_a_coordinator(coordinator))
         self.coordinator = coordinator
@@ -107,10 +110,10 @@ class Mailbox:
         self._client: Client
         self._lifeline: KeepAlive
         self._topic = f"@{this_process()}"
-        self.lock = threading.Lock()  # is never held while something is sent
+        self.lock = threading.Lock()  # never held while sending
         self.contenders: dict[str, weakref.ref[Contender]] = {}
         self._held: dict[str, weakref.ref[Holding]] = {}
-        self._posted: deque[tuple[str, tuple[Any, ...], Result]] = deque()  # commands that nobody waits for
+        self._posted: deque[tuple[str, tuple[Any, ...], Result]] = deque()  # fire-and-forget commands
         self._listens = False
         self.started = Arrival()
         self.lease = ProcessLease()
@@ -120,7 +123,10 @@ class Mailbox:
 
     @classmethod
     def of(cls, handle: Handle, timeout_s: float | None = None) -> Mailbox:
-        """Return the mailbox for the group of ``handle``. Raise BadCall if that is no coordinator, or ClientClosed."""
+        """Return the mailbox for the group of ``handle``.
+
+        Raise BadCall if the group is not a coordinator, or ClientClosed if the handle is closed.
+        """
         access = check_handle(handle)._access
         mailbox: Mailbox | None = access.mailbox
         if mailbox is None:
@@ -132,10 +138,10 @@ class Mailbox:
         return mailbox
 
     def connect(self, timeout_s: float) -> None:
-        """Hear news from now on. Raise ClientClosed."""
+        """Start polling for events. Raise ClientClosed if the handle is closed."""
         client, lifeline = self.coordinator._access.client(timeout_s)
         with self.lock:
-            if self._listens:  # another thread was faster
+            if self._listens:  # another thread connected first
                 return
             self._client, self._lifeline = client, lifeline
             self.started, self.error, self._listens = Arrival(), None, True
@@ -147,7 +153,8 @@ class Mailbox:
         self._resend_failed()
 
     def _ask(self, poll: Poll) -> None:
-        mine = weakref.ref(self)  # the client must not keep the mailbox, which keeps the client open
+        # The client must not keep the mailbox alive, because the mailbox keeps the client open.
+        mine = weakref.ref(self)
 
         def deliver(news: News | BaseException) -> None:
             if (mailbox := mine()) is not None:
@@ -158,7 +165,7 @@ class Mailbox:
     # --- tickets ------------------------------------------------------------------------------------------------------
 
     def enter(self, place: str, suffix: str = "") -> Contender:
-        """Return a contender with a new ticket. Its answer is kept until it waits in line."""
+        """Return a `Waiter` with a new ticket. An early response is buffered until the caller waits for it."""
         if self.error is not None:
             raise own(self.error)
         contender = Contender(self, f"{self._topic[1:]}#{next(_numbers)}{suffix}", place)
@@ -169,7 +176,7 @@ class Mailbox:
         return [found for each in [*self.contenders.values()] if (found := each()) is not None]
 
     def withdraw(self, place: str) -> None:
-        """Give up what this process waits for at a place, and what it has there."""
+        """Abandon this process's pending requests for a primitive, and release its holdings there."""
         for contender in self._all_contenders():
             if contender.place == place:
                 contender.is_withdrawn = True
@@ -179,27 +186,27 @@ class Mailbox:
                 self._revoke(ticket)
 
     def hold(self, holding: Holding) -> None:
-        """Have ``holding`` told if it is lost."""
+        """Register ``holding`` to be notified if it is lost."""
         self._held[holding.ticket] = weakref.ref(holding)
 
     def let_go(self, ticket: str) -> None:
-        """Forget what the process has under a ticket: it ends, and need not be told of a loss."""
+        """Stop tracking the holding for a ticket. It is ending, so it needs no loss notification."""
         self._held.pop(ticket, None)
 
     def _revoke(self, ticket: str) -> None:
-        """Give back what the process has under a ticket, and tell the holder, if there is still one."""
+        """Release the holding for a ticket, and mark it as lost if it still exists."""
         self._lose(ticket)
         self.post("leave", ticket)
 
     def release_all(self) -> None:
-        """Leave every line, and give back what nobody can use any more, because the handle is closed."""
+        """Leave every wait queue and release every holding, because the handle is closed."""
         self._fail(ClientClosed(CLOSED))
         for ticket in [*self._held]:
             self._revoke(ticket)
         for ticket in [*self.contenders]:
             self.give_up(ticket)
 
-    # --- news, in any thread ------------------------------------------------------------------------------------------
+    # --- events (any thread) ------------------------------------------------------------------------------------------
 
     def _on_news(self, news: News | BaseException) -> None:
         if isinstance(news, BaseException):
@@ -211,12 +218,12 @@ class Mailbox:
             return
         in_touch = self.lease.renew(news.trust)
         missed = news.state is not None
-        home = news.home if in_touch or missed else ""  # without it, the answer comes at once
-        with contextlib.suppress(ClientClosed):  # then the client has failed this mailbox
+        home = news.home if in_touch or missed else ""  # with an empty home, the poll returns immediately
+        with contextlib.suppress(ClientClosed):  # the client has already failed this mailbox
             self._ask(Poll(home, news.position, self._topic, exact=True, state=False))
         if not self.started.done():
             self.started.set_result(None)
-            missed = bool(self._held) or not in_touch  # it has heard nothing for a while
+            missed = bool(self._held) or not in_touch  # events may have been missed while disconnected
         if missed:
             threading.Thread(target=self._catch_up, name="rayraft-catch-up", daemon=True).start()
         self._resend_failed()
@@ -225,14 +232,14 @@ class Mailbox:
                 self._deliver(*decode_value(data))
 
     def _come_back(self) -> None:
-        """Hear news again when the group is started again: it still counts this process among the holders."""
+        """Resume polling once the group restarts, because the group still counts this process as a holder."""
         while self._held and not self._listens:
             time.sleep(AGAIN_SECONDS)
             try:
                 self.connect(self._timeout_s)
             except ClientClosed:
                 return
-            except RayraftError:  # the group is still away
+            except RayraftError:  # the group is still unavailable
                 continue
 
     def _deliver(self, ticket: str, answer: Any) -> None:
@@ -244,7 +251,7 @@ class Mailbox:
         self._update(ticket, answer)
 
     def _update(self, ticket: str, answer: Any) -> None:
-        """Pass news to what this process holds under a ticket."""
+        """Forward an event to the holding for a ticket."""
         if answer is None:
             self._lose(ticket)
         elif (held := self._held.get(ticket)) is not None and (holding := held()) is not None:
@@ -264,7 +271,7 @@ class Mailbox:
                 arrival.offer(own(error))
 
     def _catch_up(self) -> None:
-        """Ask what became of the tickets, because news was missed. This waits for the group."""
+        """Query the state of all tickets after events were missed. Block until the group replies."""
         waiting = {each.ticket: each.arrival for each in self._all_contenders()}
         tickets = [*waiting, *self._held]
         call = encode_call("answers", (tickets,), {})
@@ -272,22 +279,22 @@ class Mailbox:
         while answers is None and self._listens:
             try:
                 answers = self._client.query(call, self._timeout_s, waits=True).result()
-            except RayraftError:  # the group is away
+            except RayraftError:  # the group is unavailable
                 time.sleep(AGAIN_SECONDS)
         for ticket, answer in (answers or {}).items():
             if answer is not None:
                 self._deliver(ticket, answer)
             elif ticket not in waiting:
                 self._lose(ticket)
-            elif (arrival := waiting[ticket]) is not None:  # else its command may still be on its way
-                arrival.offer(LockLost("the group does not know this request: make it again"))
+            elif (arrival := waiting[ticket]) is not None:  # otherwise its command may still be in flight
+                arrival.offer(LockLost("the group has no record of this request: send it again"))
         if answers is not None:
             self.lease.resume()
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
     def post(self, method: str, ticket: str, *args: Any) -> None:
-        """Send a command that nobody waits for, together with the next one if that comes at once."""
+        """Send a fire-and-forget command, batched with the next command if one follows immediately."""
         self.let_go(ticket)
         timeout_s = self._timeout_s if method == "finish" else min(self._timeout_s, ANSWER_SECONDS)
         try:
@@ -295,25 +302,27 @@ class Mailbox:
             self._posted.append((method, (ticket, *args), result))
         except ClientClosed:
             _unsent.setdefault(self.coordinator.name, []).append((method, (ticket, *args)))
-        with contextlib.suppress(IndexError):  # another thread may see them off, too
+        with contextlib.suppress(IndexError):  # another thread may be draining the queue too
             if self._posted[0][2].done():
                 self._resend_failed()
 
     def give_up(self, ticket: str) -> None:
-        """Leave the line. What the ticket was given meanwhile goes back as if nobody had had it."""
+        """Leave the wait queue. Anything granted in the meantime is returned as if it had never been taken."""
         self.post("put_back" if "put_back" in self.coordinator._group.commands else "leave", ticket)
 
     def release_later(self, ticket: str) -> None:
-        """Give back what a ticket has. The garbage collector may call this at any moment."""
+        """Release a ticket's holding in the background. Safe to call from the garbage collector."""
         defer(partial(self.post, "leave", ticket))
 
     def silence(self, seconds: float) -> CommandTimeout:
-        """Return the error for a request that the group has not answered in time."""
-        advice = "The request was given up, so nothing will be taken for it later: try again when the group serves"
-        return self._client.trouble.timeout(f"no answer within {seconds:g} s", advice, outcome_known=True)
+        """Return the error for a request that got no response in time."""
+        advice = (
+            "The request was withdrawn, so nothing will be acquired for it later. Try again when the group is available"
+        )
+        return self._client.trouble.timeout(f"no response within {seconds:g} s", advice, outcome_known=True)
 
     def _resend_failed(self) -> None:
-        """Forget which commands have arrived, and send those again of which that is not known."""
+        """Drop the commands that were acknowledged, and resend those whose outcome is unknown."""
         again = _unsent.pop(self.coordinator.name, []) if self._listens else []
         with self.lock:
             while self._posted and self._posted[0][2].done():
@@ -324,20 +333,21 @@ class Mailbox:
             self.post(method, *args)
 
     def settled(self, group: Handle) -> Steps[bool]:
-        """Wait until the group has done what `post` has sent: what is read after this shows its effect.
+        """Wait until the group has applied all posted commands, so that later reads see their effects.
 
-        Return whether that has taken time.
+        Return whether it was necessary to wait.
         """
         if all(result.done() for _, _, result in [*self._posted][-1:]):
             return False
-        yield Calling(group.withdraw, f"{self._topic[1:]}#0")  # nothing; but commands are done in order
+        # A no-op that acts as a barrier, since commands apply in order.
+        yield Calling(group.withdraw, f"{self._topic[1:]}#0")
         return True
 
 
 def defer(work: Callable[[], None], delay: float = 0.0) -> None:
-    """Have another thread do what neither the thread that brings the news nor the garbage collector may do.
+    """Run ``work`` in a background thread, for callers such as the poll thread and the garbage collector.
 
-    It is done in order, so ``delay`` must be short: what comes later waits for it.
+    Callbacks run in order, so ``delay`` must be short: it holds up all later callbacks.
     """
     _deferred.put((time.monotonic() + delay, work))
 
@@ -348,27 +358,28 @@ def _start_helper() -> None:
         while True:
             due, work = _deferred.get()
             time.sleep(max(0.0, due - time.monotonic()))
-            with contextlib.suppress(Exception):  # the group or Ray is away, which the program notices by itself
+            # The group or Ray is unavailable, which the application notices anyway.
+            with contextlib.suppress(Exception):
                 work()
 
     threading.Thread(target=run, name="rayraft-helper", daemon=True).start()
 
 
 def give_back_all() -> None:
-    """Leave every line and give back everything, because this process ends, and nobody else would know that."""
+    """Leave every wait queue and release every holding, for a process exit that the group cannot detect."""
     for mailbox in [*_mailboxes]:
         mailbox.release_all()
 
 
 def check_handle(found: Handle) -> Handle:
-    """Return it. Raise BadCall if it is no handle of one group."""
+    """Return the handle. Raise BadCall if it is not a handle to a single group."""
     if found.__class__ is not Handle:
         raise BadCall(not_a_coordinator(found))
     return found
 
 
 def not_a_coordinator(found: object) -> str:
-    """Say what is needed in place of ``found``."""
+    """Return the error message for a value that is not a coordinator's handle."""
     return (
         f"the first argument must be the handle of a rayraft.Coordinator, not {found!r}: start one for all your locks "
         'and queues with rayraft.start(rayraft.Coordinator, name="coord", data_dir=...)'
@@ -378,7 +389,10 @@ def not_a_coordinator(found: object) -> str:
 def request_many(
     coordinator: Handle, command: str, count: int, *args: Any, make: Callable[[str, Any], Any], suffix: str = ""
 ) -> list[Any]:
-    """Send a command that takes ``count`` new tickets, never waits, and answers for the first few. See `request`."""
+    """Send a non-blocking command with ``count`` new tickets, of which the first few are granted.
+
+    See `request`.
+    """
     mailbox = Mailbox.of(coordinator)
     contenders = [mailbox.enter("", suffix) for _ in range(count)]
     try:
@@ -405,12 +419,12 @@ def request(
     suffix: str = "",
     **kwargs: Any,
 ) -> Steps[Any]:
-    """Send a command that may have to wait in line. Return the answer, or what ``make`` makes of ticket and answer.
+    """Send a command that may have to queue. Return the response, or ``make(ticket, response)``.
 
-    ``command`` gets ``name``, a new ticket that ends in ``suffix``, ``args`` and ``kwargs``, and returns None if the
-    ticket waits. Who gives up in any way leaves the line, and gives back what came too late. After ``timeout_s`` the
-    result is None, or the error is CommandTimeout if the group has not even answered. ``is_final`` says that an answer
-    cannot be given back, so that it counts even if it has come late. Raise what the command raises.
+    ``command`` receives ``name``, a new ticket that ends in ``suffix``, ``args`` and ``kwargs``. It returns None if the
+    ticket has to wait. A caller that stops waiting for any reason leaves the queue and releases any late grant. After
+    ``timeout_s``, return None, or raise CommandTimeout if the group has not replied at all. ``is_final`` means that a
+    grant cannot be undone, so it counts even if it arrives late. Exceptions from the command propagate.
     """
     limits = Limits(timeout_s, check_handle(coordinator)._timeout_s)
     mailbox = Mailbox.of(coordinator, limits.seconds_to_answer)
@@ -434,7 +448,7 @@ def request(
                 contender.is_settled = yield Calling(group.withdraw, contender.ticket)
                 if contender.is_settled:
                     return None
-                answer = yield arrival.within(coordinator._timeout_s)  # it came just now
+                answer = yield arrival.within(coordinator._timeout_s)  # the request was granted just now
         if mailbox.error is not None and not is_final:
             raise own(mailbox.error)
         made = make(contender.ticket, answer)

@@ -1,4 +1,4 @@
-"""What a step has returned or raised, as the bytes that a group keeps. Large results lie in files."""
+"""Serializes the results and exceptions of steps for storage in a group. Large results spill to files."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.storage.files import make_directory, write_file
 
 Dumps: TypeAlias = Callable[[Any], bytes]
-OVERHEAD: Final = 4096  # bytes of a command beside what a step has returned
-SPILL_BYTES: Final = 100 << 10  # from which a result goes to a file, where its step has a directory
+OVERHEAD: Final = 4096  # bytes that a command needs in addition to the step's result
+SPILL_BYTES: Final = 100 << 10  # results of at least this size go to a file if the step has a spill_dir
 MAX_ERROR_BYTES: Final = 1 << 20
-SMALL_ERROR_BYTES: Final = 16 << 10  # for each further error of a chain or group that has exceeded that
-LOST_TYPE: Final = "rayraft_lost_type"  # an attribute of the substitute for an error that cannot be recreated
-_GROUPS: Final[tuple[Any, ...]] = tuple(filter(None, [getattr(builtins, "BaseExceptionGroup", None)]))  # from 3.11 on
-_FILE: Final = b"F"  # no pickle begins so; the SHA-256 of the file and its path follow
+SMALL_ERROR_BYTES: Final = 16 << 10  # limit for each further error once a chain or group has exceeded `MAX_ERROR_BYTES`
+LOST_TYPE: Final = "rayraft_lost_type"  # attribute set on the substitute for an error that cannot be recreated
+_GROUPS: Final[tuple[Any, ...]] = tuple(filter(None, [getattr(builtins, "BaseExceptionGroup", None)]))  # Python 3.11+
+_FILE: Final = b"F"  # no pickle starts with this byte; the file's SHA-256 and path follow
 _PATH: Final = len(_FILE) + hashlib.sha256().digest_size
 _FOLDERS: Final = Path(__file__).parents[1], *asyncio.__path__, *concurrent.__path__
 _PLUMBING: Final = tuple(f'  File "{folder}/' for folder in _FOLDERS)
@@ -40,11 +40,11 @@ _PLUMBING: Final = tuple(f'  File "{folder}/' for folder in _FOLDERS)
 
 
 class Outcome(NamedTuple):
-    """What an attempt has returned or raised. Errors pass as values, because generators cannot raise StopIteration."""
+    """The result or error of an attempt. Errors are values because generators cannot raise StopIteration."""
 
     value: Any = None
     error: BaseException | None = None
-    data: bytes | None = None  # the same as it is stored, if it comes from another process
+    data: bytes | None = None  # the serialized form, if the outcome comes from another process
 
     def get(self) -> Any:
         if self.error is None:
@@ -57,63 +57,64 @@ class Outcome(NamedTuple):
 
 
 def pack(call: str, value: Any, spill_dir: str | None = None, dumps: Dumps = pickled) -> bytes:
-    """Return what a call has returned as bytes, or where these are. Raise BadCall, or OSError."""
+    """Serialize a call's result, spilling it to a file if needed. Raise BadCall or OSError on failure."""
     try:
         data = dumps(value)
     except Exception as error:
         raise BadCall(
-            f"{call} has returned a {type(value).__name__}, which cannot be kept ({error}): return plain data"
+            f"{call} returned a {type(value).__name__}, which cannot be stored ({error}): return plain data"
         ) from error
     return spill(data, spill_dir)
 
 
 def spill(data: bytes, spill_dir: str | None) -> bytes:
-    """Return the data, or the path and hash of a new file that has it."""
+    """Return the data, or the path and hash of a new file that contains it."""
     if spill_dir is None or len(data) < SPILL_BYTES:
         return data
-    path = Path(spill_dir, f"{secrets.token_hex(16)}.result")  # a worker that was taken for dead writes another one
+    path = Path(spill_dir, f"{secrets.token_hex(16)}.result")  # a worker presumed dead writes a different file
     make_directory(path.parent)
     write_file(path, data)
     return _FILE + hashlib.sha256(data).digest() + os.fsencode(path)
 
 
 def unspill(data: bytes) -> bytes:
-    """Return what `spill` was given. Raise Unreadable."""
+    """Return the data that was passed to `spill`. Raise Unreadable if its file is missing or corrupt."""
     if not data.startswith(_FILE):
         return data
     path = Path(os.fsdecode(data[_PATH:]))
     try:
         content = path.read_bytes()
     except OSError as error:
-        raise Unreadable(f"{error}. Every machine that works on the run needs the same spill_dir") from error
+        raise Unreadable(f"{error}. Every machine that executes the run needs the same spill_dir") from error
     if hashlib.sha256(content).digest() != data[len(_FILE) : _PATH]:
         raise Unreadable(f"{path} is damaged")
     return content
 
 
 def unpack(data: bytes) -> Any:
-    """Return what `pack` or `pack_error` was given. Raise Unreadable."""
+    """Deserialize the output of `pack` or `pack_error`. Raise Unreadable on failure."""
     return loads_result(unspill(data))
 
 
 def files_of(results: Iterable[bytes]) -> list[bytes]:
-    """Return the paths of those results that lie in files."""
+    """Return the paths of the results that were spilled to files."""
     return [data[_PATH:] for data in results if data.startswith(_FILE)]
 
 
 def remove_files(paths: Iterable[bytes]) -> None:
     for path in paths:
-        with contextlib.suppress(OSError):  # this machine does not see it
+        with contextlib.suppress(OSError):  # the file may not be visible from this machine
             os.unlink(path)
 
 
 def fitting(coordinator: Handle, what: str, data: bytes) -> bytes:
-    """Return the data. Raise BadCall if a group does not take so much at once."""
+    """Return the data. Raise BadCall if it is too large for one command."""
     limit = coordinator._access.config.max_call_bytes
     if len(data) + OVERHEAD > limit:
         raise BadCall(
-            f"{what} takes {len(data)} bytes, and at most {limit} are kept (ClientConfig.max_call_bytes): write it to "
-            "a file or a bucket that survives, and pass on its path. @rayraft.step(spill_dir=...) does so for a step"
+            f"{what} takes {len(data)} bytes, but the limit is {limit} (ClientConfig.max_call_bytes): write it to a "
+            "durable file or bucket and pass its path instead. For a step, @rayraft.step(spill_dir=...) does this "
+            "automatically"
         )
     return data
 
@@ -122,11 +123,11 @@ def fitting(coordinator: Handle, what: str, data: bytes) -> bytes:
 
 
 class RemoteTraceback(Exception):
-    """Where an error was raised in another process."""
+    """The traceback of an error that was raised in another process."""
 
 
 def with_remote_traceback(error: BaseException, trace: str, *, as_cause: bool = False) -> BaseException:
-    """Return the error with its traceback at the end of its chain. Its own cause stays as it is."""
+    """Append the remote traceback to the error's chain and return the error. An existing cause is preserved."""
     last, seen = error, {id(error)}
     while (earlier := last.__cause__ or last.__context__) is not None and id(earlier) not in seen:
         last = earlier
@@ -139,9 +140,9 @@ def with_remote_traceback(error: BaseException, trace: str, *, as_cause: bool = 
 
 
 def pack_error(error: BaseException, dumps: Dumps = pickled, outer: BaseException | None = None) -> bytes:
-    """Return an error as bytes, with its cause, its context and the members of a group.
+    """Serialize an error with its cause, its context and, for an exception group, its members.
 
-    ``outer`` is the error that the caller was handling already: the chain ends before it.
+    ``outer`` is the error that the caller was already handling. The chain ends before it.
     """
     errors, index = [error], {id(error): 0}
 
@@ -153,7 +154,7 @@ def pack_error(error: BaseException, dumps: Dumps = pickled, outer: BaseExceptio
         return index[id(other)]
 
     nodes, size = [], 0
-    for each in errors:  # grows meanwhile
+    for each in errors:  # the list grows during iteration
         members = [link(member) for member in each.exceptions] if isinstance(each, _GROUPS) else None
         data = _pack_one(each, dumps, MAX_ERROR_BYTES if size < MAX_ERROR_BYTES else SMALL_ERROR_BYTES)
         size += len(data)
@@ -164,10 +165,10 @@ def pack_error(error: BaseException, dumps: Dumps = pickled, outer: BaseExceptio
 
 
 def _pack_one(error: BaseException, dumps: Dumps, limit: int) -> bytes:
-    """Return one error as bytes, so that the same ``except`` catches it on replay.
+    """Serialize one error so that the same ``except`` clause catches it on replay.
 
-    Many error classes cannot be recreated from their ``args``, as pickle tries, or hold a connection or a whole
-    document. Those are stored without what does not fit.
+    Many exception classes cannot be recreated from their ``args``, as pickle attempts, or they hold a connection or a
+    whole document. Such errors are stored without the parts that do not fit.
     """
     small, usable = partial(_small, dumps, limit // 16), []
 
@@ -218,7 +219,7 @@ class _Reduced:
 
 
 def _small(dumps: Dumps, limit: int, value: Any) -> Any:
-    """Return a part of an error if it can be stored, the beginning of a long text, or None."""
+    """Return a value if it can be stored, a truncated copy of a long string, or None."""
     if isinstance(value, (str, bytes)):
         return value[:limit]
     with contextlib.suppress(Exception):
@@ -230,7 +231,7 @@ def _small(dumps: Dumps, limit: int, value: Any) -> Any:
 def rebuild_error(
     cls: type[BaseException], args: tuple[Any, ...], attributes: dict[str, Any], slots: dict[str, Any] | None = None
 ) -> BaseException:
-    """Create an error without its ``__init__``. Stored pickles name this function."""
+    """Create an error without calling its ``__init__``. Stored pickles refer to this function by name."""
     error = cls.__new__(cls, *args)
     error.args = args
     vars(error).update(attributes)
@@ -241,7 +242,7 @@ def rebuild_error(
 
 
 def rebuild_chain(nodes: list[tuple[bytes, list[int] | None, int | None, int | None, bool]]) -> BaseException:
-    """Create an error with those that it links to. Stored pickles name this function."""
+    """Create an error and the errors chained to it. Stored pickles refer to this function by name."""
 
     @cache
     def build(number: int) -> Any:
@@ -262,6 +263,6 @@ def rebuild_chain(nodes: list[tuple[bytes, list[int] | None, int | None, int | N
 
 
 def traceback_of(error: BaseException) -> str:
-    """Return the end of the traceback, without the calls that only lead to the user's code: they would fill it."""
+    """Return the end of the traceback, without the library frames that would crowd out the user's code."""
     parts = traceback.format_exception(error)
     return "".join(part for part in parts if not part.startswith(_PLUMBING))[-MAX_ERROR:]

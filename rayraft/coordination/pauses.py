@@ -1,4 +1,4 @@
-"""What a run can wait for without a process: a time, and a message."""
+"""Durable timers and messages, which a run can wait for without occupying a process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from rayraft.machine.arguments import pickled
 
 
 class _Function(Both[..., Any]):
-    """A function for threads, whose ``remote`` is for coroutines."""
+    """A blocking function with a ``remote`` variant for coroutines."""
 
     def __init__(self, steps: Callable[..., Steps[Any]]) -> None:
         super().__init__(steps, steps.__name__)
@@ -33,7 +33,7 @@ class _Function(Both[..., Any]):
 
 
 def seconds_until(when: float | timedelta | datetime, host: RunHost) -> float:
-    """Return the seconds of a duration, or until a moment."""
+    """Convert a duration or a deadline to seconds from now."""
     if isinstance(when, datetime):
         return max(0.0, when.timestamp() - host.now())
     return when.total_seconds() if isinstance(when, timedelta) else when
@@ -41,12 +41,12 @@ def seconds_until(when: float | timedelta | datetime, host: RunHost) -> float:
 
 def _checked(name: str, span: Any) -> float:
     if not isinstance(span, (int, float)) or not 0 <= span < 9e8:
-        raise BadCall(f"rayraft.{name} takes a time from 0 s on, not {span!r}")
+        raise BadCall(f"rayraft.{name} takes a non-negative duration, not {span!r}")
     return span
 
 
 def _deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Branch, float]:
-    """Return the caller's branch, and the time of day at which a span ends, as the first execution computed it."""
+    """Return the caller's branch and the wall-clock deadline that the first execution computed."""
     run = scope.run
     claim = run.claim(scope, name, shown, {}, has_effect=False)
     if claim.entry is None:
@@ -58,9 +58,9 @@ def _deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Bra
 def sleep(
     seconds: float | timedelta | datetime = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
 ) -> Steps[None]:
-    """Sleep durably: the time passes across crashes, and a started run needs no process meanwhile.
+    """Sleep durably: the timer survives crashes, and a started run occupies no process while it sleeps.
 
-    With a `datetime` it sleeps until then. In a coroutine write ``await rayraft.sleep.remote(days=3)``.
+    Given a `datetime`, sleep until that time. In a coroutine, write ``await rayraft.sleep.remote(days=3)``.
     """
     scope = scope_of("sleep")
     span = seconds_until(seconds, scope.run.host if isinstance(scope, Branch) else DEFAULT_HOST)
@@ -86,13 +86,14 @@ def sleep(
 
 @_Function
 def receive(timeout: float | timedelta | datetime | None = None) -> Steps[Any]:
-    """Return the run's next message from `Flow.send`. Raise TimeoutError after ``timeout`` seconds, or at that moment.
+    """Return the run's next message from `Flow.send`.
 
-    It is durable as `sleep` is. Call it in the function of a run, not in a step.
+    Raise TimeoutError after ``timeout``, a duration or a deadline. The wait is durable, like `sleep`. Call this in the
+    workflow function, not in a step.
     """
     scope = scope_of("receive")
     if not isinstance(scope, Branch):
-        raise BadCall("rayraft.receive() is for the function of a rayraft.Flow, outside of its steps")
+        raise BadCall("rayraft.receive() must be called in the function of a rayraft.Flow, outside its steps")
     run, until = scope.run, None
     if timeout is not None:
         span = _checked("receive", seconds_until(timeout, run.host))
@@ -118,4 +119,4 @@ async def _receive(claim: Claim, until: float | None, timeout: object) -> Histor
     if await claim.branch.run.inbox.receive(claim.outcome(True, b""), until):
         return None
     limit = f"within {timeout:g} s" if isinstance(timeout, (int, float)) else f"in time ({timeout})"
-    return claim.outcome(False, pack_error(TimeoutError(f"no message came {limit}")))
+    return claim.outcome(False, pack_error(TimeoutError(f"no message arrived {limit}")))

@@ -1,4 +1,4 @@
-"""`rayraft.Queue`: jobs that survive, and come back when their worker dies."""
+"""`rayraft.Queue`: a durable job queue that redelivers a job when its worker dies."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from rayraft.errors import BadCall, RayraftError
 
 
 class Job(Task):
-    """A job that this process has taken from a `Queue`. Do its work in a ``with`` block.
+    """A job that this process has taken from a `Queue`. Do the work in a ``with`` block.
 
-    The job is done when the block has ended. It goes back to its old place in the queue when the block raises an
-    exception, when the process ends, and when nobody refers to the job any more. If it has failed several times, it
-    rests for a while, and then goes to the end of the queue.
+    The job is done when the block exits normally. It returns to its original position in the queue if the block raises
+    an exception, the process exits, or the job is garbage collected. A job that fails repeatedly backs off and then
+    moves to the back of the queue.
 
     Attributes:
-        value: What was put into the queue.
-        id: What `Queue.put` was given, else a number.
-        attempt: How often the job was taken, this time included.
-        lost: A `threading.Event` that is set when its ``ttl`` is over, so that somebody else may have the job.
+        value: The item that was put in the queue.
+        id: The ID passed to `Queue.put`, or else a number.
+        attempt: The number of times the job has been taken, including this one.
+        lost: A `threading.Event` that is set when the ``ttl`` expires and another worker may take the job.
     """
 
     __slots__ = ("id", "value")
@@ -43,19 +43,20 @@ class Job(Task):
 
 
 class Queue(Tasks[Job]):
-    """A queue for all processes of the cluster, with the methods and exceptions of `queue.Queue`.
+    """A durable, cluster-wide queue with the methods and exceptions of `queue.Queue`.
 
     ```python
     jobs = rayraft.Queue(coord, "jobs")
     jobs.put("resize photo 7")
+
     for job in jobs:
         with job:
             work(job.value)
     ```
 
-    What `put` has taken in is stored on a majority of the nodes. `take` and the loop give a `Job`, which comes back if
-    its worker fails. `get` removes it at once. The loop waits for further jobs and never ends. In a coroutine write
-    ``async for``, and ``await jobs.take.remote()``.
+    When `put` returns, the job is stored on a majority of the nodes. `take` and iteration yield a `Job`, which is
+    redelivered if its worker fails. `get` removes the job immediately. Iteration waits for more jobs and never ends. In
+    a coroutine, use ``async for`` and ``await jobs.take.remote()``.
     """
 
     kind, command, _task = "queue", "take", Job
@@ -69,17 +70,17 @@ class Queue(Tasks[Job]):
         ttl: float | None = None,
         attempts: int | None = None,
     ) -> None:
-        """Make no request yet.
+        """Create a reference to a queue without contacting the coordinator.
 
         Args:
             coordinator: The handle of a `rayraft.Coordinator`.
             name: The name of the queue.
-            maxsize: How many jobs may wait; 0 or less: any number.
-            ttl: After how many seconds a job that was taken comes back, unless its worker calls `Job.renew`: for
-                workers that may hang.
-            attempts: After how many failures a job that was taken here is set aside for good (`failed`). It has failed
-                when its block raises an exception, its worker dies, or its ``ttl`` is over. Without a limit it is tried
-                again and again, after longer and longer rests.
+            maxsize: The maximum number of waiting jobs. 0 or less means no limit.
+            ttl: Seconds after which a taken job is redelivered, unless its worker calls `Job.renew`. Use this if
+                workers may hang.
+            attempts: The number of failures after which a job taken through this object is dead-lettered (see
+                `failed`). A job fails when its block raises an exception, its worker dies, or its ``ttl`` expires.
+                Without a limit, the job is retried indefinitely with exponential backoff.
         """
         super().__init__(coordinator, name, ttl, attempts)
         self.maxsize = maxsize
@@ -94,10 +95,10 @@ class Queue(Tasks[Job]):
         id: str | None = None,
         delay: float = 0,
     ) -> Steps[bool]:
-        """Add a job. Wait for room if the queue is full, and raise `queue.Full` after ``timeout`` seconds.
+        """Add a job. If the queue is full, wait for space and raise `queue.Full` after ``timeout`` seconds.
 
-        With an ``id`` the job is put once: return False, and change nothing, if there is a job with this id, or one was
-        done lately (the last 100,000 are known). With a ``delay`` it begins so many seconds later.
+        An ``id`` makes the call idempotent: if a job with this ID exists or is among the last 100,000 completed,
+        nothing changes and the result is False. ``delay`` postpones the job by that many seconds.
         """
         return bool((yield from self._put([item], block, timeout, None if id is None else [id], delay)))
 
@@ -111,9 +112,10 @@ class Queue(Tasks[Job]):
         ids: Iterable[str] | None = None,
         delay: float = 0,
     ) -> Steps[int]:
-        """Add several jobs in one step, and return how many are new. More than ``maxsize`` wait for an empty queue.
+        """Add several jobs atomically and return how many are new.
 
-        ``ids`` are the ids of the jobs, in the same order.
+        A batch larger than ``maxsize`` waits until the queue is empty. ``ids`` lists the IDs of the jobs, in the same
+        order.
         """
         return (yield from self._put([*items], block, timeout, None if ids is None else [*ids], delay))
 
@@ -142,7 +144,7 @@ class Queue(Tasks[Job]):
 
     @both
     def take(self, block: bool = True, timeout: float | None = None) -> Steps[Job]:
-        """Take the oldest job. Wait for one if there is none, and raise `queue.Empty` after ``timeout`` seconds."""
+        """Take the oldest job, waiting for one if necessary. Raise `queue.Empty` after ``timeout`` seconds."""
         job = yield from self._next(seconds(timeout) if block else 0)
         if job is None:
             raise queue.Empty
@@ -152,13 +154,14 @@ class Queue(Tasks[Job]):
     def get(self, block: bool = True, timeout: float | None = None) -> Steps[Any]:
         """Remove the oldest job and return its value. Raise `queue.Empty` as `take` does.
 
-        The job is lost if this process ends before its work is done. `take` prevents that.
+        The job is lost if this process exits before finishing the work. Use `take` to prevent that.
         """
         job = yield from self._next(seconds(timeout) if block else 0)
         if job is None:
             raise queue.Empty
-        with contextlib.suppress(RayraftError):  # then the end is sent again
-            yield from job.finish_steps()  # only now: a job for one who has stopped waiting stays in the queue
+        with contextlib.suppress(RayraftError):  # the acknowledgment is resent in the background
+            # Acknowledge only now, so that the job stays in the queue if the caller stopped waiting.
+            yield from job.finish_steps()
         return job.value
 
     def get_nowait(self) -> Any:
@@ -166,12 +169,12 @@ class Queue(Tasks[Job]):
 
     @both
     def qsize(self) -> Steps[int]:
-        """Return how many jobs wait. Those that were taken do not count."""
+        """Return the number of waiting jobs, excluding those that have been taken."""
         return (yield from self._summary()).get("size", 0)  # type: ignore[no-any-return]
 
     @both
     def taken(self) -> Steps[int]:
-        """Return how many jobs were taken and are not done."""
+        """Return the number of jobs that have been taken but are not done."""
         return (yield from self._summary()).get("taken", 0)  # type: ignore[no-any-return]
 
     def empty(self) -> bool:
@@ -181,11 +184,11 @@ class Queue(Tasks[Job]):
         return 0 < self.maxsize <= self.qsize()
 
     def task_done(self) -> None:
-        raise BadCall("with rayraft.Queue each job says that it is done: `with jobs.take() as job:`, or job.done()")
+        raise BadCall("rayraft.Queue acknowledges each job individually: use `with jobs.take() as job:` or job.done()")
 
 
 def _check_ids(items: list[Any], ids: list[str] | None) -> None:
     if ids is not None and not (len(ids) == len(items) and all(isinstance(each, str) and each for each in ids)):
         raise BadCall(
-            f"each job needs an id, which is a text that is not empty: {len(items)} jobs, and ids {ids!r:.200}"
+            f"each job needs an id, which must be a non-empty string: got {len(items)} jobs and ids {ids!r:.200}"
         )

@@ -1,4 +1,4 @@
-"""`rayraft.Schedule`: starts a workflow at the times of a cron expression."""
+"""`rayraft.Schedule`: starts a workflow on a cron schedule."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from rayraft.coordination.steps import step
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED
 
-PREFIX: Final = "schedule:"  # of the run that keeps a schedule
+PREFIX: Final = "schedule:"  # name prefix of the run that drives a schedule
 MISSED: Final = "latest", "skip", "all"
 OVERLAP: Final = "allow", "skip"
-GRACE_SECONDS: Final = 60.0  # a tick that is later than this was missed
-CATCH_UP: Final = 100  # ticks that are started before the history is cleared
+GRACE_SECONDS: Final = 60.0  # a tick more than this late counts as missed
+CATCH_UP: Final = 100  # ticks to start before the history is cleared
 MACROS: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -40,7 +40,7 @@ UTC: Final = ZoneInfo("UTC")
 
 @dataclass(frozen=True)
 class Scheduler:
-    """The workflow that keeps a schedule. Stored runs name this class and its fields."""
+    """The workflow that drives a schedule. Stored runs refer to this class and its fields by name."""
 
     name: str
     cron: str
@@ -51,11 +51,13 @@ class Scheduler:
     call: Call
 
     def ticks(self, start: float, *, reverse: bool = False) -> Iterator[datetime]:
-        """Return the ticks after a time of day, or before it. Raise BadCall."""
+        """Return the ticks after a timestamp, or before it. Raise BadCall if the schedule is invalid."""
         try:
             from cronsim import CronSim, CronSimError
         except ImportError as error:
-            raise BadCall("schedules need the package cronsim: install rayraft with its extra [schedules]") from error
+            raise BadCall(
+                "schedules require the cronsim package: install rayraft with the [schedules] extra"
+            ) from error
         try:
             zone = ZoneInfo(self.timezone)
         except Exception as error:
@@ -72,7 +74,7 @@ class Scheduler:
         return ticks
 
     def due(self, last: float | None, now: float) -> tuple[list[datetime], float, datetime | None]:
-        """Return the ticks to start, up to when that settles the schedule, and the next tick."""
+        """Return the ticks to start, the time up to which they cover the schedule, and the next tick."""
         start = now if last is None else min(last, now)
         if self.missed == "skip":
             start = max(start, now - GRACE_SECONDS)
@@ -90,7 +92,7 @@ class Scheduler:
         group = branch.run.coordinator
 
         @step
-        def plan() -> Any:  # with the options, so that a replay after an update makes the same calls
+        def plan() -> Any:  # records the options too, so that a replay after an update makes the same calls
             return *self.due(last, host_for(group).now()), self.overlap
 
         ticks, settled, upcoming, overlap = plan()
@@ -102,7 +104,7 @@ class Scheduler:
             Flow(group, previous, function, tick, *args, **kwargs).options(timeout=self.timeout, detached=True).start()
         with suppress(TimeoutError):
             updated = receive(upcoming)
-            if upcoming is None or updated < upcoming.timestamp():  # ticks of a new expression count from then on
+            if upcoming is None or updated < upcoming.timestamp():  # a new expression applies from its update time
                 settled = max(settled, updated)
         continue_as_new(settled, previous)
 
@@ -112,13 +114,13 @@ def _is_over(status: dict[str, Any]) -> bool:
 
 
 class Schedule:
-    """Starts a run of a workflow at each tick of a cron expression, exactly once, whichever processes fail.
+    """Starts a workflow run exactly once at each tick of a cron expression, even if processes fail.
 
     ```python
     rayraft.Schedule(coord, "report", "30 3 * * *", report, "sales").start(timezone="Europe/Berlin")
     ```
 
-    Each run is named ``NAME/TICK``, with the tick in UTC, and gets the tick as its first argument.
+    Each run is named ``NAME/TICK``, with the tick in UTC, and receives the tick as its first argument.
     """
 
     def __init__(
@@ -131,15 +133,15 @@ class Schedule:
         *args: Any,
         **kwargs: Any,
     ) -> None:
-        """Make no request yet.
+        """Create a reference to a schedule without contacting the coordinator.
 
         Args:
             coordinator: The handle of a `rayraft.Coordinator`.
             name: The name of the schedule.
-            cron: Minute, hour, day, month and weekday, with optional seconds in front. Without it and the function,
-                this refers to an existing schedule.
+            cron: Minute, hour, day, month and weekday, optionally preceded by seconds. Omit ``cron`` and ``function``
+                to refer to an existing schedule.
             function: The workflow. It is called with the tick, a `datetime` in the schedule's time zone.
-            args: Further arguments for the function.
+            args: Additional positional arguments for the function.
             kwargs: Keyword arguments for the function.
         """
         Flow(coordinator, name, function)
@@ -156,20 +158,20 @@ class Schedule:
         overlap: str = "allow",
         timeout: float | timedelta | None = None,
     ) -> Schedule:
-        """Create the schedule, or update its expression, options, code and arguments. Return it.
+        """Create the schedule, or update its expression, options, code and arguments. Return the schedule.
 
         Args:
-            timezone: An IANA time zone. Daylight saving time is handled as Debian's cron does.
+            timezone: An IANA time zone. Daylight saving time is handled as in Debian's cron.
             missed: What to do with ticks that passed while the cluster was down. ``"latest"`` starts the last one,
-                ``"all"`` each one, and ``"skip"`` none that is more than a minute late.
+                ``"all"`` starts each one, and ``"skip"`` drops those that are more than a minute late.
             overlap: With ``"skip"``, a tick is dropped while the previous run is unfinished.
-            timeout: The timeout of each run: see `Flow.options`.
+            timeout: The timeout for each run. See `Flow.options`.
         """
         if self._cron is None or self._call is None:
             raise BadCall("to start a schedule, write rayraft.Schedule(coordinator, name, cron, function).start()")
         for option, value, allowed in (("missed", missed, MISSED), ("overlap", overlap, OVERLAP)):
             if value not in allowed:
-                raise BadCall(f"{option} is one of {', '.join(map(repr, allowed))}, not {value!r}")
+                raise BadCall(f"{option} must be one of {', '.join(map(repr, allowed))}, not {value!r}")
         self._run.options(timeout=timeout)
         scheduler = Scheduler(self.name, self._cron, timezone, missed, overlap, timeout, self._call)
         if next(scheduler.ticks(host_for(self._coordinator).now()), None) is None:
@@ -185,13 +187,13 @@ class Schedule:
         return self
 
     def next_run(self) -> datetime | None:
-        """Return the next tick in UTC; None if the schedule does not exist or has none."""
+        """Return the next tick in UTC, or None if the schedule does not exist or has no more ticks."""
         if (stored := self._coordinator.run(self._run.name, sys.maxsize)) is None or stored[1] is not None:
             return None
         tick = next(Classes().load_code(stored[0])[0].ticks(host_for(self._coordinator).now()), None)
         return tick.astimezone(UTC) if tick is not None else None
 
     def delete(self) -> bool:
-        """Delete the schedule. Its runs go on. Return False if it did not exist."""
+        """Delete the schedule without stopping its runs. Return False if it did not exist."""
         self._run.terminate()
         return self._run.forget()

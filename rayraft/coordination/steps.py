@@ -29,7 +29,7 @@ Awaitable = TypeVar("Awaitable")
 Directory = str | os.PathLike[str] | None
 Errors = type[BaseException] | Iterable[type[BaseException]]
 OPTIONS: Final = "retries", "max_attempts", "interval_seconds", "backoff_rate", "non_retryable", "timeout", "spill_dir"
-TASK_OPTIONS: Final = (  # of ``ray.remote``, without those for retries and results
+TASK_OPTIONS: Final = (  # the options of ``ray.remote``, except those for retries and results
     *("num_cpus", "num_gpus", "memory", "resources", "accelerator_type", "label_selector", "fallback_strategy"),
     *("runtime_env", "scheduling_strategy", "max_calls", "name", "enable_task_events", "object_store_memory"),
     *("placement_group", "placement_group_bundle_index", "placement_group_capture_child_tasks", "_labels", "_metadata"),
@@ -37,17 +37,17 @@ TASK_OPTIONS: Final = (  # of ``ray.remote``, without those for retries and resu
 
 
 class StepFunction(Generic[Arguments, Value]):
-    """A function marked with `step`. In a run it is executed once. Elsewhere it is an ordinary function."""
+    """A function decorated with `step`. A run executes it once. Outside a run, it is an ordinary function."""
 
-    # Stored code has instances without these attributes.
+    # Defaults for attributes that instances in stored code lack.
     retries: int = 0
     interval_seconds: float | None = None
     backoff_rate: float = 2.0
     non_retryable: tuple[type[BaseException], ...] = ()
     timeout: float | None = None
     spill_dir: str | None = None
-    is_local: bool = False  # a workflow has defined it as it ran, so its closure is part of the run's state
-    task: None = None  # workers of earlier versions read it
+    is_local: bool = False  # defined inside a running workflow, so its closure is part of the run's state
+    task: None = None  # read by workers of earlier versions
 
     def __init__(self, function: Callable[Arguments, Value], options: dict[str, Any]) -> None:
         functools.update_wrapper(self, function)
@@ -65,7 +65,7 @@ class StepFunction(Generic[Arguments, Value]):
         return {**vars(self), "retries": self.retries, "task": None}
 
     def __get__(self, owner: Any, kind: type | None = None) -> Any:
-        """Return the step as a method of ``owner``."""
+        """Return the step bound to ``owner``."""
         if owner is None:
             return self
         bound = copy.copy(self)
@@ -74,11 +74,11 @@ class StepFunction(Generic[Arguments, Value]):
 
     @property
     def owner(self) -> Any:
-        """The ``self`` of a method."""
+        """The ``self`` of a bound method, or None."""
         return self.function.__self__ if type(self.function) is MethodType else None
 
     def options(self, *, retries: int | None = None, spill_dir: Directory = None, **options: Any) -> Any:
-        """Return the same step with other options: see `step`."""
+        """Return the same step with different options. See `step`."""
         given = {name: value for name, value in (("retries", retries), ("spill_dir", spill_dir)) if value is not None}
         other = copy.copy(self)
         other._set(_checked(given | options))
@@ -111,15 +111,15 @@ class StepFunction(Generic[Arguments, Value]):
             SCOPE.reset(before)
 
     def remote(self, *args: Any, **kwargs: Any) -> StepResult:
-        """Start the step as a Ray task, with its arguments as they are now, and return at once.
+        """Start the step as a Ray task with a snapshot of its arguments, and return a future immediately.
 
-        The results of other `remote` calls may be anywhere in the arguments: the step starts when they are ready.
+        Futures from other `remote` calls may appear anywhere in the arguments. The step starts when they are ready.
         """
         claim = self._claim(args, kwargs, sys._getframe(1))
         if isinstance(claim, Claim):
             return call_remotely(self, claim, args, kwargs)
         step = copy.copy(self)
-        step.spill_dir = step.timeout = None  # the result is not kept, so nobody would remove its file
+        step.spill_dir = step.timeout = None  # the result is not recorded, so nothing would delete its file
         return call_unrecorded(step, claim, args, kwargs)
 
     def _claim(self, args: tuple[Any, ...], kwargs: dict[str, Any], caller: FrameType) -> Claim | ThisStep:
@@ -140,12 +140,12 @@ def _wraps_coroutine(function: Callable[..., Any]) -> bool:
 
 
 def scope_of(name: str) -> Branch | ThisStep:
-    """Return where a step is called: in the function of a run, or in another step, which it is a part of."""
+    """Return the scope of a step call: a branch of a run, or the enclosing step that the call is part of."""
     scope = SCOPE.get()
     if scope is None and workshop.runs:
         raise BadCall(
-            f"this thread does not know to which run its call of {name}() belongs: use {name}.remote(...), which runs "
-            "beside the function, asyncio.to_thread, or contextvars.copy_context().run in the new thread. "
+            f"cannot determine which run this thread's call to {name}() belongs to: use {name}.remote(...) to run it "
+            "concurrently, or start the thread with asyncio.to_thread or contextvars.copy_context().run. "
             f"{name}.function(...) calls the plain function"
         )
     return scope or ThisStep("", name, 1, "flow:0")
@@ -177,24 +177,25 @@ def step(
     backoff_rate: float | None = None,
     **resources: Any,
 ) -> Any:
-    """Mark a function as a workflow step (see `Flow`): a run executes it once, and records its outcome.
+    """Mark a function as a workflow step (see `Flow`). A run executes it once and records its outcome.
 
-    A plain call runs it in place. ``fetch.remote(url)`` starts it as a Ray task and returns a future: wait for it
-    with ``result()``, ``await`` or `rayraft.wait`. Outside of a run it is an ordinary function.
+    A plain call runs the step inline. ``fetch.remote(url)`` starts it as a Ray task and returns a future, which you can
+    wait for with ``result()``, ``await`` or `rayraft.wait`. Outside a run, a step is an ordinary function.
 
-    An error is recorded as a result is. A step whose process dies is executed again, which `this_step` shows.
+    Exceptions are recorded just like results. A step whose process dies is executed again, which `this_step` reports.
 
     Args:
         function: The function, if ``@rayraft.step`` is used without parentheses.
-        retries: How often to retry after an exception.
-        spill_dir: A directory that all machines share. Results of 100 KiB or more are stored in files there, and may
-            have any size. The files are removed when the run succeeds or is forgotten.
-        timeout: Seconds that each attempt may run. Then it fails with `StepTimeout`, which is retried as any error is.
-        non_retryable: Exception classes that fail the step at once, as `NonRetryableError` does.
-        max_attempts: Instead of ``retries``: the number of attempts, the first one included.
-        interval_seconds: The delay before the first retry. Default: none for two retries, then 0.25 s.
+        retries: The number of retries after an exception.
+        spill_dir: A directory shared by all machines. Results of 100 KiB or more are stored there as files and have no
+            size limit. The files are removed when the run succeeds or is deleted.
+        timeout: Seconds that each attempt may run before it fails with `StepTimeout`, which is retried like any other
+            error.
+        non_retryable: Exception classes that fail the step immediately, as `NonRetryableError` does.
+        max_attempts: An alternative to ``retries``: the number of attempts, including the first.
+        interval_seconds: The delay before the first retry. Default: no delay for two retries, then 0.25 s.
         backoff_rate: The factor by which ``interval_seconds`` grows with each retry, up to ten minutes. Default: 2.
-        resources: Options of its Ray task, as for ``ray.remote``: ``num_cpus=4``, ``num_gpus=1``, ``resources={...}``.
+        resources: Options for the Ray task, as in ``ray.remote``: ``num_cpus=4``, ``num_gpus=1``, ``resources={...}``.
     """
     given = {"spill_dir": spill_dir, "timeout": timeout, "non_retryable": non_retryable, "max_attempts": max_attempts}
     given |= {"interval_seconds": interval_seconds, "backoff_rate": backoff_rate}
@@ -203,16 +204,18 @@ def step(
 
     def mark(function: Callable[..., Any]) -> StepFunction[Any, Any]:
         if isinstance(function, StepFunction) or not hasattr(function, "__qualname__"):
-            raise BadCall(f"@rayraft.step marks a function, not {function!r}")
+            raise BadCall(f"@rayraft.step must decorate a function, not {function!r}")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise BadCall(f"{function.__qualname__} yields its results, and a step is kept as a whole: return a list")
+            raise BadCall(
+                f"{function.__qualname__} is a generator, but a step's result is recorded as a whole: return a list"
+            )
         return StepFunction(function, options)
 
     return mark if function is None else mark(function)
 
 
 def _checked(given: dict[str, Any]) -> dict[str, Any]:
-    """Return the options as a step stores them. Raise BadCall."""
+    """Validate step options and return them in their stored form. Raise BadCall if they are invalid."""
     options = {**given}
     for name in options.keys() - {*OPTIONS, *TASK_OPTIONS}:
         similar = get_close_matches(name, [*OPTIONS, *TASK_OPTIONS], 1, 0.5)
@@ -222,7 +225,7 @@ def _checked(given: dict[str, Any]) -> dict[str, Any]:
         )
     for name, least in (("retries", 0), ("max_attempts", 1)):
         if name in options and (not isinstance(options[name], int) or options[name] < least):
-            raise BadCall(f"{name}= is an integer from {least} on, not {options[name]!r}")
+            raise BadCall(f"{name}= must be an integer of at least {least}, not {options[name]!r}")
     if "max_attempts" in options:
         if "retries" in options:
             raise BadCall("a step takes retries= or max_attempts=, not both: max_attempts is retries + 1")
@@ -232,7 +235,7 @@ def _checked(given: dict[str, Any]) -> dict[str, Any]:
     for name, lowest, highest in (("timeout", 0.001, 1e9), ("interval_seconds", 0, 1e9), ("backoff_rate", 1, 1000)):
         value = options.get(name)
         if value is not None and (type(value) not in (int, float) or not lowest <= value <= highest):
-            raise BadCall(f"{name}= is a number from {lowest} to {highest:g}, not {value!r}")
+            raise BadCall(f"{name}= must be a number from {lowest} to {highest:g}, not {value!r}")
     if "backoff_rate" in options:
         options.setdefault("interval_seconds", 1.0)
     if "non_retryable" in options:
@@ -243,25 +246,26 @@ def _checked(given: dict[str, Any]) -> dict[str, Any]:
     if (directory := options.get("spill_dir")) is not None:
         if not isinstance(directory, (str, os.PathLike)) or "://" in str(directory):
             raise BadCall(
-                f"spill_dir is the path of a directory, not {directory!r}: mount a bucket, or write there yourself"
+                f"spill_dir must be a directory path, not {directory!r}: mount the bucket, or write to it in the step"
             )
-        options["spill_dir"] = os.path.abspath(os.path.expanduser(directory))  # workers have other working directories
+        # Workers have different working directories.
+        options["spill_dir"] = os.path.abspath(os.path.expanduser(directory))
     return options
 
 
 def this_step() -> ThisStep:
-    """Return what the running step knows about itself: its ``run``, its ``attempt`` and a ``fence``.
+    """Return information about the running step: its ``run``, its ``attempt`` and a ``fence``.
 
-    The ``attempt`` is above 1 if the step may have started before: it failed, or its process died. With
-    ``ledger.options(fence=rayraft.this_step())`` other objects refuse a worker that was presumed dead.
+    ``attempt`` is greater than 1 if the step may have started before, because it failed or its process died. With
+    ``ledger.options(fence=rayraft.this_step())``, other objects reject a worker that was presumed dead.
     """
     scope = SCOPE.get()
     if not isinstance(scope, ThisStep):
-        raise BadCall("rayraft.this_step() is for functions marked with @rayraft.step, while they run")
+        raise BadCall("rayraft.this_step() must be called inside a function decorated with @rayraft.step")
     return scope
 
 
-# --- waiting for several ----------------------------------------------------------------------------------------------
+# --- waiting for multiple steps ---------------------------------------------------------------------------------------
 
 
 def _futures(function: str, given: list[Any]) -> list[StepResult]:
@@ -272,7 +276,7 @@ def _futures(function: str, given: list[Any]) -> list[StepResult]:
                 if inspect.iscoroutine(each)
                 else ""
             )
-            raise BadCall(f"rayraft.{function} takes what step.remote(...) returns, or runs, not {each!r:.100}{advice}")
+            raise BadCall(f"rayraft.{function} takes futures from step.remote(...) or runs, not {each!r:.100}{advice}")
     futures = [each if isinstance(each, StepResult) else each._future() for each in given]
     for each in futures:
         each.note_asked()
@@ -287,8 +291,8 @@ def wait(steps: Iterable[Any]) -> list[Any]:
 def as_completed(steps: Iterable[Awaitable], timeout: float | None = None) -> Iterator[Awaitable]:
     """Yield remote steps or runs as they finish. A replay yields them in the same order.
 
-    Raise TimeoutError if some are unfinished ``timeout`` seconds after this call. In a coroutine use
-    `asyncio.as_completed`, which replays as well.
+    Raise TimeoutError if any are unfinished ``timeout`` seconds after this call. In a coroutine, use
+    `asyncio.as_completed`, which also replays deterministically.
     """
     given = [*steps]
     order = completion_order(_futures("as_completed", given), seconds(timeout))
@@ -296,10 +300,10 @@ def as_completed(steps: Iterable[Awaitable], timeout: float | None = None) -> It
 
 
 def wait_first(steps: Iterable[Awaitable], timeout: float | None = None) -> Awaitable:
-    """Return the remote step or run that finishes first, with a result or an error. The others go on.
+    """Return the remote step or run that finishes first, with a result or an error. The others keep running.
 
     A replay returns the same one. Raise TimeoutError after ``timeout`` seconds.
     """
     if not (given := [*steps]):
-        raise BadCall("rayraft.wait_first takes at least one remote step or run, and got none")
+        raise BadCall("rayraft.wait_first requires at least one remote step or run, but got none")
     return given[next(completion_order(_futures("wait_first", given), seconds(timeout)))]

@@ -1,4 +1,4 @@
-"""What all structures have in common: a name, and the handle of the coordinator that keeps them."""
+"""The base class of coordination primitives, and validation of their common arguments."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from rayraft.errors import BadCall, BadConfiguration
 
 
 class Structure:
-    """Something that a `rayraft.Coordinator` keeps under a name. You can pass it to Ray tasks and actors."""
+    """A named primitive whose state lives in a `rayraft.Coordinator`. You can pass it to Ray tasks and actors."""
 
     kind: ClassVar[str]
 
     def __init__(self, coordinator: Handle, name: str) -> None:
         if not isinstance(name, str) or not name:
-            raise BadCall(f"the name of a {self.kind} is a text that is not empty, not {name!r}")
+            raise BadCall(f"the name of a {self.kind} must be a non-empty string, not {name!r}")
         self._coordinator = coordinator
         self.name = name
         self._place = f"{self.kind}/{name}"
 
     def _settled(self) -> Steps[Handle]:
-        """Return the handle to read with when all that this process has told the group is done."""
+        """Wait until this process's posted commands are applied, and return the handle to use for reads."""
         group, limits = self._coordinator, Limits(None, self._coordinator._timeout_s)
         if (mailbox := group._access.mailbox) is not None and (yield from mailbox.settled(group)):
             group = group.options(timeout_s=limits.seconds_to_answer)
@@ -38,29 +38,29 @@ class Structure:
 
 
 def earlier(coordinator: Handle, what: str) -> BadConfiguration:
-    """Return the error for something that the group's version of the coordinator does not have."""
+    """Return the error for a feature that the group's version of the coordinator lacks."""
     name = coordinator.name
     return BadConfiguration(
-        f"the group {name!r} runs an earlier version of rayraft.Coordinator, without {what}: call "
-        f"handle.cluster.upgrade(rayraft.Coordinator), and rayraft.connect({name!r}) for a new handle"
+        f"the group {name!r} runs an earlier version of rayraft.Coordinator that does not support {what}: call "
+        f"handle.cluster.upgrade(rayraft.Coordinator), then rayraft.connect({name!r}) to get a new handle"
     )
 
 
 def seconds(timeout: float | None) -> float | None:
-    """Return a timeout as `threading` takes it, where -1 also means no limit."""
+    """Validate and normalize a timeout. As in `threading`, -1 also means no limit."""
     if timeout is not None and (
         isinstance(timeout, bool) or not isinstance(timeout, (int, float)) or timeout != timeout
     ):
-        raise BadCall(f"timeout is a number of seconds, or None for no limit, not {timeout!r}")
+        raise BadCall(f"timeout must be a number of seconds, or None for no limit, not {timeout!r}")
     return None if timeout is None or timeout == -1 else max(0.0, timeout)
 
 
 def check_ttl(ttl: float | None) -> float | None:
     if ttl is not None and not (isinstance(ttl, (int, float)) and 0 < ttl < 1e9):
-        raise BadCall(f"ttl is a number of seconds above 0, or None for no limit, not {ttl!r}")
+        raise BadCall(f"ttl must be a positive number of seconds, or None for no limit, not {ttl!r}")
     return ttl
 
 
 def check_delay(delay: float) -> None:
     if isinstance(delay, bool) or not isinstance(delay, (int, float)) or not 0 <= delay < 1e9:
-        raise BadCall(f"delay is a number of seconds from 0 on, not {delay!r}")
+        raise BadCall(f"delay must be a non-negative number of seconds, not {delay!r}")

@@ -1,4 +1,4 @@
-"""What `rayraft.Queue` and `rayraft.Progress` have in common: tasks that are done when their block has ended."""
+"""The base of `rayraft.Queue` and `rayraft.Progress`: tasks that are acknowledged when their block exits."""
 
 from __future__ import annotations
 
@@ -20,27 +20,32 @@ from rayraft.coordination.structure import Structure, check_ttl, earlier
 from rayraft.errors import BadCall, LockLost, RayraftError
 from rayraft.machine.coordination.retries import MAX_ERROR
 
-SOON: Final = 0.02  # seconds; who asks for the next task within this time goes on without a rest
-_prefetching: set[Tasks[Any]] = set()  # for whose prefetched tasks a call of `Tasks._expire` is to come
+SOON: Final = 0.02  # a worker that requests its next task within this time counts as busy
+_prefetching: set[Tasks[Any]] = set()  # sources with a `TaskSource._expire` call scheduled
 
 
 class Failure(NamedTuple):
-    """A job or a part that has failed: it rests, or was set aside for good."""
+    """A failed job or part that is either waiting out a backoff or dead-lettered."""
 
-    id: Any  # of a job: its own or a number; of a part: its key
-    value: Any  # of a part: its key
-    failures: int  # how often it has failed
-    error: str  # the last one: the end of its traceback, or what has become of its worker
-    worker: str  # the process that had it then
-    at: float  # when that was, as `rayraft.now` counts
-    rests: float | None  # in how many seconds it is tried again; None: not by itself
+    id: Any  # a job's ID or number, or a part's key
+    value: Any  # a job's value, or a part's key
+    failures: int  # the number of failures so far
+    error: str  # the latest error: the end of its traceback, or what happened to the worker
+    worker: str  # the process that held the task at that failure
+    at: float  # the time of that failure, in log time (`rayraft.now`)
+    rests: float | None  # the stored name of `backoff`
+
+    @property
+    def backoff(self) -> float | None:
+        """Seconds until the next automatic retry, or None if the task was dead-lettered."""
+        return self.rests
 
 
 class Task(Holding):
-    """Work that this process has taken. It is done when its ``with`` block ends, and comes back if that raises.
+    """Work that this process has taken. It is done when its ``with`` block exits, or redelivered on an error.
 
-    1. When the block has ended well, the end is stored: whatever happens to this process, nobody gets the task again.
-       A plain ``with`` also waits for that where an event loop runs, as it does in every cell of a notebook.
+    1. When the block has exited normally, the completion is durable: the task is never redelivered, whatever happens to
+       this process. A plain ``with`` waits for that even inside a running event loop, such as a notebook cell.
     """
 
     __slots__ = ("_source", "attempt")
@@ -52,26 +57,28 @@ class Task(Holding):
 
     @both
     def done(self) -> Steps[bool]:
-        """Note that the work is done. Return False if it was lost before, so that it is done again."""
+        """Mark the task as done. Return False if it was already lost, in which case it will be redelivered."""
         if self.ended:
             return False
         self.ended = True
         finished: bool = yield from self._source.finish(self.ticket)
         return finished
 
-    def give_back(self) -> None:
-        """Let another worker do the work. It goes to the end of the line, and does not count as a failure."""
+    def requeue(self) -> None:
+        """Move the task to the back of the queue for another worker. This does not count as a failure."""
         self._end("decline" if "decline" in self._mailbox.coordinator._group.commands else "leave")
 
+    give_back = requeue
+
     def _fail(self, error: BaseException) -> None:
-        """Give the task back. If its work has failed, say so; Ctrl-C and the like are no fault of the task."""
+        """Release the task and report the failure. Interruptions such as Ctrl-C do not count as failures."""
         if isinstance(error, Exception) and self._source.knows_failures:
             self._end("fail", "".join(traceback.format_exception(error))[-MAX_ERROR:])
         else:
             self._end("leave")
 
     def finish_steps(self) -> Steps[None]:
-        """Note that the work is done, and wait until that is stored."""
+        """Mark the task as done and wait until that is committed."""
         if not self.ended:
             self.ended = True
             yield from self._source.finish_and_go_on(self.ticket)
@@ -93,30 +100,30 @@ OneTask = TypeVar("OneTask", bound=Task)
 
 
 class Tasks(Structure, Generic[OneTask]):
-    """Something that hands out tasks.
+    """The base class of primitives that hand out tasks.
 
-    A worker that takes one task after the other needs one request for each: that which ends a task brings the next one,
-    as long as the worker has asked for it at once before.
+    A worker that takes tasks back to back needs only one request per task. If the worker asked for its current task
+    immediately after the previous one, the request that finishes a task also prefetches the next.
 
-    1. A prefetched task waits here for `SOON` seconds at most. Then it goes back as if nobody had taken it.
-    2. Nor does it wait while this process looks at the tasks, or leaves its loop.
+    1. A prefetched task waits here for at most `PREFETCH_SECONDS`. It is then returned as if it had never been taken.
+    2. Prefetched tasks are also returned when this process inspects the tasks or leaves its loop.
     """
 
-    command = ""  # that takes a task
+    command = ""  # the coordinator command that takes a task
     _task: type[OneTask]
 
     def __init__(self, coordinator: Handle, name: str, ttl: float | None, attempts: int | None) -> None:
         super().__init__(coordinator, name)
         if attempts is not None and not (isinstance(attempts, int) and attempts > 0):
-            raise BadCall(f"attempts is a number from 1 on, or None for no limit, not {attempts!r}")
+            raise BadCall(f"attempts must be a positive integer, or None for no limit, not {attempts!r}")
         self._ttl = check_ttl(ttl)
         self._attempts = attempts
         self._reset_prefetching()
 
     def _reset_prefetching(self) -> None:
-        self._prefetched: deque[tuple[float, OneTask]] = deque()  # since when, and what
+        self._prefetched: deque[tuple[float, OneTask]] = deque()  # pairs of request time and task
         self._ended_at = 0.0  # when the last task ended
-        self._goes_on = False  # whether somebody asked at once for the next one then
+        self._goes_on = False  # whether the next task was requested immediately after that
 
     def __getstate__(self) -> dict[str, Any]:
         local = "_prefetched", "_ended_at", "_goes_on"
@@ -127,21 +134,21 @@ class Tasks(Structure, Generic[OneTask]):
         self._reset_prefetching()
 
     def _make(self, asked: float, ticket: str, answer: Any) -> OneTask | None:
-        """Return the task that the coordinator has given to a ticket, if any."""
+        """Return the task that the coordinator granted to a ticket, if any."""
         return self._task(self, ticket, asked, *answer) if answer else None
 
     def _arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
-        """Return what `command` gets behind the name and the ticket. ``finished`` are the tickets of tasks that end."""
+        """Return the arguments of `command` after the name and ticket. ``finished`` lists tickets to acknowledge."""
         raise NotImplementedError
 
-    # --- to take one --------------------------------------------------------------------------------------------------
+    # --- taking tasks -------------------------------------------------------------------------------------------------
 
     def _next(self, limit: float | None) -> Steps[OneTask | None]:
-        """Return a task, or None if there is none within ``limit`` seconds, or none any more."""
+        """Return a task, or None if none arrives within ``limit`` seconds or none remain."""
         since = uptime()
         self._goes_on = since - self._ended_at < SOON
         while self._prefetched:
-            with contextlib.suppress(IndexError, LockLost):  # another thread was faster, or its time is over
+            with contextlib.suppress(IndexError, LockLost):  # another thread took the task, or its TTL expired
                 since, task = self._prefetched.popleft()
                 yield from task.catch_up(since)
                 return task
@@ -170,10 +177,10 @@ class Tasks(Structure, Generic[OneTask]):
         finally:
             self.give_back_brought()
 
-    # --- to end one ---------------------------------------------------------------------------------------------------
+    # --- finishing tasks ----------------------------------------------------------------------------------------------
 
     def finish(self, ticket: str) -> Steps[bool]:
-        """Note that a task is done, and wait until that is stored. Return whether the ticket still had it."""
+        """Mark a task as done and wait until that is committed. Return whether the ticket still held the task."""
         mailbox = Mailbox.of(self._coordinator)
         mailbox.let_go(ticket)
         try:
@@ -185,7 +192,7 @@ class Tasks(Structure, Generic[OneTask]):
         return done
 
     def finish_and_go_on(self, ticket: str) -> Steps[None]:
-        """Do the same, and prefetch the next task if somebody will probably ask for it at once."""
+        """Like `finish`, but also prefetch the next task if the worker is likely to request it immediately."""
         if not (self._goes_on and self.knows_failures):
             yield from self.finish(ticket)
             return
@@ -204,8 +211,8 @@ class Tasks(Structure, Generic[OneTask]):
 
     @staticmethod
     def _finish_later(mailbox: Mailbox, ticket: str) -> None:
-        """Send the end once more, because nobody knows whether it has arrived. It does no harm if it has."""
-        with contextlib.suppress(RayraftError):  # there is another one to raise
+        """Resend an acknowledgment whose outcome is unknown. The command is idempotent."""
+        with contextlib.suppress(RayraftError):  # the caller is already raising another error
             mailbox.post("finish", ticket)
 
     # --- prefetched tasks ---------------------------------------------------------------------------------------------
@@ -217,19 +224,19 @@ class Tasks(Structure, Generic[OneTask]):
         try:
             _prefetching.add(self)
             defer(self._expire, SOON)
-        except BaseException:  # Ctrl-C: else no call would ever be ordered again
+        except BaseException:  # after Ctrl-C, the entry would block all future expiry calls
             _prefetching.discard(self)
             raise
 
     def _expire(self) -> None:
-        """Give back what was prefetched for workers who rest now."""
+        """Release the tasks that were prefetched for workers that are now idle."""
         self.give_back_brought(SOON)
-        _prefetching.discard(self)  # first: who prefetches from now on orders the next call
+        _prefetching.discard(self)  # discard first, so that a concurrent prefetch schedules the next call
         if self._prefetched:
             self._order_expiry()
 
     def give_back_brought(self, but_newest: float = 0.0) -> None:
-        """Give back what nobody has asked for, unless that has waited for less than ``but_newest`` seconds."""
+        """Release prefetched tasks, except those that have waited for less than ``but_newest`` seconds."""
         latest = uptime() - but_newest
         with contextlib.suppress(IndexError, RayraftError):
             while self._prefetched[0][0] <= latest:
@@ -242,14 +249,14 @@ class Tasks(Structure, Generic[OneTask]):
 
     @both
     def workers(self) -> Steps[list[str]]:
-        """Return the processes that have taken a job or a part and are not done."""
+        """Return the processes that hold an unfinished job or part."""
         return list((yield from self._summary()).get("workers", ()))
 
-    # --- what has failed ----------------------------------------------------------------------------------------------
+    # --- failed tasks -------------------------------------------------------------------------------------------------
 
     @property
     def knows_failures(self) -> bool:
-        """Whether the group does: it may run an earlier version of the coordinator."""
+        """Whether the group tracks failures. Earlier versions of the coordinator do not."""
         return "retry" in self._coordinator._group.commands
 
     def _need(self, what: str) -> None:
@@ -258,7 +265,7 @@ class Tasks(Structure, Generic[OneTask]):
 
     @both
     def failed(self) -> Steps[list[Failure]]:
-        """Return what was set aside because it has failed too often, then what rests because it has failed."""
+        """Return the dead-lettered tasks, followed by those that are waiting out a backoff."""
         self._need("failed()")
         yield from self._summary()
         found = yield Calling(self._coordinator.failed, self._place, sys.maxsize)
@@ -266,15 +273,15 @@ class Tasks(Structure, Generic[OneTask]):
 
     @both
     def retry(self, *ids: Any) -> Steps[int]:
-        """Have those with these ids tried again now; without any, all that have failed. Return how many there were."""
+        """Retry the tasks with these IDs now, or by default all failed tasks. Return how many were found."""
         self._need("retry()")
         return (yield Calling(self._coordinator.retry, self._place, ids))  # type: ignore[no-any-return]
 
     @both
     def cancel(self, *ids: Any) -> Steps[int]:
-        """Have nobody do those with these ids any more. Return how many there were.
+        """Cancel the tasks with these IDs. Return how many were found.
 
-        Who works on one just now is told: its ``lost`` is set.
+        A worker that currently holds one of them is notified through the task's ``lost`` event.
         """
         self._need("cancel()")
         self.give_back_brought()
@@ -283,7 +290,7 @@ class Tasks(Structure, Generic[OneTask]):
 
 @cache
 def _give_back_at_exit() -> None:
-    """Have prefetched tasks go back when the process ends. Ordered this late, it comes before the clients close."""
+    """Release prefetched tasks at exit. The hook is registered late so that it runs before the clients close."""
 
     @atexit.register
     def give_back() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import queue
 from typing import Any
 
@@ -65,9 +66,9 @@ def test_each_rest_is_longer(group: Solo, processes: Processes) -> None:
     rests = []
     for _ in range(15):
         [failure] = jobs.failed()
-        assert failure.rests is not None
-        rests.append(round(failure.rests, 1))
-        group.pass_time(failure.rests + 1)
+        assert failure.backoff is not None
+        rests.append(round(failure.backoff, 1))
+        group.pass_time(failure.backoff + 1)
         until(jobs.qsize)
         work_off(group, jobs, {"bad"}, stop=1)
     assert rests == sorted(rests)
@@ -83,7 +84,7 @@ def test_what_has_failed_too_often_is_set_aside(group: Solo, processes: Processe
     begun = work_off(group, tasks, {"bad"})
     assert sorted(begun) == ["a", "bad", "bad"]
     [failure] = tasks.failed()
-    assert (failure.value, failure.failures, failure.worker, failure.rests) == ("bad", 2, name, None)
+    assert (failure.value, failure.failures, failure.worker, failure.backoff) == ("bad", 2, name, None)
     assert failure.error.rstrip().endswith("OSError: bad is cut short")
     assert tasks.retry(failure.id) == 1
     assert tasks.failed() == []
@@ -121,8 +122,26 @@ def test_work_that_is_given_back_starves_no_other_work(processes: Processes) -> 
             with take() as work:
                 seen += getattr(work, name)
                 if seen[-1] == "a":
-                    work.give_back()
+                    work.requeue()
         assert seen == "abcaa"
+
+
+@pytest.mark.parametrize("kind", [rayraft.Queue, rayraft.Progress])
+@pytest.mark.parametrize("method", ["requeue", "give_back"])
+def test_requeue_and_its_alias_move_a_task_to_the_back(processes: Processes, kind: Any, method: str) -> None:
+    tasks = kind(processes.new()[1], "work", attempts=1)
+    tasks.put_many("ab") if kind is rayraft.Queue else tasks.plan("ab")
+    getattr(tasks.take(), method)()
+    assert tasks.failed() == []
+    taken = [tasks.take(), tasks.take()]
+    assert [*map(name_of, taken)] == ["b", "a"]
+
+
+@pytest.mark.parametrize("seconds", [0.0, 1.5, None])
+def test_backoff_is_an_alias_that_adds_no_field(seconds: float | None) -> None:
+    failure = pickle.loads(pickle.dumps(rayraft.Failure(1, "a", 3, "error", "worker", 0.0, seconds)))
+    assert failure.backoff == failure.rests == seconds
+    assert failure._fields == ("id", "value", "failures", "error", "worker", "at", "rests")
 
 
 def test_what_is_no_fault_of_the_job_is_no_failure(group: Solo, processes: Processes) -> None:
@@ -131,7 +150,7 @@ def test_what_is_no_fault_of_the_job_is_no_failure(group: Solo, processes: Proce
     jobs.put("a")
     with pytest.raises(KeyboardInterrupt), jobs.take():
         raise KeyboardInterrupt
-    jobs.take().give_back()
+    jobs.take().requeue()
     job = jobs.take()
     assert job.attempt == 3
     with pytest.raises(ZeroDivisionError), job:
@@ -147,7 +166,7 @@ def test_a_batch_ends_though_a_part_always_fails(group: Solo, processes: Process
     assert begun[:3] == ["bad", "a", "b"]
     assert work.counts() == {"todo": 1, "doing": 0, "done": 2}
     [failure] = work.failed()
-    group.pass_time(failure.rests)  # type: ignore[arg-type]
+    group.pass_time(failure.backoff)  # type: ignore[arg-type]
     until(lambda: work.failed() == [])
     assert work_off(group, rayraft.Progress(ann, "align", items=["bad", "a", "b"]), set()) == ["bad"]
     assert work.counts() == {"todo": 0, "doing": 0, "done": 3}
@@ -162,7 +181,7 @@ def test_a_loop_says_what_it_leaves(group: Solo, processes: Processes, caplog: p
                 assert part.key != "bad"
         except AssertionError:
             pass
-    assert "'align' ends without 'bad'" in caplog.text
+    assert "'align' ended without completing 'bad'" in caplog.text
     assert "retry()" in caplog.text
     assert work.counts() == {"todo": 0, "doing": 0, "done": 1, "failed": 1}
 
@@ -268,7 +287,7 @@ def test_two_lists_at_a_time(group: Solo, processes: Processes) -> None:
     rest = Thread(lambda: work_off(group, north, set()))
     until(lambda: north.counts() == {"todo": 0, "doing": 1, "done": 2})
     assert rest.is_alive()  # the shared part is under way, and may fail
-    shared.give_back()
+    shared.requeue()
     assert rest.result() == [1, 2, 3]
     assert work_off(group, south, set()) == [4]
 
@@ -284,7 +303,7 @@ def test_parts_can_be_added_and_lists_without_a_common_part_stay(group: Solo, pr
     assert kept is not None
     rayraft.Progress(ann, "w", items=[kept.key]).plan()  # it replaces the list of that part
     assert everything.counts()["doing"] == 1
-    kept.give_back()
+    kept.requeue()
     assert work_off(group, everything, set()) == ["a", "b", "c", "x"]
 
 

@@ -69,7 +69,7 @@ def test_a_started_run_keeps_its_arguments(
     serve(coord)
     with contextlib.suppress(TimeoutError):
         getattr(Flow(coord, "pay", payment, 9000), again.__name__)(0)
-    assert "exists with other arguments" in caplog.text
+    assert "exists with different arguments" in caplog.text
     run.send(True)
     serve(coord)
     assert run.result() == 10
@@ -79,7 +79,7 @@ def test_a_failed_run_refuses_other_arguments(coord: Handle) -> None:
     run = Flow(coord, "pay", payment, 10).start()
     run.send(False)
     serve(coord)
-    with pytest.raises(BadCall, match="other arguments"):
+    with pytest.raises(BadCall, match="different arguments"):
         Flow(coord, "pay", payment, 9000).start()
     assert run.status()["state"] == "failed"
 
@@ -102,8 +102,8 @@ def test_the_self_of_a_workflow_is_an_argument(coord: Handle) -> None:
     ("options", "message"),
     [
         ({"timeout_s": 1}, "did you mean timeout="),
-        ({"timeout": -1}, "timeout= is a number"),
-        ({"max_attempts": 0}, "integer from 1"),
+        ({"timeout": -1}, "timeout= must be a number"),
+        ({"max_attempts": 0}, "integer of at least 1"),
         ({"retries": 1, "max_attempts": 3}, "not both"),
         ({"non_retryable": "ValueError"}, "exception classes"),
         ({"backoff_rate": 0.5}, "from 1"),
@@ -353,7 +353,7 @@ def test_result_does_not_wait_for_ever_for_a_cleanup(
     until(lambda: group.do(lambda: group.object._places["flow/runs"].asking))
     run.cancel()
     for result in (waits.result, run.result):
-        with pytest.raises(CancelledError, match="cleanup is not finished"):
+        with pytest.raises(CancelledError, match="has not finished cleaning up"):
             result()
 
 

@@ -95,14 +95,14 @@ def test_self_counts_by_its_data_and_not_by_its_connections(processes: Processes
 
 def test_another_self_stops_the_run(processes: Processes) -> None:
     accounts = [2, 1]
-    with pytest.raises(FlowStopped, match="on an object with other attributes"):
+    with pytest.raises(FlowStopped, match="on an object with different attributes"):
         replayed(processes, lambda: Client(accounts.pop()).balance())
 
 
 def test_a_replay_that_skips_a_completed_step_stops_the_run(processes: Processes) -> None:
     _, coord = processes.new()
     crash(Flow(coord, "main", lambda: do("charge") + do("end")), before="end")
-    with pytest.raises(FlowStopped, match=r"was do\('charge'\), and now its function returns without"):
+    with pytest.raises(FlowStopped, match=r"was do\('charge'\), but the workflow now returns without"):
         Flow(coord, "main", lambda: "free").result()
 
 
@@ -157,7 +157,7 @@ def test_a_thread_whose_first_call_has_changed_repeats_nothing(
 ) -> None:
     monkeypatch.setattr("rayraft.coordination.replay.execution.THREAD_SECONDS", 0.01)
     cookies = ["later", "first"]
-    with pytest.raises(FlowStopped, match="begins a thread"):
+    with pytest.raises(FlowStopped, match="starts a thread"):
         replayed(processes, lambda: in_threads(lambda: do(cookies.pop())))
     assert log == ["first"]
 

@@ -527,7 +527,7 @@ def test_who_waits_gets_the_error_too(group: Solo, processes: Processes) -> None
 @pytest.mark.parametrize("make", [threading.Lock, lambda: bytes(17 << 20), lambda: (number for number in ())])
 def test_what_cannot_be_kept_is_refused(processes: Processes, make: Any) -> None:
     _, coord = processes.new()
-    with pytest.raises(BadCall, match="has returned"):
+    with pytest.raises(BadCall, match=r"the result of .* takes|returned a .* cannot be stored"):
         Flow(coord, "main", lambda: step(lambda: make())() and None).result()
 
 
@@ -593,7 +593,7 @@ def test_code_that_does_not_fit_stops_the_run(processes: Processes) -> None:
     for name in ("back", "on", "old"):
         crash(Flow(coord, name, old), before="d")
         for _ in range(2):
-            with pytest.raises(FlowStopped, match=r"step 2 .* was do\('b'\), and now its function calls do\('x'\)"):
+            with pytest.raises(FlowStopped, match=r"step 2 .* was do\('b'\), but the workflow now calls do\('x'\)"):
                 Flow(coord, name, new).result()
     log.clear()
     assert Flow(coord, "back", old).result() == "abcd"
@@ -621,7 +621,7 @@ def test_a_run_goes_back_to_a_step_or_begins_anew(processes: Processes) -> None:
     assert run.forget()
     assert run.result() == "abcd"
     assert log == ["a", "b", "c", "d"]
-    with pytest.raises(BadCall, match="cannot go back"):
+    with pytest.raises(BadCall, match="cannot rewind"):
         run.retry(step=2)
 
 
@@ -640,7 +640,7 @@ def test_a_run_sleeps_without_a_process(group: Solo, processes: Processes, kept:
     serve(coord)
     assert run.status()["state"] == "resting"
     assert run.status()["until"] == pytest.approx(time.time() + 3 * 86400, abs=600)
-    with pytest.raises(TimeoutError, match="it is resting"):
+    with pytest.raises(TimeoutError, match="state: resting"):
         run.result(timeout=0.01)
     with pytest.MonkeyPatch.context() as patch:
         clock = time.time
@@ -674,7 +674,7 @@ def test_a_run_waits_for_a_message(
         return f"{do('ask')}: {receive()} {receive()}"
 
     run = Flow(coord, "wait", main)
-    with pytest.raises(BadCall, match="nobody will read"):
+    with pytest.raises(BadCall, match="cannot deliver the message"):
         run.send("too early")
     run.start()
     serving = Thread(lambda: serve(coord))
@@ -743,7 +743,7 @@ def test_the_work_goes_on_after_a_timeout(processes: Processes) -> None:
     _, coord = processes.new()
     assert Flow(coord, "count", count, 3).result(timeout=30) == 3
     run = Flow(coord, "main", lambda: receive())
-    with pytest.raises(TimeoutError, match="it is working"):
+    with pytest.raises(TimeoutError, match="state: working"):
         run.result(timeout=0.01)
     run.send("late")
     until(lambda: run.status()["state"] == "done")
@@ -841,7 +841,7 @@ def test_outside_of_a_run_a_step_is_an_ordinary_function() -> None:
 def test_an_earlier_coordinator_is_to_be_upgraded(group: Solo, processes: Processes) -> None:
     _, coord = processes.new()
     group.commands -= {"join_run"}
-    with pytest.raises(BadConfiguration, match=r"without runs: call handle\.cluster\.upgrade"):
+    with pytest.raises(BadConfiguration, match=r"does not support runs: call handle\.cluster\.upgrade"):
         Flow(coord, "x", count, 1)
 
 
@@ -859,5 +859,5 @@ def test_a_wrong_call_says_what_to_write(processes: Processes) -> None:
         step(max_retries=3)
     with pytest.raises(BadCall, match=r"step\.remote"):
         wait([1])  # type: ignore[list-item]
-    with pytest.raises(BadCall, match="begins it"):
+    with pytest.raises(BadCall, match="does not exist: create it"):
         Flow(coord, "unknown").result()

@@ -128,7 +128,7 @@ def test_a_holder_that_is_cut_off_knows_when_its_time_is_over(
 def test_a_thread_does_not_wait_for_itself(group: Solo, processes: Processes) -> None:
     _, ann = processes.new()
     lock = rayraft.Lock(ann, "nightly")
-    with lock, pytest.raises(BadCall, match="wait for itself"), lock:
+    with lock, pytest.raises(BadCall, match="would deadlock"), lock:
         pass
     with lock:
         pass
@@ -203,11 +203,11 @@ def test_a_semaphore_can_be_resized_while_it_is_in_use(group: Solo, processes: P
     large.release()
     with others.acquire(timeout=PATIENCE):  # type: ignore[union-attr]
         assert gpus.acquire(blocking=False) is None
-    with pytest.raises(BadCall, match="has 1 parts"):
+    with pytest.raises(BadCall, match="has 1 permits"):
         gpus.acquire(2)
     with pytest.raises(ValueError, match="has 1 places, so nobody can have 2"):
         others.acquire(2)
-    with pytest.raises(BadCall, match="above 0"):
+    with pytest.raises(BadCall, match="positive integer"):
         gpus.resize(0)
 
 
@@ -272,11 +272,11 @@ def test_locks_can_be_passed_on_but_what_is_held_cannot() -> None:
 def test_slips_are_explained(group: Solo) -> None:
     with pytest.raises(BadCall, match=r"start one for all your locks"):
         rayraft.Lock("coord", "nightly").acquire()  # type: ignore[arg-type]
-    with pytest.raises(BadCall, match="a text that is not empty"):
+    with pytest.raises(BadCall, match="a non-empty string"):
         rayraft.Lock(group.connect(), "")
     with pytest.raises(BadCall, match="number of seconds"):
         rayraft.Lock(group.connect(), "a").acquire(timeout="soon")  # type: ignore[arg-type]
-    with pytest.raises(BadCall, match="above 0"):
+    with pytest.raises(BadCall, match="positive number"):
         rayraft.Lock(group.connect(), "a", ttl=0)
 
 

@@ -130,9 +130,9 @@ def test_all_meet_at_a_barrier_or_none(group: Solo, processes: Processes) -> Non
     waiting = [Thread(barrier.wait) for barrier in barriers[:2]]
     until(lambda: barriers[2].n_waiting() == 2)
     group.end_process(everybody[0][0])
-    with pytest.raises(threading.BrokenBarrierError, match="has ended"):
+    with pytest.raises(threading.BrokenBarrierError, match="exited or stopped waiting"):
         waiting[1].result()
-    with pytest.raises(threading.BrokenBarrierError, match=r"3 did not come within 0\.01 s"):
+    with pytest.raises(threading.BrokenBarrierError, match=r"not all 3 parties arrived within 0\.01 s"):
         barriers[1].wait(timeout=0.01)
     assert barriers[1].n_waiting() == 0
 

@@ -1,1 +1,1 @@
-"""The workflow engine: executes a function against its recorded history, and records what is new."""
+"""The workflow engine: replays a function against its recorded history and records new outcomes."""

@@ -1,4 +1,4 @@
-"""Executes the steps of a run, in place or remotely, with their retries and timeouts, and records their outcomes."""
+"""Executes a run's steps inline or remotely, applies retries and timeouts, and records the outcomes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from rayraft.machine.coordination.retries import LONGEST_REST, backoff
 if TYPE_CHECKING:
     from rayraft.coordination.steps import StepFunction
 
-DEATHS: Final = 3  # of a remote step's process, after which that counts as the step's error
+DEATHS: Final = 3  # crashes of a remote step's process that are tolerated before the step fails
 NOT_WATCHING: Final = nullcontext()
 
 
@@ -86,12 +86,12 @@ def _attempts(
 def entry_for(
     claim: Claim, outcome: Outcome, spill_dir: str | None = None, outer: Any = None
 ) -> tuple[HistoryEntry, Outcome]:
-    """Return the entry of an outcome. If a result cannot be stored, the outcome becomes an error that says so."""
+    """Return the history entry for an outcome. A result that cannot be stored is turned into an error."""
     run = claim.branch.run
     if outcome.error is None:
         try:
             data = outcome.data or pack(claim.call, outcome.value, spill_dir, run.classes.dumps)
-            return claim.outcome(True, fitting(run.coordinator, f"what {claim.call} has returned", data)), outcome
+            return claim.outcome(True, fitting(run.coordinator, f"the result of {claim.call}", data)), outcome
         except Exception as error:
             outcome = Outcome(error=error)
     assert outcome.error is not None
@@ -104,11 +104,11 @@ def entry_for(
         return entry_for(claim, outcome)
 
 
-# --- in place ---------------------------------------------------------------------------------------------------------
+# --- inline steps -----------------------------------------------------------------------------------------------------
 
 
 class InPlace:
-    """One call of a step in the function's own thread or event loop."""
+    """One call to a step in the workflow's own thread or event loop."""
 
     def __init__(
         self, step: StepFunction[Any, Any], claim: Claim, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -127,7 +127,7 @@ class InPlace:
         return self._step.owner is None and PLAIN.issuperset(map(type, self._args))
 
     def _prepare(self, values: dict[StepResult, Any]) -> None:
-        """Put in the results of other steps, and begin to watch what the step can change."""
+        """Substitute the results of other steps into the arguments, and start watching for mutations."""
         if values:
             self._args = tuple(values[each] if isinstance(each, StepResult) else each for each in self._args)
             self._kwargs = {k: values[v] if isinstance(v, StepResult) else v for k, v in self._kwargs.items()}
@@ -139,7 +139,7 @@ class InPlace:
                 self._watch = ArgumentWatch(claim.covered, inputs, outer, snapshots=claim.entry is None)
 
     def _entry(self, outcome: Outcome) -> HistoryEntry:
-        """Return the entry of a live outcome, with the step's changes to its arguments."""
+        """Return the history entry for a new outcome, including the step's changes to its arguments."""
         watch, self._outcome = self._watch, outcome
         patches: list[Patch] | str = watch.changes() if watch is not None else []
         self._flags |= UNCHECKED if patches and watch is not None and watch.is_shared else 0
@@ -175,7 +175,7 @@ class InPlace:
         )
         if self._outcome is None and (lost := getattr(outcome.error, LOST_TYPE, "")):
             why = f"{claim.call} raised a {lost}, which cannot be pickled, so the run {run.name!r} cannot replay it"
-            raise run.halt(f"{why}. Raise another error in the step, then call run.retry()", [claim.key])
+            raise run.halt(f"{why}. Raise a different error in the step, then call run.retry()", [claim.key])
         branch.is_new |= claim.entry is None
         if outcome.error is not None:
             run.failures.note(outcome.error, branch, claim.key, *causes)
@@ -212,7 +212,7 @@ class InPlace:
     def _attempt(self, this: ThisStep) -> Awaited:
         attempt = partial(attempt_here, self._step.function, self._args, self._kwargs, this)
 
-        def with_timeout() -> Outcome:  # Python cannot end a thread, so a late attempt is abandoned
+        def with_timeout() -> Outcome:  # Python cannot kill a thread, so a late attempt is abandoned
             with suppress(TimeoutError):
                 return in_thread(attempt).within(self._step.timeout).result()  # type: ignore[no-any-return]
             return Outcome(error=timed_out(this, self._step.timeout))
@@ -228,7 +228,7 @@ class InPlace:
     # --- in an event loop ---------------------------------------------------------------------------------------------
 
     async def call_later(self) -> Any:
-        """Run the step in a task of its own, and take its outcome from the history, also after a cancellation."""
+        """Run the step in its own task, and take its outcome from the history, even after a cancellation."""
         run, claim, scope = self._run, self._claim, SCOPE.get()
         branch = run.branch(scope, lambda: claim.hash) if isinstance(scope, Branch) else claim.branch
         self._prepare({each: await each for each in self._results()})
@@ -242,7 +242,7 @@ class InPlace:
         awaits_cancel = loop is None and claim.entry is not None and claim.entry.flags & SAW_CANCEL
         turn = asyncio.wrap_future(turn_of(run, claim.key))
         with run.inputs.sharing(self._watch if claim.entry is None else None):
-            while not turn.done() or (awaits_cancel and cancelled is None):  # anyio cancels again and again
+            while not turn.done() or (awaits_cancel and cancelled is None):  # anyio cancels repeatedly
                 try:
                     await (asyncio.Future() if turn.done() else asyncio.shield(turn))
                 except asyncio.CancelledError as error:
@@ -284,7 +284,7 @@ class InPlace:
 
 
 class _Body:
-    """The task that runs an async step in place. It records exactly one outcome, however it is cancelled."""
+    """The task that runs an async step inline. It records exactly one outcome, however it is cancelled."""
 
     def __init__(self, call: InPlace) -> None:
         self._call, self._run = call, call._run
@@ -324,16 +324,16 @@ class _Body:
         self._is_over = True
         if run.is_over or (run.stop is not None and isinstance(outcome.error, asyncio.CancelledError)):
             return
-        if self._task is None:  # it has not run
+        if self._task is None:  # the step never started
             call._watch = None
         if self._loop is not None and call._flags & CONCURRENT and call._watch is not None and call._watch.changes():
-            # Other tasks may change the same objects, so the entry must have their state when it is delivered.
+            # Other tasks may change the same objects, so the entry must capture their state at delivery time.
             self._loop.when_settled(lambda: run.record(call._entry(outcome)) and None)
         else:
             run.record_soon(call._entry(outcome))
 
 
-# --- remotely ---------------------------------------------------------------------------------------------------------
+# --- remote steps -----------------------------------------------------------------------------------------------------
 
 
 def call_remotely(step: StepFunction[Any, Any], claim: Claim, args: Any, kwargs: Any) -> StepResult:
@@ -349,7 +349,7 @@ def call_remotely(step: StepFunction[Any, Any], claim: Claim, args: Any, kwargs:
 
 
 async def _remote_entry(call: RemoteCall, claim: Claim, result: RecordedResult, is_held: bool) -> HistoryEntry:
-    if is_held:  # until the cancellation ends it
+    if is_held:  # block until the cancellation ends this task
         await asyncio.Future()
     ready = await _with_results(call)
     if isinstance(ready, RemoteCall):
@@ -361,7 +361,7 @@ async def _remote_entry(call: RemoteCall, claim: Claim, result: RecordedResult, 
 
 
 async def _with_results(call: RemoteCall) -> RemoteCall | Outcome:
-    """Wait for the steps among the arguments. Return the first of their errors, if any."""
+    """Wait for the futures among the arguments. Return the first error among them, if any."""
     stored = {}
     for each in call.dependencies:
         if (outcome := await each.stored()).error is not None:
@@ -371,7 +371,7 @@ async def _with_results(call: RemoteCall) -> RemoteCall | Outcome:
 
 
 def call_unrecorded(step: StepFunction[Any, Any], this: ThisStep, args: Any, kwargs: Any) -> StepResult:
-    """Start a remote step outside of a run's function: once, and without keeping its result."""
+    """Start a remote step outside a workflow function, without retries and without recording its result."""
     own = OWN_LOADS.get()
     classes: Classes = getattr(own, "__self__", None) or Classes()
     call, result = RemoteCall.capture(step, args, kwargs, classes), StepResult(this.call)

@@ -1,4 +1,4 @@
-"""Records what a step changes in its arguments, and repeats those changes when its outcome is replayed."""
+"""Records how a step mutates its arguments, and reapplies those changes when its outcome is replayed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from rayraft.coordination.replay.runtime import workshop
 from rayraft.machine.arguments import PLAIN
 from rayraft.machine.digest import digest_of
 
-Path: TypeAlias = tuple[Any, ...]  # leads from the step's inputs to an object
+Path: TypeAlias = tuple[Any, ...]  # the path from the step's inputs to an object
 Patch: TypeAlias = tuple[Any, str, Any]  # the object, the kind of its content, and the change
 ITEMS, PAIRS, MEMBERS, ATTRIBUTES, CELL, GENERATOR, OPAQUE = "items", "pairs", "set", "vars", "cell", "gen", "opaque"
 EVENT = "event"
@@ -39,23 +39,23 @@ _PATCHES: Final = "changes"  # separates the result from the patches, by identit
 
 
 class Unreplayable(Exception):
-    """A step's changes to its arguments cannot be repeated."""
+    """A step's changes to its arguments cannot be replayed."""
 
 
 class ArgumentWatch:
     """The mutable objects that a step can reach through its inputs, and their content before it runs.
 
-    Containers and instances of the user's classes are followed. Other objects are compared as a whole, and ignored if
-    they cannot be pickled, as connections cannot.
+    Containers and instances of user classes are traversed. Other objects are compared as a whole, and those that cannot
+    be pickled, such as connections, are ignored.
     """
 
     def __init__(self, covered: list[Any], others: list[Any], outer_cells: set[int], *, snapshots: bool) -> None:
-        """A replay verifies the content of the ``covered`` inputs. So only these may stand for a part of the result."""
-        self.nodes: dict[int, tuple[Any, int, Any]] = {}  # by id: the object, its parent's id, and its place there
-        self.rivals: list[dict[int, Any]] = []  # the nodes of steps that ran in other threads at the same time
-        self.is_shared = False  # another task's step may be changing them, so a patch has their whole content
+        """Watch the inputs. A replay verifies only the ``covered`` ones, so a result may alias only those."""
+        self.nodes: dict[int, tuple[Any, int, Any]] = {}  # object id -> (object, parent id, position in the parent)
+        self.rivals: list[dict[int, Any]] = []  # the nodes of steps that ran concurrently in other threads
+        self.is_shared = False  # another task's step may be changing the objects, so patches carry their full content
         self._outer_cells = outer_cells  # variables that outlive the run
-        self._callbacks: list[tuple[int, Any, Any]] = []  # what functions among the inputs can reach
+        self._callbacks: list[tuple[int, Any, Any]] = []  # objects reachable from functions among the inputs
         self._children: dict[tuple[int, Any], Any] = {}
         self._before: list[tuple[Any, str, Any]] = []
         self._walk([(0, at, value) for at, value in enumerate(covered)], snapshots)
@@ -66,7 +66,7 @@ class ArgumentWatch:
             self._walk(pending, snapshots)
 
     def _walk(self, pending: list[tuple[int, Any, Any]], snapshots: bool) -> None:
-        for parent, place, value in pending:  # grows meanwhile
+        for parent, place, value in pending:  # the list grows during iteration
             if type(value) in PLAIN or id(value) in self._outer_cells:
                 continue
             if callable(value) and (reached := _reached_by(value)) is not None:
@@ -91,7 +91,7 @@ class ArgumentWatch:
                 elif kind in (ATTRIBUTES, CELL):
                     pending += _places(id(value), content.values(), content.items())
 
-    # --- the first execution ------------------------------------------------------------------------------------------
+    # --- first execution ----------------------------------------------------------------------------------------------
 
     def changes(self) -> list[Patch]:
         found = (
@@ -100,7 +100,10 @@ class ArgumentWatch:
         return [patch for patch in found if patch[2] is not None]
 
     def dumps(self, classes: Classes, result: Any, patches: list[Patch] | str) -> tuple[bytes, bool]:
-        """Pickle a result with the patches, or with why there are none. Return also whether `replay` must load it."""
+        """Pickle a result with its patches, or with the reason why they cannot be stored.
+
+        Also return whether the data must be loaded with `replay`.
+        """
         alias = self._path(id(result)) if id(result) in self.nodes and id(result) not in self._covered else None
         pickler = _AliasPickler(classes, self)
         if not patches and alias is None:
@@ -111,13 +114,13 @@ class ArgumentWatch:
         return pickler.dumps((result, _PATCHES, patches, alias)), True
 
     def storable(self, classes: Classes, patches: list[Patch]) -> list[Patch]:
-        """Return the patches without new attributes that hold a connection or the like. Raise Unreplayable."""
+        """Drop new attributes that cannot be pickled from the patches. Raise Unreplayable if replay is unsafe."""
         for value, kind, change in patches:
             name = type(value).__name__
             if kind == GENERATOR and change != inspect.GEN_CLOSED:
                 raise Unreplayable("it consumed part of a generator")
             if kind != OPAQUE and any(id(value) in rival for rival in self.rivals):
-                raise Unreplayable(f"a step in another thread had the same {name}")
+                raise Unreplayable(f"a step in another thread used the same {name}")
             for key, new in [*change[1].items()] if kind in (ATTRIBUTES, CELL) else ():
                 if _kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN and id(new) not in self.nodes:
                     try:
@@ -133,10 +136,10 @@ class ArgumentWatch:
             places.append(place)
         return tuple(reversed(places))
 
-    # --- a replay -----------------------------------------------------------------------------------------------------
+    # --- replay -------------------------------------------------------------------------------------------------------
 
     def replay(self, classes: Classes, data: bytes, *, concurrent: bool) -> Any:
-        """Apply what `dumps` has recorded, and return the result. Raise Unreplayable or Unreadable."""
+        """Apply the patches that `dumps` recorded and return the result. May raise Unreplayable or Unreadable."""
         result, _, patches, alias = classes.loads(data, persistent_load=self._at)
         if isinstance(patches, str):
             raise Unreplayable(patches)
@@ -158,7 +161,7 @@ class ArgumentWatch:
 
 
 class _AliasPickler(ClassPickler):
-    """Writes the objects that the step was given as paths."""
+    """Pickles the objects that were passed to the step as paths into its inputs."""
 
     def __init__(self, classes: Classes, watch: ArgumentWatch) -> None:
         super().__init__(classes, portable=False)
@@ -181,7 +184,7 @@ def _places(parent: int, values: Iterable[Any], pairs: Iterable[tuple[Any, Any]]
 
 
 def _reached_by(callback: Any) -> list[Any] | None:
-    """Return what a function can change without being given it; None for other callables."""
+    """Return the objects that a function captures and can therefore mutate, or None for other callables."""
     if isinstance(callback, (MethodType, BuiltinFunctionType)):
         return [callback.__self__]
     if isinstance(callback, partial):
@@ -220,7 +223,7 @@ def _is_array(value: Any) -> bool:
 
 
 def _content(value: Any, kind: str) -> Any:
-    """Return a shallow copy, or a hash."""
+    """Return a shallow copy or a hash of an object's content."""
     if kind == ITEMS:
         return [*value]
     if kind == PAIRS:
@@ -244,7 +247,7 @@ def _content(value: Any, kind: str) -> Any:
 
 
 def _difference(value: Any, kind: str, before: Any, whole: bool) -> Any:
-    """Return what `_apply` needs to turn the content ``before`` into the current one; None if they are the same."""
+    """Return the change that `_apply` needs to turn ``before`` into the current content, or None if equal."""
     if before is None:
         return None
     after = _content(value, kind)
@@ -265,12 +268,12 @@ def _difference(value: Any, kind: str, before: Any, whole: bool) -> Any:
         return None
     removed = [key for key in before if key not in after]
     if kind == PAIRS and [*after][: len(before) - len(removed)] != [key for key in before if key in after]:
-        return [*before], after  # it was reordered
+        return [*before], after  # the keys were reordered
     return removed, {key: new for key, new in after.items() if whole or key not in before or before[key] is not new}
 
 
 class _Copy:
-    """Pickles as a copy of a watched object, which by itself would pickle as its path."""
+    """Pickles as a copy of a watched object, which would otherwise pickle as its path."""
 
     def __init__(self, value: Any) -> None:
         self._value = value
@@ -286,7 +289,7 @@ def _is_equal(one: Any, other: Any) -> bool:
 
 
 def _apply(value: Any, kind: str, change: Any, concurrent: bool) -> None:
-    """Patch an object. With ``concurrent`` other tasks may have made the same change, and hold its objects."""
+    """Patch an object. With ``concurrent``, other tasks may have made the same change and hold its objects."""
     if kind == ITEMS:
         same, tail = change
         old = [value.pop() for _ in range(len(value) - same)][::-1]
@@ -313,7 +316,7 @@ def _apply(value: Any, kind: str, change: Any, concurrent: bool) -> None:
 
 
 def _overwrite(value: Any, new: Any) -> None:
-    """Give a library's object the state of another one."""
+    """Overwrite the state of a third-party object with the state of another."""
     if (_is_array(value) and value.shape == new.shape) or type(value).__name__ == "Tensor":
         value[...] = new
     elif isinstance(value, bytearray):
@@ -326,4 +329,4 @@ def _overwrite(value: Any, new: Any) -> None:
         for name, each in attributes_of(new).items():
             object.__setattr__(value, name, each)
     if type(value).__name__ != "Tensor" and not _is_equal(value, new):
-        raise ValueError("its state differs afterwards")
+        raise ValueError("its state still differs after the update")

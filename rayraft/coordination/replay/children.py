@@ -1,4 +1,4 @@
-"""Records what a workflow does with other runs, so that a replay neither repeats it nor sees another outcome."""
+"""Records a workflow's operations on other runs, so that a replay sees the same outcomes without repeats."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _claim(scope: Branch, flow: Flow, method: str, *, has_effect: bool = True) -
 
 
 def recorded(flow: Flow, method: str, operation: Callable[[], Steps[Any]], *, has_effect: bool = True) -> Steps[Any]:
-    """Perform an operation on a run. Inside a workflow it is a step."""
+    """Perform an operation on a run. Inside a workflow, the operation is recorded as a step."""
     scope = SCOPE.get()
     if not isinstance(scope, Branch):
         return (yield from operation())
@@ -50,7 +50,7 @@ def recorded(flow: Flow, method: str, operation: Callable[[], Steps[Any]], *, ha
 
 
 def send_from_run(scope: Branch, flow: Flow, message: bytes, refusal: BadCall) -> Steps[None]:
-    """Send a message exactly once: the same command records it."""
+    """Send a message exactly once, by delivering and recording it in the same command."""
     run, claim = scope.run, _claim(scope, flow, "send")
 
     def write(entry: HistoryEntry) -> Steps[HistoryEntry | None]:
@@ -74,7 +74,7 @@ class _Uninterrupted(RecordedResult):
 
 
 class ChildResult(RecordedResult):
-    """The outcome of another run."""
+    """The future for the outcome of another run."""
 
     def __init__(self, scope: Branch, flow: Flow) -> None:
         self._claim, self._flow = _claim(scope, flow, "result", has_effect=flow._function is not None), flow
@@ -96,7 +96,7 @@ class ChildResult(RecordedResult):
         return entry
 
     def _is_cascade(self, outcome: Outcome) -> bool:
-        """Return whether the child ended because of a cancellation that the function has yet to see."""
+        """Return whether the child ended because of a cancellation that the parent has not seen yet."""
         return (
             isinstance(outcome.error, CancelledError)
             and bool(self.run.cancel_reason)
@@ -116,7 +116,7 @@ class ChildResult(RecordedResult):
         return self
 
     def here(self, timeout: float | None) -> Outcome:
-        """Wait in this thread, which also executes a child that was not started."""
+        """Wait for the child in this thread, executing it here if it was not started on Ray's workers."""
         run, claim, flow = self.run, self._claim, self._flow
         if claim.entry is None and timeout is None and flow._function is not None and not flow._is_started:
             context = contextvars.copy_context()
@@ -134,7 +134,7 @@ class ChildResult(RecordedResult):
         return self.deliver(claim.branch)
 
     async def later(self, timeout: float | None) -> Outcome:
-        """Wait in a task."""
+        """Wait for the child in an asyncio task."""
 
         async def outcome() -> Outcome:
             try:

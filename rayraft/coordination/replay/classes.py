@@ -1,7 +1,7 @@
-"""Pickles the values of a run so that each of the user's classes exists once in it.
+"""Pickles the values of a run so that each user class exists only once per execution.
 
-A class that travels by value is recreated by every process that loads it, and two copies are not equal. So values name
-such a class, and the reader uses the copy that came with the code it executes.
+A class that is pickled by value is recreated by every process that loads it, and two copies are not equal. Values
+therefore refer to such a class by name, and the reader uses the copy that came with the code it is executing.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from cloudpickle import cloudpickle
 from rayraft.machine.arguments import PLAIN, PROTOCOL, ValuePickler
 from rayraft.machine.code.border import OWN_LOADS, BorderUnpickler, ResultUnpickler, loads_with
 
-Name: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among namesakes
+Name: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
 ANONYMOUS: Final = -1  # the ordinal of a class that is not part of the code, and must not be mistaken for one that is
 _SKELETONS: Final = (cloudpickle._make_skeleton_class, cloudpickle._make_skeleton_enum)
 
 
 def known_class(module: str, qualname: str, ordinal: int) -> Any:
-    """Import a class that the reader's code does not have. Stored pickles name this function."""
+    """Import a class that is not part of the reader's code. Stored pickles refer to this function by name."""
     return reduce(getattr, qualname.split("."), importlib.import_module(module))
 
 
 def external(index: int) -> Any:
-    """Stands in a pickle for an object that is passed beside it."""
+    """Act as the placeholder in a pickle for an object that is passed out of band."""
     raise LookupError(f"external object {index} is missing")
 
 
@@ -40,9 +40,9 @@ class Classes:
 
     def __init__(self) -> None:
         self.names: dict[type, Name] = {}
-        self.tracker_ids: dict[type, str] = {}  # what cloudpickle calls each class in the program that defined it
-        self.modules: dict[int, ModuleType] = {}  # copies that came by value, by id
-        self.namespace: Mapping[str, Any] = {}  # the globals of the function, for when it cannot be pickled
+        self.tracker_ids: dict[type, str] = {}  # cloudpickle's ID for each class in the process that defined it
+        self.modules: dict[int, ModuleType] = {}  # modules that were pickled by value, keyed by id
+        self.namespace: Mapping[str, Any] = {}  # the function's globals, used if it cannot be pickled
         self._by_name: dict[Name, type] = {}
 
     def copy(self) -> Classes:
@@ -52,7 +52,7 @@ class Classes:
         return copy
 
     def add(self, cls: type, ordinal: int | None = None) -> None:
-        """Register a class. Without ``ordinal`` it comes after its namesakes."""
+        """Register a class. Without ``ordinal``, it gets the next free ordinal for its name."""
         if cls in self.names:
             return
         if ordinal is None:
@@ -63,7 +63,7 @@ class Classes:
         self._by_name[name] = cls
 
     def learn(self, value: Any, seen: set[int] | None = None) -> None:
-        """Register the classes of a value, or of a function's closure, that the workflow has defined as it ran."""
+        """Register the classes in a value or a function's closure that the workflow defined at run time."""
         if type(value) is not FunctionType:
             cls = value if isinstance(value, type) else type(value)
             if cls not in self.names and cls not in PLAIN and not cloudpickle._should_pickle_by_reference(cls):
@@ -78,7 +78,7 @@ class Classes:
 
     def find(self, module: str, qualname: str, ordinal: int = 0) -> Any:
         found = self._by_name.get((module, qualname, ordinal))
-        if found is None:  # pickles of earlier versions have no qualified names
+        if found is None:  # pickles from earlier versions have no qualified names
             found = self._by_name.get((module, qualname.rpartition(".")[2], 0))
         if found is None and self.namespace.get("__name__") == module:
             found = self.namespace.get(qualname)
@@ -91,16 +91,16 @@ class Classes:
         return ClassPickler(self, portable=portable).dumps(value)
 
     def loads(self, data: bytes, **hooks: Any) -> Any:
-        """Unpickle a value with these classes. Raise Unreadable."""
+        """Unpickle a value using these classes. Raise Unreadable on failure."""
         return loads_with(data, partial(_ValueUnpickler, self, **hooks), is_plain=not (hooks or self.names))
 
     def load_code(self, data: bytes, externals: Callable[[int], Any] = external) -> Any:
-        """Unpickle code, and register a new copy of each class in it that is not known yet."""
+        """Unpickle code, and register a new copy of each class in it that is not yet known."""
         return _CodeUnpickler(self, data, externals).load()
 
     @contextmanager
     def active(self) -> Generator[None]:
-        """Make all that this context reads from any group use these classes."""
+        """Use these classes for every value that this context reads from any group."""
         before = OWN_LOADS.set(self.loads)
         try:
             yield
@@ -109,7 +109,7 @@ class Classes:
 
 
 class ClassPickler(ValuePickler):
-    """Writes a registered class as its name, or by value together with its name."""
+    """Pickles a registered class by name, or by value together with its name."""
 
     def __init__(self, classes: Classes, *, portable: bool = True, registers: bool = False) -> None:
         self._stream = io.BytesIO()
@@ -122,7 +122,7 @@ class ClassPickler(ValuePickler):
 
     def reducer_override(self, obj: Any) -> Any:
         classes = self._classes
-        if id(obj) in classes.modules:  # another version of it may be importable here
+        if id(obj) in classes.modules:  # a different version of the module may be importable here
             state = {name: value for name, value in vars(obj).items() if name != "__builtins__"}
             return cloudpickle.dynamic_subimport, (obj.__name__, state)
         is_class = issubclass(type(obj), type)
@@ -161,7 +161,7 @@ class _ValueUnpickler(ResultUnpickler):
 
 
 class _CodeUnpickler(BorderUnpickler):
-    """Creates classes outside cloudpickle's tracker: executions in one process share no class, and no global."""
+    """Creates classes outside cloudpickle's tracker, so executions in a process share no classes or globals."""
 
     def __init__(self, classes: Classes, data: bytes, externals: Callable[[int], Any]) -> None:
         super().__init__(io.BytesIO(data))

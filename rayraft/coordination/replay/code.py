@@ -1,4 +1,4 @@
-"""The code of a run as it is stored: the function with its arguments, and the sources of the modules it imports."""
+"""The stored code of a run: the function, its arguments, and the sources of the modules it imports."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from rayraft.machine.code.modules import MAIN, Overlay, from_import, is_own, pac
 from rayraft.machine.code.travelling import by_value
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
-CODELESS: Final = b"-"  # stands for a function that only its own process can run
-_TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores what follows its end
+CODELESS: Final = b"-"  # placeholder for a function that only its own process can run
+_TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores trailing bytes
 _DIGEST: Final = 12  # hexadecimal digits
 _IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
 
 
 class Modules(NamedTuple):
-    """The sources of the user's modules that a worker has to import for a run, because they cannot be pickled."""
+    """The sources of the user modules that cannot be pickled, so a worker has to import them for a run."""
 
     digest: str = ""
     sources: bytes = b""
@@ -39,7 +39,7 @@ class PackedCode(NamedTuple):
     modules: Modules = Modules()
 
 
-hosted = Modules()  # what this process imports in place of its files
+hosted = Modules()  # the modules that this process imports instead of its own files
 
 
 @lru_cache(maxsize=8)
@@ -48,19 +48,20 @@ def _overlay(sources: bytes) -> Overlay:
 
 
 def modules_digest(data: bytes) -> str:
-    """Return the hash of the `Modules` that stored code needs; empty if it needs none."""
+    """Return the hash of the `Modules` that stored code needs, or an empty string if it needs none."""
     return data[-len(_TRAILER) - _DIGEST : -len(_TRAILER)].decode() if data.endswith(_TRAILER) else ""
 
 
 def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
-    """Pickle a call with what it uses of the user's modules, which other machines may lack or have in another version.
+    """Pickle a call together with the user code it depends on.
 
-    ``parent`` has the classes of the run that makes the call.
+    Other machines may lack the user's modules or have different versions. ``parent`` holds the classes of the calling
+    run.
     """
     own = _own_modules()
     try:
         return _pack(call, own, parent)
-    except Exception:  # one of them has a lock or a connection: the worker imports all but the function's package
+    except Exception:  # A module holds a lock or a connection, so the worker imports all but the function's package.
         package = (getattr(call[0], "__module__", None) or MAIN).partition(".")[0]
         return _pack(call, [name for name in own if name.partition(".")[0] == package], parent)
 
@@ -79,7 +80,7 @@ class _CodePickler(ClassPickler):
     """Collects in ``imports`` the modules that loading or running the code imports."""
 
     def __init__(self, imported: Collection[str], parent: Classes | None) -> None:
-        """The classes of the modules in ``imported`` are pickled by name: the worker gets them by import anyway."""
+        """Pickle classes from the ``imported`` modules by name, because the worker imports those anyway."""
         self.classes = Classes() if parent is None else parent.copy()
         super().__init__(self.classes, registers=True)
         self.imports: set[str] = set()
@@ -129,7 +130,7 @@ _found_modules: dict[frozenset[str], tuple[Modules, list[str], list[tuple[int, i
 
 
 def _modules_for(imports: frozenset[str]) -> Modules:
-    """Return the sources of these modules and of what they import, as far as they are the user's own."""
+    """Return the sources of the user modules among ``imports`` and their transitive imports."""
     if hosted.digest and not imports.isdisjoint(hosted.overlay().sources):  # a child run gets its parent's version
         return hosted
     if (known := _found_modules.get(imports)) is not None and _versions(known[1]) == known[2]:
@@ -155,7 +156,7 @@ _own: tuple[tuple[int, str], list[str]] = (0, ""), []
 
 
 def _own_modules() -> list[str]:
-    """Return the user's modules that this process has imported. The list is renewed after each import."""
+    """Return the user modules that this process has imported. The list is refreshed after each import."""
     global _own
     if _own[0] != (state := (len(sys.modules), next(reversed(sys.modules)))):
         _own = state, [name for name in [*sys.modules] if _travels(name)]

@@ -1,4 +1,4 @@
-"""One execution of a run: it claims the entries of the history in order, waits for new ones, and records them."""
+"""One execution of a run: claims history entries in order, waits for new ones, and records them."""
 
 from __future__ import annotations
 
@@ -36,25 +36,26 @@ from rayraft.machine.coordination.runs import CANCELLATION, TIMED_OUT
 if TYPE_CHECKING:
     from rayraft.coordination.replay.loop import ReplayLoop
 
-PATIENCE = 1.0  # seconds that a run waits in its thread before it is suspended; more if it has a long history:
-STEPS_A_SECOND: Final = 100  # all of it is replayed on resumption
-POLL_SECONDS: Final = 60.0  # between two readings of the clock, which may be set meanwhile
-THREAD: Final = "thread-"  # begins the name of a branch that is named after its first call
-THREAD_SECONDS = 5.0  # for the next recorded thread to make its first call on replay
+PATIENCE = 1.0  # how long a run waits in its thread before it is suspended
+STEPS_A_SECOND: Final = 100  # A long history extends that wait, because all of it is replayed on resumption.
+POLL_SECONDS: Final = 60.0  # interval between clock readings, in case the clock is adjusted
+THREAD: Final = "thread-"  # name prefix of a branch that is named after its first call
+THREAD_SECONDS = 5.0  # how long a replay waits for the next recorded thread to make its first call
 # The kinds of background operations. A run ends after its steps and effects; cancellation interrupts only its steps.
 STEP, EFFECT, WAIT = "step", "effect", "wait"
 
 
 class Claim(NamedTuple):
-    """One call of the function, at its place in the history."""
+    """One call that the workflow makes, bound to its position in the history."""
 
     branch: Branch
     key: str
     call: str
     hash: bytes
     covered: list[Any]  # the arguments whose content the hash verifies
-    entry: HistoryEntry | None  # its outcome, if it had one when it was made
-    attempt: int  # how often it may have started, this time included: nothing is stored before a step
+    entry: HistoryEntry | None  # the outcome, if one was already recorded when the call was made
+    # How many times the call may have started, including this one. Nothing is stored before a step starts.
+    attempt: int
 
     def outcome(self, well: bool, data: bytes, flags: int = 0) -> HistoryEntry:
         return HistoryEntry(self.key, self.call, self.hash, well, data, flags)
@@ -62,7 +63,7 @@ class Claim(NamedTuple):
 
 @dataclass(slots=True)
 class Operation:
-    """Work in the background loop that ends in an entry."""
+    """Work in the background loop that produces a history entry."""
 
     kind: str
     task: asyncio.Task[HistoryEntry | None] | None = None
@@ -72,17 +73,17 @@ class Operation:
 
 
 class Suspension(NamedTuple):
-    """A wait that needs no process: for a time of day, for a message, or for whichever comes first."""
+    """A wait that needs no process: for a wall-clock time, for a message, or for whichever comes first."""
 
     until: float | None
     listens: bool = False
 
 
 class TakenRun(Holding):
-    """A run that this process executes.
+    """A run that this process is executing.
 
-    1. An outcome is committed before the function sees it.
-    2. Whatever decides a branch of the function and is not the outcome of a step is an entry too.
+    1. An outcome is committed before the workflow sees it.
+    2. Every nondeterministic decision that is not the outcome of a step is also a history entry.
     3. Once ``stop`` is set or the run is lost, every call and every wait raises `Stop`.
     """
 
@@ -95,26 +96,26 @@ class TakenRun(Holding):
         self.failures = Failures(self.history)
         self.inputs = Inputs()
         self.root = Branch(self, None)
-        self.is_kept = False  # a worker that Ray keeps executes it, so it may be suspended
+        self.is_kept = False  # a Ray-managed worker executes the run, so it may be suspended
         self.stop: Stop | None = None
-        self.outer_error: BaseException | None = None  # what its caller is handling
+        self.outer_error: BaseException | None = None  # the exception that the caller is handling
         self.free_slot: Callable[[], None] = lambda: None
-        self.await_children: Callable[[], None] = lambda: None  # until the cleanup of each cancelled one has ended
+        self.await_children: Callable[[], None] = lambda: None  # waits until cancelled children have cleaned up
         self.open: dict[str, Operation] = {}
         self.pauses: dict[str, Suspension] = {}
-        self.deadlines: dict[str, float] = {}  # of asyncio's timers, as times of day
-        self.backoffs: dict[str, float] = {}  # by key, the time of day at which a failed step is attempted again
+        self.deadlines: dict[str, float] = {}  # wall-clock deadlines of asyncio timers
+        self.backoffs: dict[str, float] = {}  # wall-clock time of each failed step's next attempt, by key
         self.host = host_for(mailbox.coordinator)
-        self.unasked: dict[Any, None] = {}  # each `StepResult` that nobody has waited for
+        self.unasked: dict[Any, None] = {}  # the `StepResult` futures that have not been awaited
         self._inbox: Inbox | None = None
         self.root_cancelled = Arrival()
         self.cancellations: list[BaseException] = []
-        self.awaited_runs: dict[str, str] = {}  # by the key of the entry that has their outcome
+        self.awaited_runs: dict[str, str] = {}  # run names, by the key of the entry that holds their outcome
         self.loops: dict[Any, ReplayLoop] = {}
-        self.jobs: dict[int, Branch] = {}  # by thread, what the loops' executors are doing
-        self.threads: set[threading.Thread] = set()  # the user's, in which branches have begun
-        self.doing: dict[str, tuple[str, float]] = {}  # by key, the running steps, and since when
-        self.reported: list[str] = []  # those of them that the group knows to be running
+        self.jobs: dict[int, Branch] = {}  # the branches running in the loops' executors, by thread
+        self.threads: set[threading.Thread] = set()  # user threads in which branches have started
+        self.doing: dict[str, tuple[str, float]] = {}  # the running steps and their start times, by key
+        self.reported: list[str] = []  # the running steps that have been reported to the group
         super().__init__(mailbox, ticket, None, uptime())
         self.fence = f"{self.coordinator.name}/flow/{name}:{token}"
 
@@ -129,7 +130,7 @@ class TakenRun(Holding):
             return self._inbox
 
     def load(self) -> bytes:
-        """Fetch the history unless that is done, and return the stored code."""
+        """Fetch the history if necessary, and return the stored code."""
         stored: list[HistoryEntry] = []
         while self.code is None:
             code, _, _, count, steps = take_steps(self.call(self.coordinator.run, self.name, len(stored)))
@@ -143,7 +144,7 @@ class TakenRun(Holding):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the group has said so. Work done while it was unreachable is not lost."""
+        """Whether the group has reported the run as lost. Work done while the group is unreachable is kept."""
         return self.was_lost
 
     @property
@@ -156,7 +157,7 @@ class TakenRun(Holding):
 
     def _note_cancellation(self, reason: str) -> None:
         self.cancel_reason = reason
-        self.free_slot()  # its step may hang
+        self.free_slot()  # the run's current step may hang
         self.history.notify()
 
     def lose(self) -> None:
@@ -164,7 +165,7 @@ class TakenRun(Holding):
         self.abandon()
 
     def abandon(self) -> None:
-        """Stop the function and its background work: nothing more is recorded."""
+        """Stop the workflow and its background work. Nothing more is recorded."""
         self._end("leave")
         self.stopped()
         self.free_slot()
@@ -178,26 +179,26 @@ class TakenRun(Holding):
         return [*operations]
 
     def let_go(self) -> None:
-        """Note that the group knows that this process no longer has the run."""
+        """Stop tracking the run after the group has recorded that this process released it."""
         self.ended = True
         self._mailbox.let_go(self.ticket)
 
     def check(self) -> None:
-        """Raise `Stop` if the execution is over. Block while another process may have the run and nobody can say."""
+        """Raise `Stop` if the execution is over. Block while the lease is expired and ownership is uncertain."""
         while self.stop is None and not self.is_over and self._mailbox.lease.is_over():
             continue
         if self.stop is not None or self.is_over:
             raise self.stopped()
 
     def stopped(self, then: Steps[None] | None = None) -> Stop:
-        """Stop the execution, and return what to raise. The first reason counts."""
+        """Stop the execution and return the exception to raise. The first reason takes precedence."""
         if self.stop is None:
             self.stop = Stop(then)
             self.history.abandon()
         return Stop(None)
 
     def is_crash(self, error: BaseException | None) -> bool:
-        """Return whether an error comes from a signal. It is no part of the run, which resumes as after a kill."""
+        """Return whether an error comes from a signal. It is not recorded, and the run resumes as after a kill."""
         if self.is_kept or error is self.outer_error or not isinstance(error, (KeyboardInterrupt, SystemExit)):
             return False
         handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
@@ -205,13 +206,16 @@ class TakenRun(Holding):
         return isinstance(error, KeyboardInterrupt) or any(frame.f_code in handlers for frame, _ in frames)
 
     def crashed(self, error: BaseException) -> BaseException:
-        """Stop the execution with an error that its caller gets and the history does not, and return that."""
+        """Stop the execution with an error that reaches the caller but not the history. Return the error."""
         self.stopped(_raising(error))
         self.abandon()
         return error
 
     def halt(self, why: str, again: list[str]) -> Stop:
-        """Fail the run with FlowStopped, and return what to raise. Only `Flow.retry` drops the entries ``again``."""
+        """Fail the run with FlowStopped and return the exception to raise.
+
+        The entries in ``retry_keys`` are dropped only by `Flow.retry`.
+        """
 
         def then() -> Steps[None]:
             error = FlowStopped(why)
@@ -221,21 +225,21 @@ class TakenRun(Holding):
         return self.stopped(then())
 
     def misfit(self, entry: HistoryEntry, problem: str) -> Stop:
-        """Halt because the function does not match an entry of its history."""
+        """Halt because the workflow does not match an entry in its history."""
         number = [key for key, each in self.history.entries.items() if each.is_step].index(entry.key) + 1
         return self.halt(
-            f"step {number} of the run {self.name!r} was {entry.call}, and now its function {problem}. Was it edited, "
-            "or does it depend on something that is not a step, such as the time, the order of a set or an object "
-            "that a concurrent step changes? Restore the "
-            f"code, or choose how to continue. With run = Flow(coordinator, {self.name!r}), run.retry() repeats this "
-            "step and all after it, run.forget() starts over, and run.result() finishes it with the old code",
+            f"step {number} of the run {self.name!r} was {entry.call}, but the workflow now {problem}. Was it "
+            "edited, or does it depend on something outside a step, such as the time, the order of a set or an "
+            "object that a concurrent step changes? Restore the code, or choose how to continue. With run = "
+            f"Flow(coordinator, {self.name!r}), run.retry() repeats this step and all later ones, run.forget() "
+            "starts over, and run.result() finishes the run with the old code",
             [entry.key, *self.history.unclaimed],
         )
 
     # --- claims -------------------------------------------------------------------------------------------------------
 
     def branch(self, scope: Branch, first_call: Callable[[], bytes] = bytes) -> Branch:
-        """Return the branch of the current task or thread, whose context has ``scope``."""
+        """Return the branch of the current task or thread, given the ``scope`` from its context."""
         owner = task_or_thread()
         if scope.owner is None and scope is self.root:
             scope.owner = owner
@@ -245,7 +249,7 @@ class TakenRun(Holding):
             return loop.branch_of(owner)
         if (job := self.jobs.get(threading.get_ident())) is not None and running_loop() is None:
             return job
-        # Nothing tells where a thread of the user's was created, so it is named after its first call.
+        # There is no record of where a user thread was created, so its branch is named after its first call.
         name = first_call()
         with self.history.lock:
             count = scope.namesakes[name] = scope.namesakes.get(name, 0) + 1
@@ -266,9 +270,10 @@ class TakenRun(Holding):
         is_step: bool = True,
         has_effect: bool = True,
     ) -> Claim:
-        """Give a call its key, and look up its outcome. Raise `Stop` if the history has another call there.
+        """Assign a call its key and look up its outcome. Raise `Stop` if the history has a different call there.
 
-        Earlier versions recorded only calls that are ``is_step``, so in their histories no other call takes a number.
+        Earlier versions recorded only ``is_step`` calls, so other calls do not consume a step number in their
+        histories.
         """
         self.check()
         if (handled := sys.exc_info()[1]) is not None and self.is_crash(handled):
@@ -286,7 +291,7 @@ class TakenRun(Holding):
         entry = history.entries.get(key)
         is_unchecked = entry is not None and entry.flags & UNCHECKED and entry.call.startswith(f"{name}(")
         if entry is not None and entry.hash != hashed.hash and not is_unchecked:
-            where = " on an object with other attributes" if receiver and entry.call == text else ""
+            where = " on an object with different attributes" if receiver and entry.call == text else ""
             raise self.misfit(entry, f"calls {text}{where} there")
         history.unclaimed.pop(key, None)
         if entry is None and branch is not scope and branch.owner is not None and history.unclaimed:
@@ -297,7 +302,7 @@ class TakenRun(Holding):
         return claim if entry is not None else self._reuse(claim, name)
 
     def _await_other_threads(self, parent: Branch, name: str, call: str) -> None:
-        """Halt if a thread that seems new may be a recorded one whose first call has changed."""
+        """Halt if a seemingly new thread may be a recorded thread whose first call has changed."""
         entries, first_steps = self.history.entries, re.compile(rf"{re.escape(parent.path)}/{THREAD}[^/]*:1")
         keys = [key for key in [*self.history.unclaimed] if first_steps.fullmatch(key)]
         keys, left, deadline = [key for key in keys if entries[key].call.startswith(f"{name}(")], 0, 0.0
@@ -305,7 +310,7 @@ class TakenRun(Holding):
             if len(keys) != left:
                 left, deadline = len(keys), time.monotonic() + THREAD_SECONDS
             if time.monotonic() > deadline:
-                raise self.misfit(entries[keys[0]], f"begins a thread with {call}, or with arguments that have changed")
+                raise self.misfit(entries[keys[0]], f"starts a thread with {call}, or with arguments that have changed")
             time.sleep(0.002)
             self.check()
 
@@ -317,7 +322,7 @@ class TakenRun(Holding):
             why = (
                 f"the run {self.name!r} has already handled this failure with {spare.call}, and now calls {claim.call}"
             )
-            raise self.halt(f"{why}. If that may run as well, call run.retry() again", [spare.key])
+            raise self.halt(f"{why}. To run this call as well, call run.retry() again", [spare.key])
         return claim
 
     def decision(self, branch: Branch) -> tuple[str, HistoryEntry | None]:
@@ -330,7 +335,7 @@ class TakenRun(Holding):
     # --- recording ----------------------------------------------------------------------------------------------------
 
     def call(self, method: Any, *args: Any) -> Steps[Any]:
-        """Make an idempotent call until it has an answer."""
+        """Repeat an idempotent call until it gets a response."""
         while True:
             try:
                 return (yield Calling(method, *args))
@@ -340,14 +345,14 @@ class TakenRun(Holding):
                 raise self.stopped(_raising(error)) from error
 
     def send(self, method: Any, *args: Any) -> Steps[Any]:
-        """Send a command about the run. It answers False if this process had lost the run."""
+        """Send a command for this run. The response is False if this process has lost the run."""
         answer = yield from self.call(method, self.ticket, *args)
         if answer is False:
             self.lose()
         return answer
 
     def record(self, entry: HistoryEntry) -> HistoryEntry:
-        """Commit an entry, however long that takes, and return it with its sequence number. Raise `Stop`."""
+        """Commit an entry, however long that takes, and return it with its sequence number. May raise `Stop`."""
         take_steps(self._commit(entry := self.history.number(entry), None))
         self.check()
         return entry
@@ -355,13 +360,13 @@ class TakenRun(Holding):
     def record_soon(
         self, entry: HistoryEntry, write: Callable[[HistoryEntry], Steps[HistoryEntry | None]] | None = None
     ) -> None:
-        """Commit an entry in the background, or have ``write`` commit it or another one in its place."""
+        """Commit an entry in the background. If given, ``write`` commits the entry or a replacement."""
         workshop.begin(wait_async(self._commit(self.history.number(entry), write)))
 
     def write(self, entry: HistoryEntry) -> Steps[HistoryEntry | None]:
         about = entry.key, entry.call, entry.mark, entry.well, entry.data
         answer = yield from self.send(self.coordinator.record_step, *about)
-        if isinstance(answer, str):  # the news may come later, and no step may start meanwhile
+        if isinstance(answer, str):  # the notification may arrive later, and no step may start before then
             self._note_cancellation(answer)
         return entry if answer else None
 
@@ -373,7 +378,7 @@ class TakenRun(Holding):
             written = yield from (write or self.write)(entry)
         except Stop:
             raise
-        except BaseException as error:  # it may be committed or not, so the function must not go on
+        except BaseException as error:  # the entry may or may not be committed, so the workflow must not continue
             raise self.crashed(error) from error.__cause__
         finally:
             self.history.settle(written or entry, committed=written is not None)
@@ -381,7 +386,7 @@ class TakenRun(Holding):
     def start(
         self, key: str, kind: str, work: Coroutine[Any, Any, HistoryEntry | None], cancelled: HistoryEntry | None = None
     ) -> None:
-        """Record what a coroutine returns in the background, or ``cancelled`` if the run's cancellation ends it."""
+        """Run a coroutine in the background and record its entry, or ``cancelled`` if the run is cancelled."""
         with self.history.lock:
             operation = self.open[key] = Operation(kind)
 
@@ -406,9 +411,10 @@ class TakenRun(Holding):
     # --- waiting ------------------------------------------------------------------------------------------------------
 
     def wait(self, branch: Branch, is_ready: Callable[[], Any], position: str = "", until: float | None = None) -> bool:
-        """Block this thread, and return False if the time of day ``until`` comes first.
+        """Block this thread until ``is_ready()``. Return False if the wall-clock time ``until`` comes first.
 
-        With a ``position`` the run's cancellation may interrupt the wait. It may be suspended if ``pauses`` allows it.
+        With a ``position``, the run's cancellation may interrupt the wait. The run may be suspended if ``pauses``
+        allows it.
         """
         began = time.monotonic()
         self.cancel_at(branch, position, is_live=False)
@@ -430,9 +436,9 @@ class TakenRun(Holding):
     def decide(
         self, branch: Branch, is_ready: Callable[[], Any], timeout: float | None, error: Any = None, awaited: str = ""
     ) -> bool:
-        """Wait as `wait` does, with a timeout that a replay repeats. Return whether it has expired.
+        """Like `wait`, but record a timeout so that a replay repeats it. Return whether the timeout expired.
 
-        Cancellation does not interrupt a wait for the operation ``awaited`` if that goes on anyway.
+        Cancellation does not interrupt a wait for the operation ``awaited`` if that operation continues anyway.
         """
         key, entry = self.decision(branch)
         if entry is None:
@@ -465,7 +471,7 @@ class TakenRun(Holding):
     # --- suspension ---------------------------------------------------------------------------------------------------
 
     def time_to_suspend(self, idle_since: float) -> float:
-        """Return the seconds until a function that has been idle since then may be suspended, or is to ask again."""
+        """Return the seconds until a workflow idle since ``idle_since`` may be suspended or should check again."""
         if not self.is_kept or not self.pauses:
             return POLL_SECONDS
         patience, pause = PATIENCE + len(self.history.entries) / STEPS_A_SECOND, self._pause()
@@ -482,7 +488,7 @@ class TakenRun(Holding):
         return Suspension(min(times, default=None), any(each.listens for each in pauses))
 
     def suspend(self) -> Stop:
-        """Return what to raise so that the run needs no process until its next pause ends."""
+        """Return the exception that suspends the run, freeing its process until its next pause ends."""
         pause, deadlines, last_seq = self._pause(), {**self.deadlines}, self.history.last_seq
         extra = (bool(self.cancel_reason),) if "cancel_run" in self.coordinator._group.commands else ()
 
@@ -500,18 +506,18 @@ class TakenRun(Holding):
     # --- cancellation -------------------------------------------------------------------------------------------------
 
     def awaits_cancellation(self, branch: Branch) -> bool:
-        """Return whether the run is cancelled, and this branch neither knows that nor is cleaning up anyway."""
+        """Return whether the run is cancelled and this branch has neither seen that nor started cleaning up."""
         if not self.cancel_reason or branch.is_cancelled or (branch.is_task and self.root.is_cancelled):
             return False
         return not is_cleaning_up(self.outer_error)
 
     def cancel_at(self, branch: Branch, position: str, *, is_live: bool = True) -> None:
-        """Raise the run's cancellation if the history has it at this position, or has none and this is new ground."""
+        """Raise the cancellation if it is recorded at this position, or is unrecorded and the position is live."""
         if self.cancel_reason and position and self.records_cancellation(branch, position, is_live=is_live):
             raise self.cancellation(branch)
 
     def cancel_at_claim(self, claim: Claim) -> None:
-        """Raise the run's cancellation before a call starts. A new cancellation skips recorded calls."""
+        """Raise the run's cancellation before a call starts. A new cancellation does not affect recorded calls."""
         if self.cancel_reason:
             is_live = claim.entry is None and self.awaits_cancellation(claim.branch)
             self.cancel_at(claim.branch, claim.key, is_live=is_live)
@@ -525,7 +531,7 @@ class TakenRun(Holding):
         return entry is not None and entry.data == position.encode()
 
     def cancellation(self, branch: Branch) -> RunCancelled:
-        """Return what to raise in a branch. For the function itself, its remote steps and its children end first."""
+        """Return the exception to raise in a branch. In the root branch, remote steps and children end first."""
         branch.is_cancelled = True
         self.history.unclaimed.pop(CANCELLATION + branch.path, None)
         if branch is self.root:
@@ -544,6 +550,6 @@ def _raising(error: BaseException) -> Steps[None]:
 
 
 def current_branch() -> Branch | None:
-    """Return the branch that executes here; None in a step or outside of runs."""
+    """Return the current branch, or None in a step or outside a run."""
     scope = SCOPE.get()
     return scope.run.branch(scope) if isinstance(scope, Branch) else None

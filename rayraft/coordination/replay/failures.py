@@ -1,4 +1,4 @@
-"""Decides what a retry repeats of a failed run, and keeps it from repeating any step that has completed."""
+"""Decides which entries of a failed run a retry repeats, and ensures that no completed step runs again."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from rayraft.coordination.journal import Branch, ticks
 from rayraft.coordination.replay.history import MESSAGE, REUSED, SPARE, History, HistoryEntry
 from rayraft.machine.coordination.runs import CANCELLATION
 
-DEADLINE: Final = "@"  # appended to the key of a timer or timeout, for the entry that says when it is due
+DEADLINE: Final = "@"  # suffix on the key of a timer or timeout, for the entry that stores its deadline
 _EXITS: Final = ("__exit__", "__aexit__")
 
 
 class Setback(NamedTuple):
-    """An error or a timeout, as a branch saw it."""
+    """An error or a timeout that a branch observed."""
 
     error: BaseException | None
     keys: tuple[str, ...]
@@ -30,21 +30,21 @@ class Setback(NamedTuple):
 class RetryPlan(NamedTuple):
     dropped: dict[str, None]  # the keys to remove from the history
     spares: list[HistoryEntry]  # copies of the completed steps among them
-    compensation: str  # the first completed step that ran because of the failure, so that only an operator may retry
+    compensation: str  # the first completed step that the failure triggered; if set, only an operator may retry
 
 
 class Failures:
-    """The errors that one execution has seen.
+    """The errors that one execution has observed.
 
-    1. A completed step that a retry drops from its place stays in the history as a spare. The next equal call gets its
-       outcome, wherever it is made.
+    1. A completed step that a retry drops from its position stays in the history as a spare. The next identical call
+       reuses its outcome, wherever that call is made.
     """
 
     def __init__(self, history: History) -> None:
         self._history = history
         self._setbacks: dict[object, Setback] = {}
-        self._harmless: set[str] = set()  # steps that would have run without the error too, and calls that only read
-        self._spares: dict[bytes, list[HistoryEntry]] = {}  # unused ones, by hash
+        self._harmless: set[str] = set()  # steps that would also have run without the error, and read-only calls
+        self._spares: dict[bytes, list[HistoryEntry]] = {}  # unused spares, by call hash
         entries = history.entries
         used = Counter(entry.hash for entry in entries.values() if entry.flags & REUSED and entry.is_step)
         for spare in [entry for key, entry in entries.items() if key.startswith(SPARE)]:
@@ -55,11 +55,11 @@ class Failures:
                     self._spares.setdefault(spare.hash, []).append(spare)
 
     def note(self, error: BaseException | None, branch: Branch, *keys: str) -> None:
-        """Note that a branch sees the error, or the timeout, of these entries now."""
+        """Record that a branch has just observed the error or timeout of these entries."""
         self._setbacks.setdefault(keys if error is None else id(error), Setback(error, keys, branch, next(ticks)))
 
     def note_call(self, key: str, *, has_effect: bool) -> None:
-        """Note whether a call that is being made could compensate for an error."""
+        """Record whether the current call could be compensating for an error."""
         if self._setbacks and (not has_effect or _handles_in_finally()):
             self._harmless.add(key)
 
@@ -67,17 +67,17 @@ class Failures:
         return spares.pop(0) if (spares := self._spares.get(digest)) else None
 
     def repeated_compensation(self, key: str, name: str) -> HistoryEntry | None:
-        """Return the spare of this very call in an ``except`` block, if it was made with other arguments."""
+        """Return the spare for this position in an ``except`` block, if it was called with different arguments."""
         if not self._spares or sys.exc_info()[1] is None or key in self._harmless:
             return None
         unused = (spare for spares in self._spares.values() for spare in spares)
         return next((each for each in unused if _origin(each)[1] == key and each.call.startswith(f"{name}(")), None)
 
     def plan(self, error: BaseException, *, is_cancelled: bool) -> RetryPlan:
-        """Return what to drop when the run is retried after ``error``.
+        """Return the entries to drop when the run is retried after ``error``.
 
-        That is each setback that caused it with all that followed from that, and each other one that nothing followed.
-        After a cancellation it is also the whole cleanup.
+        These are the failures that caused the error and everything that followed from them, plus any other failure that
+        no step followed. After a cancellation, the whole cleanup is dropped too.
         """
         causes, entries = {id(each) for each in causes_of(error)}, self._history.entries
         failed, followed = dict[str, None](), dict[str, None]()
@@ -118,7 +118,7 @@ def _origin(spare: HistoryEntry) -> tuple[int, str]:
 def causes_of(error: BaseException, *, chains: bool = True) -> Iterator[BaseException]:
     """Yield an error, the members of its groups, and with ``chains`` their causes and contexts."""
     seen = {id(error)}
-    for each in (pending := [error]):  # grows meanwhile
+    for each in (pending := [error]):  # the list grows during iteration
         yield each
         grouped, earlier = getattr(each, "exceptions", ()), (each.__cause__, each.__context__) if chains else ()
         for cause in (*earlier, *(grouped if isinstance(grouped, tuple) else ())):
@@ -131,9 +131,9 @@ def causes_of(error: BaseException, *, chains: bool = True) -> Iterator[BaseExce
 
 
 def is_cleaning_up(outer: BaseException | None) -> bool:
-    """Return whether the caller runs in an ``except`` or ``finally`` block, or exits a ``with`` block.
+    """Return whether the caller is in an ``except`` or ``finally`` block, or is exiting a ``with`` block.
 
-    Only frames of the workflow count, and not the error ``outer`` that its caller is handling.
+    Only the workflow's own frames count. ``outer``, the error that the workflow's caller is handling, is ignored.
     """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code.co_name != "call_here":
@@ -145,7 +145,7 @@ def is_cleaning_up(outer: BaseException | None) -> bool:
 
 
 def _handles_in_finally() -> bool:
-    """Return whether an exception is passing through a block that also runs without one."""
+    """Return whether an exception is propagating through a block that also runs when there is no exception."""
     trace = sys.exc_info()[2]
     if trace is None:
         return False
@@ -158,14 +158,17 @@ def _handles_in_finally() -> bool:
 
 @lru_cache(maxsize=1024)
 def _is_finally(code: CodeType, offset: int) -> bool:
-    """Python compiles a ``finally`` body once for each way to reach it, so a handler starts between two copies."""
+    """Return whether the instruction at ``offset`` is in a ``finally`` body.
+
+    Python compiles such a body once for each path that reaches it, so a handler starts between two copies.
+    """
     lines = {at: line for start, end, line in code.co_lines() for at in range(start, end, 2)}
     instructions = [*dis.get_instructions(code)]
     places = [(each.opname, getattr(each, "positions", None) or lines.get(each.offset)) for each in instructions]
     here = max((at for at, each in enumerate(instructions) if each.offset <= offset), default=0)
     copies = [at for at, place in enumerate(places) if place == places[here]]
     between = instructions[copies[0] : copies[-1]]
-    if "PUSH_EXC_INFO" in dis.opmap:  # from Python 3.11 on, handlers come after all other code
+    if "PUSH_EXC_INFO" in dis.opmap:  # since Python 3.11, handlers come after all other code
         return any(each.opname == "PUSH_EXC_INFO" for each in between)
     handlers = {each.argval for each in instructions[: copies[0]] if each.opname == "SETUP_FINALLY"}
     return any(each.offset in handlers for each in between)

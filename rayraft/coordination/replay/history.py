@@ -1,4 +1,4 @@
-"""The history of a run, as the process that executes it knows it."""
+"""The executing process's local view of a run's history."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from typing import Final, NamedTuple
 from rayraft.client.waiting import Arrival
 from rayraft.machine.coordination.runs import ARGUMENTS, INTERNAL, MAIL, Step
 
-# The flags of an entry. They are stored.
-WATCHED: Final = 1  # its data refers to the step's arguments, or has changes to them
-SAW_CANCEL: Final = 2  # its task was cancelled while the step ran
-MESSAGE: Final = 4  # its data is the key of the message that was received
-REUSED: Final = 8  # it is a copy of a step that was completed before a retry
-FIRST_CALL_KEYS: Final = 16  # the run names its branches as versions without `_MARK` did
-CONCURRENT: Final = 32  # its changes may include those of other tasks
-UNCHECKED: Final = 64  # so may its arguments, whose hash a replay therefore ignores
+# Entry flags. These values are stored.
+WATCHED: Final = 1  # the data refers to the step's arguments or contains changes to them
+SAW_CANCEL: Final = 2  # the task was cancelled while the step ran
+MESSAGE: Final = 4  # the data is the key of the received message
+REUSED: Final = 8  # the entry is a copy of a step that completed before a retry
+FIRST_CALL_KEYS: Final = 16  # the run names its branches like versions that predate `_HEADER`
+CONCURRENT: Final = 32  # the changes may include those of other tasks
+UNCHECKED: Final = 64  # other tasks may have changed the arguments, so a replay ignores their hash
 
-SPARE: Final = f"{INTERNAL}spare:"  # then the sequence number and the key of a completed step that a retry drops
+# Key prefix, followed by the sequence number and key of a completed step that a retry drops.
+SPARE: Final = f"{INTERNAL}spare:"
 NO_HASH: Final = bytes(8)
 _MARK: Final = struct.Struct(">8sBQ")  # the hash of the call, the flags and the sequence number
 
@@ -33,7 +34,7 @@ class HistoryEntry(NamedTuple):
     well: bool = True
     data: bytes = b""
     flags: int = 0
-    seq: int = 0  # the order in which the function sees entries; 0 if the entry has no place in it
+    seq: int = 0  # the order in which the workflow sees entries, or 0 if the entry is unordered
 
     @classmethod
     def load(cls, key: str, step: Step) -> HistoryEntry:
@@ -53,10 +54,10 @@ class HistoryEntry(NamedTuple):
 
 
 class History:
-    """The entries of one run. Any thread may use it.
+    """The entries of one run. Thread-safe.
 
     1. An entry is in ``entries`` only once the group has committed it.
-    2. Sequence numbers grow, and each one that is assigned and not yet committed is in flight.
+    2. Sequence numbers increase, and each number that is assigned but not yet committed is in flight.
     """
 
     def __init__(self, stored: Iterable[HistoryEntry] = ()) -> None:
@@ -66,21 +67,21 @@ class History:
         # The loaded entries that the function has not reached yet, in order.
         self.unclaimed = dict.fromkeys(key for key in self.entries if not key.startswith((MAIL, ARGUMENTS, SPARE)))
         self._order = sorted(((self.entries[key].seq, key) for key in self.unclaimed), reverse=True)
-        self.version = 0  # grows whenever something happens that a waiter may care about
+        self.version = 0  # incremented on every event that a waiter may care about
         self.lock = threading.Condition()
         self.listeners: list[Callable[[HistoryEntry | None], None]] = []  # called with the lock held
         self._in_flight: dict[int, None] = {}
         self._arrivals: dict[str, Arrival] = {}
 
     def first_unclaimed(self) -> int:
-        """Return the lowest sequence number that the function has not reached; 0 if there is none."""
+        """Return the lowest sequence number that the workflow has not reached, or 0 if there is none."""
         with self.lock:
             while self._order and (not self._order[-1][0] or self._order[-1][1] not in self.unclaimed):
                 self._order.pop()
             return self._order[-1][0] if self._order else 0
 
     def number(self, entry: HistoryEntry) -> HistoryEntry:
-        """Return the entry with the next sequence number. `settle` must follow."""
+        """Return the entry with the next sequence number assigned. The caller must then call `settle`."""
         with self.lock:
             self.last_seq += 1
             self._in_flight[self.last_seq] = None
@@ -98,7 +99,7 @@ class History:
 
     @property
     def horizon(self) -> int:
-        """All entries with a lower sequence number are settled. Read it with the lock held."""
+        """The sequence number below which all entries are settled. Read it with the lock held."""
         return next(iter(self._in_flight), self.last_seq + 1)
 
     @property
@@ -125,7 +126,7 @@ class History:
         return done
 
     def abandon(self) -> None:
-        """Wake all waiters, because the execution stops."""
+        """Wake all waiters because the execution is stopping."""
         with self.lock:
             while self._arrivals:
                 self._arrivals.popitem()[1].offer(None)

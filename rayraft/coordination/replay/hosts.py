@@ -1,4 +1,4 @@
-"""What the runs of a group depend on outside of it: a clock and workers. `rayraft.testing` brings its own."""
+"""The environment of a group's runs: a clock and workers. `rayraft.testing` provides its own."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from rayraft.coordination.replay.runtime import workshop
 
 
 class RunHost:
-    """The system's clock, and Ray's workers."""
+    """The system clock and Ray's workers."""
 
     def now(self) -> float:
         return time.time()
 
     def wait_for(self, until: float) -> float:
-        """Return how long to wait for a time of day before asking again; 0 when it has come."""
+        """Return how long to wait for a wall-clock time before checking again, or 0 if it has passed."""
         return max(0.0, until - self.now())
 
     async def sleep_until(self, until: float) -> None:

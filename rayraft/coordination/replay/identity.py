@@ -1,4 +1,4 @@
-"""Identifies the calls of a workflow function, so that a replay recognizes each one and notices any other."""
+"""Identifies a workflow's calls, so that a replay recognizes each one and detects any mismatch."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _text.maxother = _text.maxstring = 40
 
 class CallHash(NamedTuple):
     hash: bytes
-    covered: list[Any]  # the arguments whose content is part of it
+    covered: list[Any]  # the arguments whose content is included in the hash
 
 
 def call_text(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -53,7 +53,7 @@ def call_hash(
 ) -> CallHash:
     """Return a hash that is equal for equal calls in every process. ``visit`` sees each object in the arguments.
 
-    An argument that only this process can use, such as a connection, does not count.
+    Process-local arguments, such as connections, are ignored.
     """
     if not kwargs and PLAIN.issuperset(map(type, args)):  # version 2 of marshal ignores which objects are shared
         return CallHash(blake2b(marshal.dumps((name, args), 2), digest_size=HASH_BYTES).digest(), [])
@@ -75,7 +75,7 @@ def call_hash(
 
 
 def thread_hash(arguments: list[Any], function: Any) -> bytes:
-    """Return what else tells the first calls of two threads apart: variables, and the data beside a connection."""
+    """Hash what else distinguishes the first calls of two threads: closure variables and picklable state."""
     digests = []
     for value in (*arguments, *(getattr(function, "__closure__", None) or ())):
         with suppress(Exception):
@@ -86,7 +86,7 @@ def thread_hash(arguments: list[Any], function: Any) -> bytes:
 
 
 def stable(value: Any) -> Any:
-    """Return what stands for an object in hashes: something that is equal in every execution."""
+    """Return the value that represents an object in hashes. It is the same in every execution."""
     if isinstance(value, StepResult):
         return "step", value.key
     if type(value) is Handle:
@@ -100,7 +100,7 @@ def stable(value: Any) -> Any:
 
 
 def receiver_state(value: Any) -> Any:
-    """As `stable`, for the ``self`` of a step. It counts by its data, with or without connections and locks."""
+    """Like `stable_value`, but for a step's ``self``, which is hashed by its data without connections and locks."""
     if (other := stable(value)) is not value:
         return other
     if has_own_attributes(type(value)) and not isinstance(value, (dict, list, tuple, int, float, str, bytes)):
@@ -118,14 +118,14 @@ def _or_none(value: Any) -> Any:
 
 
 class Inputs:
-    """What the steps of one execution depend on besides their arguments: ``self``, and the function's variables."""
+    """What the steps of one execution depend on besides their arguments: ``self`` and closure variables."""
 
     def __init__(self) -> None:
-        self._roots: dict[int, tuple[Any, str]] = {}  # objects that the run was given, with their names
+        self._roots: dict[int, tuple[Any, str]] = {}  # the objects passed to the run, with their names
         self._receivers: dict[int, tuple[weakref.ref[Any], str]] = {}
         self.outer_cells: set[int] = set()
-        self._in_flight: Counter[int] = Counter()  # by object id, how many async steps have it
-        self._watches: dict[Any, None] = {}  # of the steps that run in place, in any thread
+        self._in_flight: Counter[int] = Counter()  # the number of async steps using each object, by id
+        self._watches: dict[Any, None] = {}  # the watches of inline steps that are running in any thread
 
     def note_roots(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self.outer_cells = {*map(id, getattr(function, "__closure__", None) or ())}
@@ -136,7 +136,7 @@ class Inputs:
                     self._roots.setdefault(id(value), (value, f"{name}.{part}"))
 
     def receiver(self, owner: Any, caller: FrameType) -> str:
-        """Identify the ``self`` of a step: by name if it is a global or the run's argument, else by its first state."""
+        """Identify a step's ``self``: by name if it is a global or a run argument, otherwise by its initial state."""
         if id(owner) in self._roots:
             return f"@{self._roots[id(owner)][1]}"
         if (known := self._receivers.get(id(owner))) is not None and known[0]() is owner:
@@ -151,17 +151,17 @@ class Inputs:
         return found
 
     def captured_by(self, step: Any) -> list[Any]:
-        """Return a step's ``self``, and the variables of the function that it can see."""
+        """Return a step's ``self`` and the workflow variables that the step captures."""
         cells = getattr(step.function, "__closure__", None) if step.is_local else None
         return [step.owner, *(cell for cell in cells or () if id(cell) not in self.outer_cells)]
 
     def is_shared(self, watch: Any) -> bool:
-        """Return whether an async step that is in flight has one of the same objects."""
+        """Return whether an async step in flight uses any of the same objects."""
         return not self._in_flight.keys().isdisjoint(watch.nodes)
 
     @contextmanager
     def sharing(self, watch: Any) -> Generator[None]:
-        """Note the objects of an async step until its outcome is delivered."""
+        """Track the objects of an async step until its outcome is delivered."""
         nodes = [*watch.nodes] if watch is not None else []
         self._in_flight.update(nodes)
         try:
@@ -174,7 +174,7 @@ class Inputs:
 
     @contextmanager
     def watching(self, watch: Any) -> Generator[None]:
-        """Let a `ArgumentWatch` know those of the steps that run at the same time."""
+        """Link an `ArgumentWatch` to the watches of the steps that run concurrently."""
         self._watches[watch] = None
         for other in [*self._watches]:
             if other is not watch:
@@ -186,11 +186,11 @@ class Inputs:
             self._watches.pop(watch, None)
 
 
-# --- the user's objects -----------------------------------------------------------------------------------------------
+# --- user objects -----------------------------------------------------------------------------------------------------
 
 
 def is_library(cls: type) -> bool:
-    """Return whether a class is from Python or an installed package."""
+    """Return whether a class comes from the standard library or an installed package."""
     return cls.__module__ != MAIN and cls.__module__ in sys.modules and not _is_own(cls.__module__)
 
 
@@ -200,7 +200,7 @@ def _is_own(module: str) -> bool:
 
 
 def has_own_attributes(cls: type) -> bool:
-    """Return whether the state of an instance is its attributes, as opposed to what its class says when pickled."""
+    """Return whether an instance's state is its attributes, as opposed to a custom pickled form."""
     if cls is SimpleNamespace:
         return True
     if issubclass(cls, (Enum, type)) or (is_library(cls) and not dataclasses.is_dataclass(cls)):
@@ -222,11 +222,11 @@ def attributes_of(value: Any) -> dict[str, Any]:
     return found
 
 
-# --- histories of earlier versions ------------------------------------------------------------------------------------
+# --- histories from earlier versions ----------------------------------------------------------------------------------
 
 
 class FirstCallKeys:
-    """Names steps as earlier versions did: a task or thread is known by the hash of its first call."""
+    """Assigns step keys as earlier versions did, identifying a task or thread by the hash of its first call."""
 
     _current: ContextVar[FirstCallKeys] = ContextVar("rayraft_first_call_keys")
 

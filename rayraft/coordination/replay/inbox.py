@@ -1,4 +1,4 @@
-"""The messages of a run. A message that no `receive` has returned is never lost, whatever is cancelled or retried."""
+"""A run's messages. Cancellations and retries never lose a message that `receive` has not returned."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 class Inbox:
     """Moves messages from the run's mailbox into its history, and hands them to receivers in order.
 
-    1. The history has the messages under growing numbers, and a receiver's entry only names one.
-    2. A message is unread unless a receiver has it that was not withdrawn.
+    1. The history stores messages under increasing numbers, and a receiver's entry only refers to one.
+    2. A message is unread unless it is assigned to a receiver that has not been withdrawn.
     """
 
     def __init__(self, run: TakenRun) -> None:
@@ -37,7 +37,7 @@ class Inbox:
         self._lock, self._turn = threading.Lock(), asyncio.Lock()
 
     async def receive(self, receiver: HistoryEntry, until: float | None) -> bool:
-        """Record the next message for a receiver. Return False if there is none before the time of day ``until``."""
+        """Record the next message for a receiver. Return False if none arrives by the wall-clock time ``until``."""
         if not await self._take_turn(until):
             return False
         host = self._run.host
@@ -71,13 +71,13 @@ class Inbox:
         return True
 
     def _fetch(self, limit: float | None) -> Steps[bool]:
-        """Move the next message into the history. Asking twice for the same number is harmless."""
+        """Move the next message into the history. Requesting the same number twice is harmless."""
         run, key = self._run, f"{MAIL}{self._next}"
         about = run.ticket, key, "message", b""
         while True:
             if run.is_over:
                 raise run.stopped()
-            with suppress(LockLost, CommandTimeout):  # the answer was missed
+            with suppress(LockLost, CommandTimeout):  # the response was missed
                 found = yield from request(run.coordinator, "read_in_run", RUNS, limit, *about, is_final=True)
                 break
             limit = 0.0
@@ -90,7 +90,7 @@ class Inbox:
         return bool(found)
 
     def withdraw(self, receiver: str) -> None:
-        """Note that a receiver was cancelled. The next one gets its message."""
+        """Withdraw a cancelled receiver, so that the next receiver gets its message."""
         with self._lock:
             self._withdrawn.add(receiver)
             if (key := self._given.pop(receiver, None)) is not None:
@@ -99,7 +99,7 @@ class Inbox:
                     self._unread.append(_number(key))
 
     def has_unread(self) -> Steps[bool]:
-        """Return whether a message is there. One may have entered the history as its receiver was cancelled."""
+        """Return whether a message is waiting. One may have entered the history as its receiver was cancelled."""
         return bool(self._unread) or (yield from self._fetch(0.0))
 
     @property

@@ -1,8 +1,8 @@
-"""The event loop of a workflow. It makes asyncio deterministic: tasks, timeouts and races replay as they happened.
+"""A deterministic asyncio event loop for workflows: tasks, timeouts and races replay as they happened.
 
-The function's own callbacks run in a fixed order already. What varies is when steps, timers and threads finish. So
-each of these becomes an entry of the history, and the loop delivers one entry at a time, when the function has nothing
-else to do, always the one with the lowest sequence number.
+The workflow's own callbacks already run in a fixed order. Only the completion times of steps, timers and threads vary,
+so each completion becomes a history entry. Whenever the workflow is idle, the loop delivers the one entry with the
+lowest sequence number.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import TakenRun
 
 MAX_SPINS: Final = 200  # iterations after which a function that polls with sleep(0) counts as idle
-GAP_SECONDS = 2.0  # for a function that awaits something besides steps to reach the next entry of its history
+GAP_SECONDS = 2.0  # how long a workflow that awaits something other than steps may take to reach its next history entry
 _WAITS_FOR_TASKS: Final = frozenset({"_wait", "wait_for", "_cancel_and_wait", "__aexit__"})
 
 
@@ -67,17 +67,17 @@ class _Timer(asyncio.TimerHandle):
 class ReplayLoop(asyncio.SelectorEventLoop):
     """An event loop for the tasks of one run.
 
-    1. A task or thread is named by where it was created.
-    2. An entry is delivered only when no callback of the function is ready, and all earlier entries are settled.
-    3. Nothing new starts while the history has more to replay: that may still cancel it.
+    1. A task or thread is named after where it was created.
+    2. An entry is delivered only when no workflow callback is ready and all earlier entries are settled.
+    3. No new work starts while the history has more to replay, because a later entry may cancel that work.
     """
 
     def __init__(self, branch: Branch) -> None:
         self._branch, self._run = branch, branch.run
-        self._own = contextvars.Context()  # for callbacks that are not the function's
-        self._branches: dict[Any, Branch] = {}  # of the unfinished tasks
+        self._own = contextvars.Context()  # for callbacks that do not belong to the workflow
+        self._branches: dict[Any, Branch] = {}  # the branches of unfinished tasks
         self._main: asyncio.Task[Any] | None = None
-        self._early: dict[Any, asyncio.Task[Any]] = {}  # tasks that were created before they were asked for
+        self._early: dict[Any, asyncio.Task[Any]] = {}  # tasks created ahead of their create_task call
         self._numbers, self._arrivals = itertools.count(), itertools.count()
         self._waiting: dict[str, list[_Waiter]] = {}
         self._futures: dict[asyncio.Future[Any], str] = {}
@@ -90,7 +90,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._recheck: asyncio.TimerHandle | None = None
         self._skew = 0.0
         self.running_steps = 0
-        self.cause = ""  # the key of the timeout that was delivered last, if nothing was delivered since
+        self.cause = ""  # the key of the last delivered entry, if that entry was a timeout
         super().__init__()
         self.set_exception_handler(self._on_exception)
         self._position = self._run.decision(branch)[0]
@@ -127,7 +127,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return len(self._branches) > 1
 
     def _caller(self) -> Branch | None:
-        """Return the branch that calls the loop; None for a step."""
+        """Return the branch that is calling the loop, or None for a step."""
         scope = SCOPE.get()
         if not isinstance(scope, Branch) or scope.run is not self._run or self._is_aborted:
             return None
@@ -195,7 +195,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
     # --- timers -------------------------------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """A replay delivers timers early, and their callbacks may check that their time has come."""
+        """Return the skewed loop time. A replay fires timers early, and their callbacks may check the clock."""
         return super().time() + self._skew
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
@@ -207,7 +207,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         context = context or contextvars.copy_context()
         key, _ = run.decision(branch)
         run.history.unclaimed.pop(key + DEADLINE, None)
-        stored = run.history.entries.get(key + DEADLINE)  # its time went on while the run was suspended
+        stored = run.history.entries.get(key + DEADLINE)  # the timer kept running while the run was suspended
         run.deadlines[key] = until = run.host.now() + when - self.time() if stored is None else float(stored.data)
         timer = _Timer(when, callback, args, self, context)
 
@@ -228,7 +228,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return timer
 
     def sleep_until(self, key: str, until: float) -> asyncio.Future[None]:
-        """Return a future that is done at a time of day."""
+        """Return a future that completes at a wall-clock time."""
         future = self.create_future()
         self._futures[future] = key
         disarm = self._alarm(key, until, _Waiter(partial(future.set_result, None), future.done))
@@ -236,14 +236,14 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return future
 
     def _alarm(self, key: str, until: float, waiter: _Waiter) -> Callable[[], None]:
-        """Record the entry ``key`` at a time of day unless it exists, and deliver it. Return what disarms it."""
+        """Record entry ``key`` at ``until`` unless it exists, then deliver it. Return a function that disarms it."""
         handle: asyncio.TimerHandle | None = None
 
         def arm() -> None:
             nonlocal handle
             if waiter.is_void() or self._run.stop is not None:
                 return
-            if (left := self._run.host.wait_for(until)) > 0:  # in parts, because the clock may be set meanwhile
+            if (left := self._run.host.wait_for(until)) > 0:  # wait in slices, in case the clock is adjusted
                 handle = self._real_timer(min(left, 60.0), arm)
             else:
                 self._run.record_soon(HistoryEntry(key, "timer"))
@@ -261,10 +261,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
     def _real_timer(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         return super().call_at(self.time() + seconds, callback, context=self._own)
 
-    # --- what steps use -----------------------------------------------------------------------------------------------
+    # --- interface for steps ------------------------------------------------------------------------------------------
 
     def expect(self, key: str) -> asyncio.Future[None]:
-        """Return a future that is done when it is the turn of this entry."""
+        """Return a future that completes when this entry is delivered."""
         future = self.create_future()
         self._watch(future, key, _Waiter(partial(future.set_result, None), future.done))
         return future
@@ -282,12 +282,12 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._wake()
 
     def when_live(self, start: Callable[[], Any]) -> None:
-        """Call a function once the history is replayed."""
+        """Call a function once the history has been replayed."""
         self._gated.append(start)
         self._wake()
 
     def when_settled(self, record: Callable[[], None]) -> None:
-        """Call a function when every entry so far is delivered, so that the one it records is the next."""
+        """Call a function once all entries so far are delivered, so that the entry it records comes next."""
         self._settling.append(record)
         self._wake()
 
@@ -306,7 +306,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             super().call_soon(self._pump, context=self._own)
 
     def _on_change(self, entry: HistoryEntry | None) -> None:
-        """Called in any thread."""
+        """Handle a change to the history. May be called from any thread."""
         if entry is not None:
             self._arrived.append(entry)
         self.call_soon_threadsafe(self._wake, context=self._own)
@@ -324,7 +324,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
                 self._advance()
         except Stop:
             pass
-        except Exception as error:  # asyncio would log it, and the function would wait for ever
+        except Exception as error:  # asyncio would only log the error, and the workflow would wait forever
             self._run.crashed(error)
         if self._run.stop is not None:
             self._abort()
@@ -361,7 +361,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             self._idle()
 
     def _cancels(self, seq: int, *, is_live: bool) -> bool:
-        """Cancel the main task if it is the turn of the run's cancellation. Return whether anything was done."""
+        """Cancel the main task if the run's cancellation is next in order. Return whether it was cancelled."""
         run, branch = self._run, self._branch
         entry = run.history.entries.get(CANCELLATION + branch.path)
         if self._main is None or self._main.done() or (entry is None and (not is_live or self._due)):
@@ -375,7 +375,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return False
 
     def _has_gap(self, seq: int) -> bool:
-        """Return whether to wait for the function to reach an entry before ``seq``."""
+        """Return whether to wait for the workflow to reach an entry before ``seq``."""
         history = self._run.history
         if self._skips_gaps or not history.unclaimed or not 0 < history.first_unclaimed() < seq:
             return False
@@ -401,7 +401,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def _only_waits(self, task: asyncio.Task[Any]) -> bool:
         """Return whether a task waits for `rayraft.sleep`, `rayraft.receive` or other tasks."""
-        awaited = getattr(task, "_fut_waiter", None)  # without it, the run keeps its thread
+        awaited = getattr(task, "_fut_waiter", None)  # without this attribute, the run keeps its thread
         if awaited in self._futures:
             return self._futures[awaited] in self._run.pauses
         inner: Any = task.get_coro()
@@ -425,7 +425,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
 
 def _arguments_of_as_completed(frame: FrameType | None, coro: Any) -> list[Coroutine[Any, Any, Any]]:
-    """`asyncio.as_completed` creates its tasks in the order of a set. Return its coroutines in the caller's order."""
+    """Return the coroutines passed to `asyncio.as_completed` in the caller's order, not asyncio's set order."""
     while frame is not None and frame.f_globals.get("__name__") == "asyncio.tasks":
         if frame.f_code.co_name in ("as_completed", "__init__"):
             given = frame.f_locals.get("fs", frame.f_locals.get("aws", ()))
@@ -450,7 +450,7 @@ def _interruptible() -> Generator[None]:
 
 
 class _LoopFactory:
-    """While a run executes in this process, `asyncio.run` in its function gets a `ReplayLoop`, and nobody else does."""
+    """Gives `asyncio.run` a `ReplayLoop` inside workflow functions, and a normal loop everywhere else."""
 
     def __init__(self) -> None:
         self._lock, self._users = threading.Lock(), 0

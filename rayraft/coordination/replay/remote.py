@@ -1,4 +1,4 @@
-"""A call of a step in another process: captured when it is made, and performed there."""
+"""Remote step calls: captured in the workflow's process and executed in another."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branc
             return found
         if asyncio._get_running_loop() is None:
             return asyncio.run(_continue(found))
-        SCOPE.set(scope if isinstance(scope, ThisStep) else scope.for_another_thread())  # as in a notebook's cell
+        # A loop is already running, as in a notebook cell.
+        SCOPE.set(scope if isinstance(scope, ThisStep) else scope.for_another_thread())
         return in_thread(lambda: asyncio.run(_continue(found))).within(None).result()
     finally:
         SCOPE.reset(before)
@@ -59,7 +60,7 @@ def timed_out(this: ThisStep, timeout: float | None) -> StepTimeout:
 
 
 class Boxed(NamedTuple):
-    """An argument that the cluster resolves to its value, as Ray does with a reference that is not nested."""
+    """An argument that the cluster resolves to its value, as Ray does with a top-level object reference."""
 
     reference: Any
 
@@ -71,7 +72,7 @@ class RemoteCall(NamedTuple):
     classes: Classes
     function: bytes  # empty without a cluster
     arguments: bytes | tuple[Any, Any]  # not pickled if that is impossible and there is no cluster
-    externals: list[Any]  # what the pickles refer to: other steps, and what the cluster serializes
+    externals: list[Any]  # out-of-band objects: other steps' futures, and values that the cluster serializes
 
     @classmethod
     def capture(
@@ -80,7 +81,8 @@ class RemoteCall(NamedTuple):
         externals: list[Any] = []
         is_remote = host.has_cluster()
         target: Any = step.function
-        if is_remote and step.owner is not None:  # ``self`` is an argument, and no task may see what another did to it
+        # Pass ``self`` as an argument, so that no task sees another task's changes to it.
+        if is_remote and step.owner is not None:
             target, args = target.__func__, (step.owner, *args)
         boxed = [_box(each) for each in args], {name: _box(each) for name, each in kwargs.items()}
         try:
@@ -90,7 +92,7 @@ class RemoteCall(NamedTuple):
             if is_remote:
                 raise BadCall(
                     f"{step.name}.remote(...) cannot send the step or its arguments to another process: {error}. "
-                    "Create locks, files and connections inside the step, or call it in place"
+                    "Create locks, files and connections inside the step, or call the step directly"
                 ) from error
             function, arguments = b"", (args, kwargs)
             externals = [each for each in (*args, *kwargs.values()) if isinstance(each, StepResult)]
@@ -113,7 +115,7 @@ class RemoteCall(NamedTuple):
         return self._replace(externals=[stored[x] if isinstance(x, StepResult) else x for x in self.externals])
 
     def outcome(self, data: bytes, trace: str) -> Outcome:
-        """Return what `perform` has returned."""
+        """Convert the return value of `perform` to an `Outcome`."""
         if not trace:
             return Outcome(data=data)
         with self.classes.active():
@@ -126,7 +128,7 @@ def _box(argument: Any) -> Any:
 
 @lru_cache(maxsize=8)
 def _shared(function: bytes) -> bytes:
-    """Return one copy for all pending calls of a step that has not changed."""
+    """Intern a pickled function, so that all pending calls to an unchanged step share one copy."""
     return function
 
 
@@ -149,7 +151,10 @@ class _CallPickler(ClassPickler):
 
 @lru_cache(maxsize=32)
 def _load_function(data: bytes, modules: str) -> tuple[Callable[..., Any], Classes] | None:
-    """Load a step once per process, so that it can cache a model in its globals. None if it has a run's variables."""
+    """Load a step once per process, so that it can cache a model in its globals.
+
+    Return None if the step captures a run's variables.
+    """
     classes = Classes()
     function = classes.load_code(data)
     cells = getattr(function, "__closure__", None) or ()
@@ -167,9 +172,9 @@ def perform(
     modules: str = "",
     attempt: Callable[..., Outcome] = attempt_here,
 ) -> tuple[bytes, str]:
-    """Run a step. Return its result or its error as it is stored, and the error's traceback.
+    """Run a step. Return its serialized result or error, and the error's traceback.
 
-    An external is the stored result of another step, or a list with one value.
+    Each external is either the stored result of another step or a list that contains one value.
     """
     own = classes or Classes()
 
@@ -181,7 +186,7 @@ def perform(
         if isinstance(function, bytes):
             try:
                 cached = _load_function(function, modules)
-            except LookupError:  # it refers to externals, which differ between calls
+            except LookupError:  # the function refers to externals, which differ between calls
                 cached = None
             own = own if cached is None else cached[1].copy()
             function = own.load_code(function, resolve) if cached is None else cached[0]
@@ -197,7 +202,7 @@ def perform(
 
 
 async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
-    """Run a step in the cluster, or in a thread if there is none."""
+    """Run a step in the cluster, or in a thread if there is no cluster."""
     if call.function:
         return await workshop.launch(call, this)
     step = call.step
@@ -207,5 +212,5 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
         return call.outcome(*await done.within(step.timeout))
     except TimeoutError:
         return Outcome(error=timed_out(this, step.timeout))
-    except KeyboardInterrupt as error:  # it would end the background loop
+    except KeyboardInterrupt as error:  # it would stop the background loop
         return Outcome(error=error)

@@ -1,4 +1,4 @@
-"""The futures of steps that run concurrently with the function, and the ways to wait for them."""
+"""Futures for steps that run concurrently with the workflow, and functions that wait for them."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ FOREVER = 1e9  # seconds
 
 
 class StepResult:
-    """A step that runs concurrently: ``result()`` waits for it in a thread, ``await`` in a coroutine."""
+    """The future for a concurrent step. Wait with ``result()`` in a thread, or with ``await`` in a coroutine."""
 
     key = ""
 
     def __init__(self, call: str) -> None:
         self.call = call
-        self.arrival = Arrival()  # of its `Outcome`
+        self.arrival = Arrival()  # resolves to an `Outcome`
 
     def result(self, timeout: float | None = None) -> Any:
-        """Return what the step returned, or raise what it raised. Raise TimeoutError after ``timeout`` seconds."""
+        """Return the step's result or raise its exception. Raise TimeoutError after ``timeout`` seconds."""
         if not workshop.block(self.arrival.has_come, FOREVER if (limit := seconds(timeout)) is None else limit):
             raise self._timeout(timeout)
         return self.arrival.result().get()
@@ -47,12 +47,12 @@ class StepResult:
         return self.arrival.done()
 
     async def stored(self) -> Outcome:
-        """Wait for the step in the background loop, and return its outcome with the data that another step gets."""
+        """Wait for the step in the background loop, and return its outcome with the serialized data."""
         outcome: Outcome = await self.arrival
         return outcome
 
     def note_asked(self) -> None:
-        """Note that the function cares for the outcome. An error that nobody asks for fails the run."""
+        """Record that the workflow uses the outcome. An error that is never retrieved fails the run."""
 
     def _timeout(self, timeout: float | None) -> TimeoutError:
         return TimeoutError(f"{self.call} did not finish within {timeout:g} s")
@@ -65,7 +65,7 @@ class StepResult:
 
 
 class RecordedResult(StepResult):
-    """The future of a call in a run. Its outcome is an entry of the history, and so is each timeout of a wait."""
+    """The future for a call in a run. Its outcome is a history entry, and so is each timeout of a wait on it."""
 
     def __init__(self, claim: Claim) -> None:
         self.call, self.key, self.run = claim.call, claim.key, claim.branch.run
@@ -120,7 +120,7 @@ class RecordedResult(StepResult):
         return self.run.history.entries[self.key]
 
     def deliver(self, branch: Branch | None) -> Outcome:
-        """Return the outcome, which is recorded, to a branch."""
+        """Return the recorded outcome to a branch."""
         entry = self._entry()
         outcome = self.outcome = self.outcome or load_outcome(self.run, entry)
         if branch is not None:
@@ -131,7 +131,7 @@ class RecordedResult(StepResult):
 
 
 def turn_of(run: TakenRun, key: str, *, ordered: bool = True) -> Any:
-    """Return what a task awaits for an entry. Only the run's own event loop can deliver entries in order."""
+    """Return an awaitable for an entry. Only the run's own event loop can deliver entries in order."""
     if run.stop is not None and key not in run.history.entries:
         raise run.stopped()
     loop = run.loops.get(running_loop())
@@ -139,7 +139,7 @@ def turn_of(run: TakenRun, key: str, *, ordered: bool = True) -> Any:
 
 
 def load_outcome(run: TakenRun, entry: HistoryEntry, loads: Callable[[bytes], Any] | None = None) -> Outcome:
-    """Return a recorded outcome. Raise `Stop` if it cannot be read: no ``except`` may take that for its error."""
+    """Return a recorded outcome. If it is unreadable, raise `Stop`, which the workflow cannot mistake for an error."""
     data = run.inbox.messages[entry.data.decode()] if entry.flags & MESSAGE else entry.data
     try:
         with run.classes.active():
@@ -152,7 +152,7 @@ def load_outcome(run: TakenRun, entry: HistoryEntry, loads: Callable[[bytes], An
 
 
 def completion_order(results: Sequence[StepResult], timeout: float | None) -> Iterator[int]:
-    """Yield the positions of steps as they finish. Raise TimeoutError when ``timeout`` seconds have passed in all."""
+    """Yield the positions of steps as they finish. Raise TimeoutError after ``timeout`` seconds in total."""
     deadline = None if timeout is None else time.monotonic() + timeout
     recorded = [each for each in results if isinstance(each, RecordedResult)]
     branch = recorded[0]._branch() if recorded and len(recorded) == len(results) else None
@@ -188,7 +188,7 @@ def _as_they_arrive(results: Sequence[StepResult]) -> Generator[int | None, Any,
 
 
 def _as_recorded(branch: Branch, results: Sequence[RecordedResult]) -> Generator[int | None, Any, None]:
-    """The order is that of the sequence numbers, so it needs no entries of its own."""
+    """Yield positions in sequence-number order, which needs no additional history entries."""
     history, finished = branch.run.history, list[tuple[int, int]]()
     positions: dict[str, list[int]] = {}
     for at, each in enumerate(results):

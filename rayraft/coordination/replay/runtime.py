@@ -1,4 +1,4 @@
-"""What the workflow runs of one process share: a background event loop, and the hooks that `rayraft.ray` fills in."""
+"""The per-process workflow runtime: a background event loop, and the hooks that `rayraft.ray` installs."""
 
 from __future__ import annotations
 
@@ -22,27 +22,28 @@ if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import TakenRun
     from rayraft.coordination.replay.remote import RemoteCall
 
-LONG_SECONDS, MAX_REPORTED = 1.0, 10  # from when a running step shows in its run's status, and how many do
+# A step appears in its run's status after running this long. At most this many steps are listed.
+LONG_SECONDS, MAX_REPORTED = 1.0, 10
 
 
 def _no_workers(coordinator: Handle, modules: str = "") -> str:
-    raise BadCall("only Ray can keep workers for a run: call result() instead")
+    raise BadCall("start() requires Ray workers: call result() to execute the run in this process instead")
 
 
 class Workshop:
-    """The runs that execute in this process, and a thread for their background work."""
+    """The runs executing in this process, and a thread for their background work."""
 
     def __init__(self) -> None:
         self.runs: set[TakenRun] = set()
-        self.has_cluster: Callable[[], bool] = lambda: False  # without one, remote steps run in threads
+        self.has_cluster: Callable[[], bool] = lambda: False  # without a cluster, remote steps run in threads
         self.launch: Callable[[RemoteCall, ThisStep], Awaitable[Outcome]]  # runs a remote step in the cluster
-        self.references: tuple[type, ...] = ()  # stand for values elsewhere, and differ between executions
+        self.references: tuple[type, ...] = ()  # types that refer to remote values and differ between executions
         # Returns a handle that resolves to ``[value]`` in a task, if the cluster must serialize the value; else None.
         self.externalize: Callable[[Any, bool], Any] = lambda value, is_argument: None
         self.block: Callable[[Callable[[float], bool], float], bool] = wait_for  # waits for remote steps
         # Creates the worker pool for this process's runtime environment and these modules, and returns its key.
         self.ensure_workers: Callable[..., str] = _no_workers
-        self.restore_workers: Callable[[Handle], None] = lambda coordinator: None  # for runs that were started before
+        self.restore_workers: Callable[[Handle], None] = lambda coordinator: None  # for runs that were started earlier
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._process = 0

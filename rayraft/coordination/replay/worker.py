@@ -1,4 +1,4 @@
-"""Takes a run from the coordinator, executes its function, and reports how that ended."""
+"""Takes a run from the coordinator, executes its workflow function, and reports the outcome."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ log = logging.getLogger("rayraft")
 
 
 class ContinueAsNew(BaseException):
-    """Unwinds a workflow function that is to restart with these pickled arguments."""
+    """Unwinds a workflow function so that it restarts with these pickled arguments."""
 
     def __init__(self, arguments: bytes) -> None:
         super().__init__()
@@ -47,12 +47,12 @@ class ContinueAsNew(BaseException):
 
 
 def has_lifecycle(group: Handle) -> bool:
-    """Return whether the group's version of the coordinator has children, cleanup, timeouts and retention."""
+    """Return whether the group's version of the coordinator supports children, cleanup, timeouts and retention."""
     return "cancel_run" in group._group.commands
 
 
 def join(group: Handle, name: str, limit: float | None, *more: Any, command: str = "join_run") -> Steps[Any]:
-    """Return a run that this process now has, False if it is over, a refusal, or None after ``limit`` seconds."""
+    """Acquire a run and return it. Return False if it is over, a rejection, or None after ``limit`` seconds."""
 
     def make(ticket: str, answer: Any) -> Any:
         return TakenRun(Mailbox.of(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
@@ -62,20 +62,20 @@ def join(group: Handle, name: str, limit: float | None, *more: Any, command: str
 
 
 def serve(group: Handle, limit: float | None, ticket: str = "") -> TakenRun | None:
-    """Return the next run of the shared pool, or None if there is none within ``limit`` seconds.
+    """Return the next run from the shared pool, or None if there is none within ``limit`` seconds.
 
-    With the ``ticket`` of another worker, take over the run that this one has.
+    Given another worker's ``ticket``, take over that worker's run.
     """
     return _taken_by_worker(join(group, ticket, limit, command="adopt_run" if ticket else "join_run"))
 
 
 def serve_pool(group: Handle, limit: float, pool: str, generation: int) -> TakenRun | None:
-    """Return the next run of a worker pool, or None if there is none within ``limit`` seconds or the pool is closed."""
+    """Return a worker pool's next run, or None if the pool is closed or has none within ``limit`` seconds."""
     return _taken_by_worker(join(group, pool, limit, generation, command="serve_pool"))
 
 
 def take_queued(group: Handle, count: int, pool: str, generation: int) -> list[TakenRun]:
-    """Return up to ``count`` runs that are queued in a worker pool, at the cost of one command."""
+    """Take up to ``count`` queued runs from a worker pool with a single command."""
 
     def make(ticket: str, answer: Any) -> TakenRun:
         run = TakenRun(Mailbox.of(group), ticket, *answer)
@@ -93,9 +93,9 @@ def _taken_by_worker(joining: Steps[Any]) -> TakenRun | None:
 
 
 def work(run: TakenRun, call: Call | None = None, classes: Classes | None = None) -> Outcome | None:
-    """Execute a run, with its stored code if there is no ``call``. Return None unless it succeeds or fails here.
+    """Execute a run, using its stored code if ``call`` is None. Return None unless it succeeds or fails here.
 
-    Raise FlowStopped if the function does not match its history, and what a signal raises.
+    Raise FlowStopped if the workflow does not match its history. Exceptions from signal handlers propagate.
     """
     run.free_slot, run.outer_error = FREE_SLOT.get(), sys.exc_info()[1]
     run.await_children = partial(_await_children, run)
@@ -140,7 +140,8 @@ def _load(run: TakenRun, call: Call | None) -> Call:
     code = run.load()
     if call is None and code == CODELESS:
         raise BadCall(
-            f"the function of {run.name!r} could not be stored: only a program that has it can resume the run"
+            f"the function of {run.name!r} could not be stored, so only an application that defines it can resume "
+            "the run"
         )
     try:
         function, args, kwargs = call or run.classes.load_code(code)
@@ -155,7 +156,7 @@ def _load(run: TakenRun, call: Call | None) -> Call:
 
 
 def _join_steps(run: TakenRun, outcome: Outcome) -> Outcome:
-    """Wait for the remote steps of a function that has ended. Raise the first error that it has not asked for."""
+    """Wait for the remote steps of a finished workflow. Raise the first error that it never retrieved."""
     if outcome.error is not None and run.is_crash(outcome.error):
         run.crashed(outcome.error)
     if run.stop is not None:
@@ -182,7 +183,7 @@ def _report(run: TakenRun, outcome: Outcome) -> Outcome | None:
     group, dumps = run.coordinator, partial(run.classes.dumps, portable=True)
     if outcome.error is None and not run.cancellations:
         try:
-            data = fitting(group, f"what {run.name!r} has returned", pack(run.name, outcome.value, None, dumps))
+            data = fitting(group, f"the result of {run.name!r}", pack(run.name, outcome.value, None, dumps))
         except BadCall as error:
             return _report_failure(run, error)
         state = take_steps(run.send(group.end_run, True, data))
@@ -205,8 +206,8 @@ def _report_failure(run: TakenRun, error: BaseException) -> Outcome | None:
     run.drain()
     run.check()
     text = "" if run.cancellations and not isinstance(error, Exception) else traceback_of(error)
-    if not isinstance(error, Exception):  # it must not end the programs that ask for the result
-        stored = FlowStopped(f"the function of {run.name!r} has ended with {error!r}")
+    if not isinstance(error, Exception):  # the error must not terminate the applications that request the result
+        stored = FlowStopped(f"the function of {run.name!r} exited with {error!r}")
     if plan.compensation and not run.cancellations:
         note = (
             f"the run {run.name!r} ran {plan.compensation} after its step failed, so starting it again does not retry "
@@ -223,7 +224,7 @@ def _report_failure(run: TakenRun, error: BaseException) -> Outcome | None:
 
 
 def _await_children(run: TakenRun) -> None:
-    """Wait for the cleanup of a cancelled run's children, and execute it for those that have no worker."""
+    """Wait for a cancelled run's children to clean up, and execute the cleanup of those that have no worker."""
     group = run.coordinator
     for child in take_steps(run.call(group.cancelled_children, run.name)):
         joined = None
