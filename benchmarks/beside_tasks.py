@@ -1,4 +1,4 @@
-"""Measure a group beside tasks that compute on every processor, with and without the priority of its nodes.
+"""Benchmark a group while CPU-bound tasks occupy every core, with and without raised node priority.
 
 python benchmarks/beside_tasks.py [--kills N] [--data-dir DIR] [--address ADDRESS]
 """
@@ -21,9 +21,9 @@ from rayraft.lab.bench.suite import run
 from rayraft.ray.process.priority import NICENESS
 
 ROWS = (
-    ("nothing else runs", NICENESS, False),
-    ("beside tasks", NICENESS, True),
-    ("beside tasks, nodes at the priority of Ray's workers", None, True),
+    ("idle machine", NICENESS, False),
+    ("busy CPUs", NICENESS, True),
+    ("busy CPUs, nodes at Ray worker priority", None, True),
 )
 FIGURES = (
     *("sequential.commit.p50", "sequential.commit.p99"),
@@ -38,7 +38,7 @@ def compute() -> NoReturn:
 
 @contextlib.contextmanager
 def tasks(count: int) -> Iterator[None]:
-    """Run ``count`` Ray tasks that do nothing but compute."""
+    """Run ``count`` CPU-bound Ray tasks."""
     running = [ray.remote(num_cpus=1)(compute).remote() for _ in range(count)]
     try:
         yield
@@ -48,17 +48,19 @@ def tasks(count: int) -> Iterator[None]:
 
 
 def main(
-    kills: Annotated[int, typer.Option(min=1, help="How often the leader's process is killed for each row.")] = 10,
+    kills: Annotated[int, typer.Option(min=1, help="Number of leader kills per row.")] = 10,
     data_dir: DataDir = None,
     address: RunAddress = None,
 ) -> None:
-    """Measure puts and kills of the leader beside busy processors.
+    """Measure put latency and leader failover while all CPUs are busy.
 
-    Exit code: 0 when done, 1 when an acknowledged write was lost.
+    Exit code: 0 on success, 1 if an acknowledged write was lost.
     """
     intact = True
     with bench_session(address) as console:
-        found = table("Beside tasks that compute", "", "put, p50", "p99", "leader killed, p50", "longest")
+        found = table(
+            "Latency and failover under CPU contention", "", "put p50", "put p99", "downtime p50", "downtime max"
+        )
         for name, niceness, busy in ROWS:
             plan = Plan(settings=Settings(niceness=niceness), disks=Disks(data_dir), kills=kills)
             with tasks(int(ray.cluster_resources()["CPU"]) if busy else 0):

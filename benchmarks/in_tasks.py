@@ -1,4 +1,4 @@
-"""Measure Ray tasks with one command each, by a handle that is passed to them and by `connect` in each task.
+"""Benchmark Ray tasks that send one command each, through a passed handle or by calling `connect`.
 
 python benchmarks/in_tasks.py [--count N] [--data-dir DIR] [--address ADDRESS]
 """
@@ -22,7 +22,7 @@ Call = Callable[[Any, int], None]
 
 
 class Bare:
-    """An actor with the same method as a group, which does nothing."""
+    """A baseline actor with a no-op `put`."""
 
     def put(self, key: str, value: int) -> None:
         """Do nothing."""
@@ -41,9 +41,9 @@ def connected(name: str, number: int) -> None:
 
 
 def measured(call: Call, target: Any, count: int) -> tuple[float, float]:
-    """Return the tasks per second with many at once, and the seconds that one takes alone."""
+    """Return the concurrent throughput in tasks/s, and the median latency of a single task in seconds."""
     task = ray.remote(num_cpus=0.5)(call)
-    ray.get([task.remote(target, number) for number in range(count // 4)])  # starts the processes
+    ray.get([task.remote(target, number) for number in range(count // 4)])  # start the worker processes
     begun = time.perf_counter()
     ray.get([task.remote(target, number) for number in range(count)])
     rate = count / (time.perf_counter() - begun)
@@ -60,14 +60,14 @@ def main(
     data_dir: DataDir = None,
     address: RunAddress = None,
 ) -> None:
-    """Print how many tasks a second run, and how long one takes."""
+    """Print task throughput and latency."""
     with bench_session(address) as console, store(Disks(data_dir), nodes=3) as handle:
-        found = table(f"{count} tasks with one command each", "", "tasks", "one alone, p50", "/ call of an actor")
+        found = table(f"{count} tasks with one command each", "", "tasks/s", "p50", "p50 / baseline")
         actor = ray.remote(num_cpus=0)(Bare).remote()
         kinds: tuple[tuple[str, Call, Any], ...] = (
-            ("a call of an actor that does nothing", bare, actor),
-            ("a command by a handle that is passed", passed, handle),
-            ("a command by `connect` in the task", connected, handle.name),
+            ("baseline: no-op actor call", bare, actor),
+            ("command through a passed handle", passed, handle),
+            ("`connect` and command in each task", connected, handle.name),
         )
         floor = 0.0
         for name, call, target in kinds:

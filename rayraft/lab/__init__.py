@@ -1,1 +1,1 @@
-"""To measure and to prove: benchmarks, faults on machines, simulated groups, and the check of histories."""
+"""Benchmarks, fault injection, deterministic simulation and linearizability checking."""

@@ -46,16 +46,16 @@ def test_a_program_that_does_not_measure_does_not_load_the_bench() -> None:
 @pytest.mark.parametrize(
     ("what", "options", "problem"),
     [
-        (["throughput"], {}, "no section throughput: there are sequential"),
+        (["throughput"], {}, "unknown section throughput: choose from sequential"),
         ([Bank.deposit], {}, "methods of a handle, such as bank.deposit"),
-        (["peers"], {"threads": 3}, "no option threads: there are batch, callers"),
+        (["peers"], {"threads": 3}, "unknown option threads: choose from batch, callers"),
         (["peers"], {"callers": 0}, "callers must be a number, 1 or more, not 0"),
         (["peers"], {"seconds": "3"}, "seconds must be a number, 0.1 or more, not '3'"),
         (["peers"], {"repeats": 0}, "repeats must be 1 or more"),
         (["single"], {"nodes": 4}, "an even number adds no fault tolerance"),
         (["sizes"], {"value_sizes": (16, "many")}, "value_sizes must be numbers"),
         (["sizes"], {"value_sizes": []}, "value_sizes must be numbers above 0"),
-        (["workload"], {"workload": "A,E"}, "no workload 'E'"),
+        (["workload"], {"workload": "A,E"}, "unknown workload 'E'"),
     ],
 )
 def test_what_cannot_be_measured_is_refused_at_once(what: list[Any], options: dict[str, Any], problem: str) -> None:

@@ -95,7 +95,7 @@ def test_other_machines_are_named(tmp_path: Path) -> None:
 
 def test_a_file_of_something_else(tmp_path: Path) -> None:
     (tmp_path / "x.json").write_text("{}")
-    with pytest.raises(BadConfiguration, match="is not a file that"):
+    with pytest.raises(BadConfiguration, match="was not written by"):
         compare(tmp_path / "x.json", tmp_path / "absent.json")
 
 
@@ -107,9 +107,9 @@ def test_what_no_figure_says_is_told(tmp_path: Path) -> None:
     report.save(tmp_path / "b.json")
     assert compare(before, before).warnings == []
     told = "\n".join(compare(before, tmp_path / "b.json").warnings)
-    assert "b.json: acknowledged writes were lost, in kills" in told
-    assert "b.json: the run ended early, in section peers: NoQuorum" in told
-    assert "b.json has all figures of the sections memory" in told
+    assert "b.json: acknowledged writes were lost in kills" in told
+    assert "b.json: the run ended early in section peers: NoQuorum" in told
+    assert f"only in {tmp_path / 'b.json'}: memory" in told
 
 
 def test_only_what_changed_is_shown_and_all_that_was_tested_is_counted(tmp_path: Path) -> None:
@@ -117,4 +117,4 @@ def test_only_what_changed_is_shown_and_all_that_was_tested_is_counted(tmp_path:
     assert [change.verdict for change in found.changes] == ["worse", "worse", "within the noise"]
     assert found.table(only_changed=True).row_count == 2
     assert found.table().row_count == 3
-    assert "Of these 3 figures" in found.closing()
+    assert "Of these 3 metrics" in found.closing()

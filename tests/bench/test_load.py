@@ -450,7 +450,7 @@ def test_a_value_tells_what_it_is(witness: Witness) -> None:
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
-        ({}, "needs an end"),
+        ({}, "needs a limit"),
         ({"seconds": 0}, "seconds must be above 0"),
         ({"operations": 1, "width": 0}, "width must be above 0"),
         ({"operations": 1, "batch": -1}, "batch must be above 0"),

@@ -25,4 +25,4 @@ def test_where_none_can_be_made_it_says_why(monkeypatch: pytest.MonkeyPatch) -> 
 def test_machines_and_an_address_are_one_too_many() -> None:
     result = CliRunner().invoke(app, ["bench", "--machines", "3", "--address", "10.0.0.1:6379"])
     assert result.exit_code == 2
-    assert "leave --address out" in " ".join(result.output.split())
+    assert "remove --address" in " ".join(result.output.split())

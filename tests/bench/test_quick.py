@@ -24,7 +24,7 @@ def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> 
     console = Console(file=file or io.StringIO(), width=120)
     report = run(plan, sections, console)
     console.print(summary(report))
-    assert "Aims" in console.file.getvalue()  # type: ignore[attr-defined]
+    assert "Performance targets" in console.file.getvalue()  # type: ignore[attr-defined]
     assert list(report.sections) == list(sections)
     assert not report.broken
     assert not list(tmp_path.iterdir())  # removed
@@ -35,7 +35,7 @@ def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> 
 def test_quick_can_be_run(ray_cluster: None, tmp_path: Path) -> None:
     report = measure(tmp_path, "single")
     measured = {aim.what: aim.measure(report) for aim in AIMS}
-    assert measured["single puts from one thread / pipe"] is not None
+    assert measured["pipelined puts from one thread / pipe"] is not None
     assert measured["sequential put, p50 / relay"] is None
 
 

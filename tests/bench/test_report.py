@@ -15,6 +15,7 @@ import pytest
 from rayraft.client.trace import STEPS, Trace
 from rayraft.lab.bench import floor
 from rayraft.lab.bench.aims import AIM, AIMS, summary
+from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.figures import Figure, Latency, Unit
 from rayraft.lab.bench.notebook import NotebookReport
 from rayraft.lab.bench.page import compared, page_of, sentences, write_report
@@ -154,8 +155,8 @@ def test_the_page_stands_alone(report: Report, tmp_path: Path) -> None:
     assert "link" not in found.tags
     assert "one &lt;of&gt; them" in page
     assert "etcd --name m0" in page
-    assert "Other is not measured: is absent" in page
-    assert "pause of commits at a snapshot of 1,000,000 keys" in page
+    assert "Other was not measured: is absent" in page
+    assert "commit pause during a snapshot of 1,000,000 keys" in page
     assert json.loads((tmp_path / "out" / "report.json").read_text())["figures"]["packed.rate"]["median"] == 90_000
 
 
@@ -166,7 +167,7 @@ def test_every_figure_can_be_copied_with_its_command(report: Report) -> None:
         section = name.partition(".")[0]
         [line] = [line for line in copied if line.startswith(f"{name}: ")]
         assert str(series) in line
-        assert line.endswith(f"2 cores: rayraft bench --repeats 3 --only {section})")
+        assert line.endswith(f"2 cores: rayraft bench --repeats 3 --only {section_label(section)})")
 
 
 def test_one_figure_for_one_thing(report: Report) -> None:
@@ -174,7 +175,7 @@ def test_one_figure_for_one_thing(report: Report) -> None:
     report.repeats = [{"sequential": everything(speed)["sequential"]} for speed in (1.0, 1.3, 0.7)]
     median, last = (Figure("", one, Unit.SECONDS, False) for one in (latency(0.0012).p50, latency(0.0012 / 0.7).p50))
     [sentence] = sentences(report.figures())
-    assert f"One put takes {median}," in sentence
+    assert f"Median latency is {median} for a put" in sentence
     assert str(median) in text(report.results("sequential").table())
     assert str(median) in repr(report)
     assert str(last) not in repr(report)
@@ -202,10 +203,10 @@ def test_the_first_screen_says_how_it_stands(report: Report) -> None:
     figures = report.figures()
     found = sentences(figures)
     assert len(found) == 4
-    assert found[1] == "A thread that does not wait for answers makes 60,000 puts a second, and batches make 90,000."
+    assert found[1] == "Put throughput is 60,000 ops/s pipelined from one thread and 90,000 ops/s in batches."
     rows = {row.name: {name: str(cell) for name, cell in row.cells.items()} for row in compared(figures).rows}
-    assert rows["puts a second in batches"] == {"etcd": "3.00 x", "pipe": "0.80 x"}
-    assert rows["time of one put"]["relay"] == "1.20 x"
+    assert rows["put throughput, batched"] == {"etcd": "3.00 x", "pipe": "0.80 x"}
+    assert rows["put latency, p50"]["relay"] == "1.20 x"
 
 
 @pytest.mark.parametrize("installed", [True, False])
@@ -259,7 +260,7 @@ def test_a_loss_is_said_first(report: Report) -> None:
 def test_an_early_end_is_said_first(report: Report) -> None:
     report.ended_early = "in section kills: OSError: no <room>"
     page = page_of(report, [])
-    assert "The run ended early, in section kills: OSError: no &lt;room&gt;." in page
+    assert "The run ended early in section kills: OSError: no &lt;room&gt;." in page
 
 
 def test_a_loss_under_one_workload_is_a_loss(report: Report) -> None:
@@ -282,12 +283,12 @@ def test_replay_is_the_slope(report: Report) -> None:
 def test_aims_are_judged(report: Report) -> None:
     report.repeats = [everything(1.0)]
     judged = {aim.what: (aim.measure(report), aim.holds(aim.measure(report) or 0, aim.bound)) for aim in AIMS}
-    assert judged["batches of 120 puts / etcd's"] == (pytest.approx(3.0), False)
-    assert judged["best batch / etcd's best"] == (pytest.approx(3.0), False)
-    assert judged["single puts from one thread / pipe"] == (pytest.approx(0.8), True)
-    assert judged["{callers} threads, each with one put at a time"] == (9_000, False)
-    assert judged["linearizable reads in batches / puts in batches"] == (pytest.approx(5.0), True)
-    assert judged["5 and 7 nodes, bytes written / 3 nodes'"] == (pytest.approx(6 * 5 / (9 * 3)), True)
+    assert judged["batches of 120 puts / etcd"] == (pytest.approx(3.0), False)
+    assert judged["peak batched puts / etcd peak"] == (pytest.approx(3.0), False)
+    assert judged["pipelined puts from one thread / pipe"] == (pytest.approx(0.8), True)
+    assert judged["puts from {callers} threads, closed loop"] == (9_000, False)
+    assert judged["batched linearizable reads / batched puts"] == (pytest.approx(5.0), True)
+    assert judged["write bandwidth, 5 and 7 nodes / 3 nodes"] == (pytest.approx(6 * 5 / (9 * 3)), True)
     assert None not in [measured for measured, _ in judged.values()]
     assert "not measured" in text(summary(Report(SURROUNDINGS, settings_of(Plan()))))
 
@@ -302,57 +303,58 @@ def judgement(report: Report, what: str) -> str:
 @pytest.mark.parametrize(
     ("what", "plan", "missing"),
     [
-        ("single puts from one thread", Plan(nodes=5), "3 nodes"),
-        ("single puts from one thread", Plan(value_size=1000), "256-byte values"),
-        ("single puts from one thread", Plan(settings=Settings(fsync=False)), "synced writes"),
-        ("single puts from one thread", Plan(settings=Settings(channels=False)), "links"),
-        ("single puts from one thread", Plan(settings=Settings(links=False)), "links"),
-        ("single puts from one thread", Plan(seconds=0.5, nodes=1), "3 nodes, 2 seconds or more"),
-        ("threads, each with one put at a time", Plan(callers=8), "64 callers"),
-        ("best batch / etcd's best", Plan(records=1000), "16,000 records or more"),
-        ("best batch / etcd's best", Plan(batch=10), "8 batches of 2,000"),
+        ("pipelined puts from one thread", Plan(nodes=5), "3 nodes"),
+        ("pipelined puts from one thread", Plan(value_size=1000), "256-byte values"),
+        ("pipelined puts from one thread", Plan(settings=Settings(fsync=False)), "synced writes"),
+        ("pipelined puts from one thread", Plan(settings=Settings(channels=False)), "links"),
+        ("pipelined puts from one thread", Plan(settings=Settings(links=False)), "links"),
+        ("pipelined puts from one thread", Plan(seconds=0.5, nodes=1), "3 nodes, 2 seconds or more"),
+        ("threads, closed loop", Plan(callers=8), "64 callers"),
+        ("peak batched puts / etcd peak", Plan(records=1000), "16,000 records or more"),
+        ("peak batched puts / etcd peak", Plan(batch=10), "8 batches of 2,000"),
         ("sequential put, p99 / relay", Plan(sequential=20), "600 commands or more"),
-        ("5 and 7 nodes, bytes written / 3 nodes'", Plan(group_sizes=(3, 5)), "groups of 3, 5 and 7"),
+        ("write bandwidth, 5 and 7 nodes / 3 nodes", Plan(group_sizes=(3, 5)), "groups of 3, 5 and 7"),
     ],
 )
 def test_an_aim_is_judged_only_at_its_settings(report: Report, what: str, plan: Plan, missing: str) -> None:
     assert judgement(report, what) in ("[green]yes[/]", "[bold red]no[/]")
     report.settings = settings_of(plan)
-    assert f"not judged: defined for {missing}" in judgement(report, what)
+    assert f"not evaluated: requires {missing}" in judgement(report, what)
 
 
 def test_an_aim_on_several_machines_is_not_judged(report: Report) -> None:
     report.surroundings = {**SURROUNDINGS, "machines": ["4 CPUs", "4 CPUs"]}
-    assert "one machine" in judgement(report, "single puts from one thread")
+    assert "one machine" in judgement(report, "pipelined puts from one thread")
 
 
 def test_peers_have_three_nodes_that_sync_whatever_the_others_have(report: Report) -> None:
     report.settings = settings_of(Plan(nodes=5, settings=Settings(fsync=False)))
-    assert judgement(report, "best batch / etcd's best") == "[bold red]no[/]"
+    assert judgement(report, "peak batched puts / etcd peak") == "[bold red]no[/]"
 
 
 def test_an_aim_is_judged_by_the_median_of_the_repeats(report: Report) -> None:
     report.repeats = [{"single": throughput(rate).results()} for rate in (60_000.0, 70_000.0, 10_000.0)]
-    assert judgement(report, "single puts from one thread") == "[green]yes[/]"
+    assert judgement(report, "pipelined puts from one thread") == "[green]yes[/]"
 
 
 def test_an_aim_without_its_peer_says_so(report: Report) -> None:
     report.repeats = [{"peers": of_entrants(256, [], {"rayraft": "this"}, {"etcd": "no etcd"})}]
-    assert judgement(report, "best batch / etcd's best") == "etcd is not installed"
-    assert judgement(report, "best batch / PySyncObj's best") == ""
+    assert judgement(report, "peak batched puts / etcd peak") == "etcd is not installed"
+    assert judgement(report, "peak batched puts / PySyncObj peak") == ""
     one, pair = latency(0.001), (0.1, 0.1)
     times = of_times(one, one, None, "kazoo is not installed", one, [0.02], 1.0, 1.0, 1.0, 1.0, pair, pair)
     report.repeats = [{"coordination": times}]
-    assert judgement(report, "lock and unlock / kazoo's on ZooKeeper") == "kazoo is not installed"
+    assert judgement(report, "lock and unlock / kazoo on ZooKeeper") == "kazoo is not installed"
     report.repeats = [{"workflows": of_rounds(500, {"rayraft": [1.0]}, {"rayraft": [1.0]}, "DBOS is not installed")}]
-    assert judgement(report, "runs/s / DBOS's") == "DBOS is not installed"
+    assert judgement(report, "runs/s / DBOS") == "DBOS is not installed"
 
 
 def test_the_words_of_the_floors_are_explained_where_they_are_printed(report: Report) -> None:
     tables = [section.table() for section in report.sections.values()] + [summary(report)]
     for table in tables:
         shown = " ".join(text(table).split())
-        for word, explanation in (("floor", floor.FLOOR), ("relay", floor.RELAY), ("pipe", floor.PIPE), ("aim", AIM)):
+        terms = {"baseline": floor.FLOOR, "relay": floor.RELAY, "pipe": floor.PIPE, "target": AIM}
+        for word, explanation in terms.items():
             assert (explanation in shown) == (word in re.findall(r"\w+", shown)), shown
 
 

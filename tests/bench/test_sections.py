@@ -108,7 +108,7 @@ def test_snapshots_without_a_load_before_them_are_reported_all_the_same() -> Non
     """One figure cannot be computed then. This must not spoil the whole report."""
     found, quiet = (of_snapshots(1000, 256, [1.0], [(0.03, before)], 5e4, True) for before in (0.0, 0.02))
     assert named(found).keys() == {"pause", "quiet_pause", "took", "rate"}
-    assert "longest pause of commits" in text(found.table())
+    assert "commit pause during the snapshot" in text(found.table())
     assert named(quiet)["pause_of_quiet"] == pytest.approx(1.5)
 
 
@@ -143,8 +143,8 @@ def test_a_run_says_if_its_processors_were_taken_away(
     printed = io.StringIO()
     report = run(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=printed, width=200))
     assert report.as_json()["surroundings"]["steal"] == pytest.approx(stolen / 1000)
-    assert printed.getvalue().count("of the time (steal)") == warns
-    assert any("30% of the time" in warning for warning in report.warnings()) == warns
+    assert printed.getvalue().count("CPU steal") == warns
+    assert any("machine was 30%" in warning for warning in report.warnings()) == warns
 
 
 def test_a_run_needs_no_figures_of_the_kernel(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -157,7 +157,7 @@ def test_a_run_needs_no_figures_of_the_kernel(monkeypatch: pytest.MonkeyPatch, t
 
 def test_a_plan_names_the_section_that_has_too_few_records() -> None:
     Plan(records=64).check(SECTIONS)
-    with pytest.raises(BadConfiguration, match="section callers: 64 writers need as many records, not 50"):
+    with pytest.raises(BadConfiguration, match="section callers: 64 writers need at least 64 records, not 50"):
         Plan(records=50).check(["packed", "callers"])
     with pytest.raises(BadConfiguration, match="section packed: 8 writers"):
         Plan(records=1).check(["packed"])

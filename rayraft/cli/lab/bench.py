@@ -1,4 +1,4 @@
-"""`rayraft bench`: measure, and compare the figures of two runs."""
+"""`rayraft bench`: run benchmarks and compare their results."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from rayraft.cli.lab.demo import DataDir, Keep, RunAddress
 from rayraft.console import make_console
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aims import QUICK_SECTIONS, quick, summary
+from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.compare import compare, least_repeats
 from rayraft.lab.bench.page import write_report
 from rayraft.lab.bench.plan import OPTIONS
@@ -27,30 +28,31 @@ from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run
 from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
 
-# Headings of the options.
-GROUP: Final = "The group and its load"
-SECTION: Final = "Options of single sections"
-PLACE: Final = "Where it runs"
+# Help panel titles.
+GROUP: Final = "Group and load"
+SECTION: Final = "Section options"
+PLACE: Final = "Placement"
 
 
 def _help() -> str:
-    """The help text, with the first line of each section's docstring."""
-    width = max(map(len, SECTIONS))
+    """Return the help text, including the first line of each section's docstring."""
+    width = max(len(section_label(name)) for name in SECTIONS)
     sections = (
-        f"  {name:<{width}}  {(measure.__doc__ or '').partition(chr(10))[0]}" for name, measure in SECTIONS.items()
+        f"  {section_label(name):<{width}}  {(measure.__doc__ or '').partition(chr(10))[0]}"
+        for name, measure in SECTIONS.items()
     )
     return help_of(
-        """Measure latency, throughput, and how long a failure takes.
+        """Measure latency, throughput and failover time.
 
-        Each section measures one thing and prints a table. Most also measure a floor: bare Ray calls and
-        synced writes of the same kind, without rayraft. So you see what is rayraft's part and what is the machine's.
-        Without options it takes some four minutes.
+        Each section measures one thing and prints a table. Most also measure a baseline of equivalent Ray calls and
+        synced writes without rayraft, which separates rayraft's overhead from the machine's. The default sections take
+        about four minutes.
 
         Sections:
 
         """
         + ("\n" + " " * 8).join(sections),
-        "0 when done; 1 when it failed or an acknowledged write was lost; 2 for a wrong option.",
+        "0 on success; 1 if the run failed or an acknowledged write was lost; 2 for an invalid option.",
     )
 
 
@@ -59,7 +61,7 @@ lab.add_typer(bench, name="bench", help=_help(), rich_help_panel=MEASURE)
 
 
 def _with_plan(**defaults: Any) -> Callable[[Function], Function]:
-    """Give a command an option for each setting of a plan; with ``defaults`` only for these."""
+    """Add an option to a command for each plan setting, or only for the settings in ``defaults``."""
 
     def add(function: Function) -> Function:
         signature = inspect.signature(function, eval_str=True)
@@ -76,7 +78,7 @@ def _with_plan(**defaults: Any) -> Callable[[Function], Function]:
 
 def _option(name: str, kind: Any, default: Any, about: Mapping[str, Any]) -> inspect.Parameter:
     section, shown, metavar = about["section"], None, "SECONDS" if name == "seconds" else "N"
-    if isinstance(default, tuple):  # its default is shown with spaces, so that it can be wrapped
+    if isinstance(default, tuple):  # show the default with spaces so that it can wrap
         parts = [getattr(part, "name", str(part)) for part in default]
         kind, default, shown, metavar = str, ",".join(parts), ", ".join(parts), "LIST"
     option = typer.Option(
@@ -98,7 +100,7 @@ def measure(
         str,
         typer.Option(
             metavar="LIST",
-            help="Sections to run, separated by commas, or 'all'.",
+            help="Comma-separated sections to run, or 'all'.",
             show_default=", ".join(DEFAULT_SECTIONS),
         ),
     ] = ",".join(DEFAULT_SECTIONS),
@@ -106,30 +108,30 @@ def measure(
         int,
         typer.Option(
             metavar="N",
-            help="Run all sections this many times, and print the medians. To compare two runs with `rayraft bench "
-            f"compare`, use {least_repeats()} or more.",
+            help=f"Run all sections this many times and print the medians. Use {least_repeats()} or more to compare "
+            "two runs with `rayraft bench compare`.",
             min=1,
         ),
     ] = 1,
     json_file: Annotated[
         Path | None,
         typer.Option(
-            "--json", metavar="FILE", help="Also write all figures to this file, for programs and to compare."
+            "--json", metavar="FILE", help="Also write all metrics to this JSON file, for scripts and comparisons."
         ),
     ] = None,
     html: Annotated[
         Path | None,
         typer.Option(
             metavar="DIR",
-            help="Also write a report there: a web page with pictures, and the figures as JSON. Needs "
-            "`pip install 'rayraft\\[plot]'`.",
+            help="Also write an HTML report with plots, and the metrics as JSON, to this directory. Requires `pip "
+            "install 'rayraft\\[plot]'`.",
         ),
     ] = None,
     fsync: Annotated[
         bool,
         flag(
             "--fsync/--no-fsync",
-            help="Whether nodes sync to disk before they answer. Without it you see what durability costs.",
+            help="Whether nodes sync to disk before replying. Turn it off to see the cost of durability.",
             panel=GROUP,
         ),
     ] = True,
@@ -137,21 +139,21 @@ def measure(
         bool,
         flag(
             "--links/--no-links",
-            help="Whether nodes and clients use TCP connections of their own, or only Ray's remote calls.",
+            help="Whether nodes and clients use direct TCP connections or only Ray remote calls.",
             panel=GROUP,
         ),
     ] = True,
-    channels: Annotated[bool, typer.Option("--channels/--no-channels", hidden=True)] = True,  # what links were called
+    channels: Annotated[bool, typer.Option("--channels/--no-channels", hidden=True)] = True,  # alias of --links
     memory: Annotated[
-        bool, flag("--memory", help="Run the section memory besides those of --only.", panel=SECTION)
+        bool, flag("--memory", help="Run the memory section in addition to those in --only.", panel=SECTION)
     ] = False,
     address: RunAddress = None,
     machines: Annotated[
         int | None,
         typer.Option(
             metavar="N",
-            help="Simulate this many machines on this computer, with networks and disks of their own, and measure "
-            "between them. Needs Linux and root.",
+            help="Run across this many simulated machines on this host, each with its own network and disk. Requires "
+            "Linux and root.",
             min=1,
             rich_help_panel=PLACE,
         ),
@@ -160,8 +162,8 @@ def measure(
         float,
         typer.Option(
             metavar="PART",
-            help="With --machines: the part of a core that each machine gets, such as 0.15. The clients run on one "
-            "machine more, without a limit. 0: all machines share the processors freely.",
+            help="With --machines: the fraction of a core that each machine gets, such as 0.15. Clients run on an "
+            "extra machine with no limit. With 0, all machines share the CPUs freely.",
             min=0.0,
             rich_help_panel=PLACE,
         ),
@@ -175,14 +177,14 @@ def measure(
     plan = Plan.of(data_dir, keep, fsync, links and channels, **options)
     names = check_sections([*(name.strip() for name in only.split(",")), *["memory"] * memory])
     plan.check(names)
-    _check_targets(json_file, html)  # before Ray is started, and machines are made
+    _check_targets(json_file, html)  # before starting Ray or creating machines
     if machines is not None:
         if address is not None:
-            raise BadConfiguration("--machines starts a Ray cluster of its own: leave --address out")
+            raise BadConfiguration("--machines starts its own Ray cluster: remove --address")
         raise typer.Exit(_run_on_machines(machines, cores))
     if repeats < least_repeats():
         typer.echo(
-            f"To compare this run with another, `rayraft bench compare` needs {least_repeats()} repeats in each: "
+            f"To compare this run with another, `rayraft bench compare` needs {least_repeats()} repeats in each run: "
             f"add --repeats {least_repeats()} --json FILE"
         )
     report = Report.of(plan)
@@ -203,41 +205,42 @@ def measure(
 
 
 def _run_on_machines(count: int, cores: float) -> int:
-    """Simulate machines, run this command again on the first, and return its exit code. Raises BadConfiguration.
+    """Rerun this command on the first simulated machine and return its exit code. Raises BadConfiguration.
 
-    With ``cores`` there is one machine more, the first, and only the others are limited to this part of a core each.
+    With ``cores``, an extra unlimited machine comes first, and each of the others is limited to that fraction of a
+    core.
     """
     if reason := why_not():
-        raise BadConfiguration(f"--machines simulates machines, which is not possible here: {reason}")
+        raise BadConfiguration(f"--machines cannot simulate machines on this host: {reason}")
     words = without_options(sys.argv[1:], "--machines", "--cores")
     with Machines(count + bool(cores), ray=RayOptions(cores=cores)) as machines:
         if not any(word.startswith("--data-dir") for word in words):
-            words += ["--data-dir", str(machines.data)]  # each machine has a disk of its own there
+            words += ["--data-dir", str(machines.data)]  # this path is on each machine's own disk
         return machines.popen(1, [sys.executable, "-m", "rayraft.cli", *words, "--address", machines.head]).wait()
 
 
 def _check_targets(json_file: Path | None, html: Path | None) -> None:
-    """Raise BadConfiguration if the report could not be written: better now than after minutes of measuring."""
+    """Raise BadConfiguration if the report cannot be written, before spending minutes on the benchmark."""
     if html is not None and find_spec("matplotlib") is None:
-        raise BadConfiguration("the pictures of --html need matplotlib: pip install 'rayraft[plot]', or use --json")
+        raise BadConfiguration("--html needs matplotlib for its plots: pip install 'rayraft[plot]', or use --json")
     for directory in filter(None, (json_file and json_file.parent, html)):
         try:
             directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise BadConfiguration(f"no report can be written to {directory}: {error.strerror}") from error
+            raise BadConfiguration(f"cannot write the report to {directory}: {error.strerror}") from error
         if not os.access(directory, os.W_OK):
-            raise BadConfiguration(f"no report can be written to {directory}: choose another place")
+            raise BadConfiguration(f"cannot write the report to {directory}: choose a writable directory")
 
 
 def _write(report: Report, json_file: Path | None, html: Path | None) -> None:
-    """Write the report, also an incomplete one of a run that ended early: it may have taken long."""
+    """Write the report, even a partial one, since the run may have taken a long time."""
     if not report.repeats:
         return
     if json_file is not None:
         report.save(json_file)
-        typer.echo(f"All figures: {json_file}")
+        typer.echo(f"Metrics: {json_file}")
     if html is not None:
-        typer.echo(f"The report: {write_report(report, html)}")
+        typer.echo(f"Report: {write_report(report, html)}")
 
 
 def _exit(report: Report) -> None:
@@ -246,19 +249,19 @@ def _exit(report: Report) -> None:
         raise typer.Exit(1)
 
 
-@command(None, "compare", "0 when the runs could be compared, whatever came of it; 2 when not.", bench)
+@command(None, "compare", "0 if the runs could be compared, regardless of the outcome; 2 otherwise.", bench)
 def compare_runs(
     before: Annotated[
-        Path, typer.Argument(metavar="A.json", help="File that `rayraft bench --json` wrote before the change.")
+        Path, typer.Argument(metavar="A.json", help="Output of `rayraft bench --json` before the change.")
     ],
-    after: Annotated[Path, typer.Argument(metavar="B.json", help="File that it wrote after the change.")],
-    changed: Annotated[bool, flag("--changed", help="Show only figures that are better or worse.")] = False,
+    after: Annotated[Path, typer.Argument(metavar="B.json", help="Output of `rayraft bench --json` after the change.")],
+    changed: Annotated[bool, flag("--changed", help="Show only metrics that got better or worse.")] = False,
 ) -> None:
-    """Show what changed between two runs, and whether it is more than chance.
+    """Compare two runs and test each change for significance.
 
-    Prints each figure of both runs, the change, and p: how likely chance alone makes the runs differ as much, by an
-    exact Mann-Whitney test over the repeats. Below 0.05 a figure counts as better or worse. Names settings, versions
-    and machines that differ, for they may be the reason.
+    Prints each metric from both runs, the change, and the p-value of an exact Mann-Whitney test over the repeats. A
+    metric counts as better or worse if p is below 0.05. Also lists differences in settings, versions and hardware,
+    which could explain a change.
     """
     found = compare(before, after)
     found.print(make_console(), only_changed=changed)
@@ -267,23 +270,22 @@ def compare_runs(
 @command(
     None,
     "quick",
-    "0 whatever the figures are; 1 when it failed or an acknowledged write was lost; 2 for a wrong option.",
+    "0 whether or not the targets are met; 1 if the run failed or an acknowledged write was lost; 2 for an invalid "
+    "option.",
     bench,
 )
 @_with_plan(seconds=2, records=16_000, commands=600)
 def quick_run(
     only: Annotated[
         str,
-        typer.Option(
-            metavar="LIST", help="Sections to run, separated by commas.", show_default=", ".join(QUICK_SECTIONS)
-        ),
+        typer.Option(metavar="LIST", help="Comma-separated sections to run.", show_default=", ".join(QUICK_SECTIONS)),
     ] = ",".join(QUICK_SECTIONS),
     keys: Annotated[
         int,
         typer.Option(
             metavar="N",
-            help="Records in the section snapshots; recovery replays four times as many commands, memory sends twice "
-            "as many.",
+            help="Number of records for the snapshots section. The recovery section replays four times as many "
+            "commands, and the memory section sends twice as many.",
             min=64,
         ),
     ] = 50_000,
@@ -291,10 +293,10 @@ def quick_run(
     address: RunAddress = None,
     **options: Any,
 ) -> None:
-    """Check in some five minutes how far rayraft reaches its aims.
+    """Check rayraft's performance targets in about five minutes.
 
-    An aim is a figure that rayraft shall reach, most of them in comparison with a floor or with another system, such as
-    etcd. Prints each aim, what was measured, and whether it is met.
+    Most targets are ratios to a baseline or to another system, such as etcd. Prints each target, the measured value,
+    and whether the target is met.
     """
     sizes = {"snapshot_keys": keys, "recovery_commands": 4 * keys, "memory_commands": 2 * keys}
     plan = quick(Plan.of(data_dir, **{**sizes, **options}))

@@ -1,4 +1,4 @@
-"""`rayraft demo`: load on a group, and its leader killed."""
+"""`rayraft demo`: kill a group's leader under load."""
 
 from __future__ import annotations
 
@@ -14,61 +14,61 @@ from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.session import Disks, bench_session
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS
 
-# Options of the commands that start groups of their own.
+# Options shared by the commands that start their own groups.
 DataDir = Annotated[
     Path | None,
     typer.Option(
         metavar="DIR",
-        help="Directory for the nodes' data. Default: the system's temporary directory. Choose one on a disk if that "
-        "is in memory (tmpfs).",
+        help="Directory for node data. Default: the system's temporary directory. If that is on tmpfs, choose a "
+        "directory on a disk.",
     ),
 ]
-Keep = Annotated[bool, flag("--keep", help="Keep the nodes' data; else it is deleted at the end.")]
+Keep = Annotated[bool, flag("--keep", help="Keep the node data instead of deleting it at the end.")]
 RunAddress = Annotated[
     str | None,
     typer.Option(
         "--address",
         metavar="HOST:PORT",
-        help="A running Ray cluster to use. Default: RAY_ADDRESS, or else a new one on this machine, for this run.",
+        help="Address of a running Ray cluster. Default: RAY_ADDRESS, or else a temporary local cluster.",
     ),
 ]
 WorkloadName = enum.Enum("WorkloadName", {name: name for name in ALL_WORKLOADS}, type=str)  # type: ignore[misc]
 DEFAULT_WORKLOAD = WorkloadName("A")
 
 
-@command(TRY, exit_codes="0 when nothing was lost, 1 when something was or the run failed, 2 for a wrong option.")
+@command(TRY, exit_codes="0 if nothing was lost; 1 if data was lost or the run failed; 2 for an invalid option.")
 def demo(
     workload: Annotated[
         WorkloadName,
         typer.Option(
             metavar="NAME",
-            help="What the clients do. YCSB's A: half reads, half updates; B: 95 % reads; C: only reads; D: reads of "
-            "new records; F: read-modify-write. W: only writes; put: the same, all keys alike.",
+            help="YCSB A (50% reads, 50% updates), B (95% reads), C (read-only), D (reads of recent records) or F "
+            "(read-modify-write); also W (write-only) or put (write-only, uniform keys).",
             case_sensitive=False,
         ),
     ] = DEFAULT_WORKLOAD,
     seconds: Annotated[
         float,
-        typer.Option(metavar="SECONDS", help="How long to run it. The second load, W, takes half as long.", min=1),
+        typer.Option(
+            metavar="SECONDS", help="Duration of the workload. The second workload, W, runs for half as long.", min=1
+        ),
     ] = 20,
-    records: Annotated[int, typer.Option(metavar="N", help="Records in the store.", min=1)] = 10_000,
+    records: Annotated[int, typer.Option(metavar="N", help="Number of records in the store.", min=1)] = 10_000,
     nodes: Nodes = 3,
-    value_size: Annotated[int, typer.Option(metavar="BYTES", help="Size of a record.", min=16)] = 1000,
+    value_size: Annotated[int, typer.Option(metavar="BYTES", help="Record size in bytes.", min=16)] = 1000,
     out_dir: Annotated[
-        Path, typer.Option("--out", metavar="DIR", help="Directory for the pictures and for demo.json.")
+        Path, typer.Option("--out", metavar="DIR", help="Directory for the plots and demo.json.")
     ] = Path("demo-out"),
-    seed: Annotated[
-        int, typer.Option(metavar="N", help="Seed of the random keys and values; the same seed, the same ones.")
-    ] = 0,
+    seed: Annotated[int, typer.Option(metavar="N", help="Seed for the random keys and values.")] = 0,
     data_dir: DataDir = None,
     keep: Keep = False,
     address: RunAddress = None,
 ) -> None:
-    """Kill the leader of a group under load, and see what is lost.
+    """Kill a group's leader under load and check for data loss.
 
-    Starts a key-value store, loads it with reads and writes, and kills the leader's process in the middle. Then does
-    the same with writes only. Reads every record back, and prints for both: throughput, latency, how long nobody was
-    served, and what was lost.
+    Starts a key-value store, runs reads and writes against it, and kills the leader's process halfway through. Then
+    repeats this with writes only. Reads back every record and prints throughput, latency, downtime and lost writes for
+    both workloads.
     """
     chosen, disks = (ALL_WORKLOADS[workload.value],), Disks(data_dir, keep)
     plan = Plan(

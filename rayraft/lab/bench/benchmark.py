@@ -1,4 +1,4 @@
-"""`rayraft.benchmark`. What it needs is loaded when it is called, for programs that never measure."""
+"""The `rayraft.benchmark` entry point. Its dependencies are imported lazily to keep `import rayraft` fast."""
 
 from __future__ import annotations
 
@@ -16,30 +16,31 @@ def benchmark(
     address: str | None = None,
     **options: Any,
 ) -> Report:
-    """Measure how fast your own object is, or rayraft itself, and show the progress.
+    """Benchmark your own object, or rayraft itself, and display the progress.
 
     ```python
     rayraft.benchmark(bank.deposit, arguments=lambda number: (f"account {number % 1000}", 5))
     rayraft.benchmark("sequential", "peers")
     ```
 
-    In a notebook the result shows tables and pictures, and printed the tables. ``result.rows()`` has all figures for
-    pandas, ``result.save(path)`` writes them, and ``result.compare(earlier)`` says what has changed.
+    The result renders as tables and plots in a notebook, and as tables when printed. ``result.rows()`` returns all
+    metrics for pandas, ``result.save(path)`` writes them to a file, and ``result.compare(earlier)`` shows what changed.
 
     Args:
-        what: Methods of a handle, such as ``bank.deposit``: they are really called, and change the object. Or names of
-            sections of `rayraft bench`, each with a group of its own: ``"sequential"``, ``"peers"``, ``"kills"``, …
-            Without any, its usual sections.
-        arguments: For the methods: a tuple, or a function that makes one from the number of the call. For methods with
-            different ones a dictionary: ``{"deposit": …, "balance": …}``.
-        seconds: How long each measurement takes.
-        repeats: How often all is measured. The result has the medians; to compare two results, take 4 or more.
-        address: The Ray cluster to measure on. Default: the one that this program is connected to, or RAY_ADDRESS, or
-            else a new one on this machine.
-        options: Any other option of `rayraft bench`, such as ``callers=16`` or ``value_size=4096``.
+        what: Methods of a handle, such as ``bank.deposit``, or names of `rayraft bench` sections, such as
+            ``"sequential"``, ``"peers"`` or ``"kills"``. Method calls are real and modify the object. Each section
+            starts its own group. By default, the default sections run.
+        arguments: The arguments for the methods: a tuple, or a function that builds one from the call's sequence
+            number. Use a dictionary for per-method arguments: ``{"deposit": …, "balance": …}``.
+        seconds: The duration of each measurement.
+        repeats: How many times to repeat the whole benchmark. The result reports medians. Use 4 or more to compare two
+            results.
+        address: The Ray cluster to run on. Defaults to the connected cluster, then RAY_ADDRESS, then a new local
+            cluster.
+        options: Any other `rayraft bench` option, such as ``callers=16`` or ``value_size=4096``.
 
     Raises:
-        BadConfiguration: There is no such section or option, or its value is not possible.
+        BadConfiguration: A section or option is unknown, or an option's value is invalid.
     """
     from rayraft.lab.bench.notebook import measure
 

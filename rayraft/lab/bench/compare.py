@@ -1,9 +1,10 @@
-"""`rayraft bench compare A.json B.json`: what changed between two runs, and whether it is more than noise.
+"""`rayraft bench compare A.json B.json`: report what changed between two runs and whether it is significant.
 
-It uses the exact Mann-Whitney U test. If the two runs do not differ, every way to deal the values of all repeats to
-them is equally likely. So p is the share of these ways whose rank sum is at least as far from its mean as the observed
-one (two-sided; equal values share their mean rank). Nothing is assumed about the distribution. With three repeats in
-each run p cannot fall below 0.10, with four not below 0.03, so it takes four to show a change at the level of 5 %.
+The comparison uses the exact two-sided Mann-Whitney U test, which assumes nothing about the distribution. If the runs
+do not differ, every assignment of the pooled values to the two runs is equally likely. The p-value is the fraction of
+assignments whose rank sum is at least as far from the mean as the observed one; ties share their mean rank. The
+smallest possible p-value is 0.10 with three repeats per run and 0.03 with four, so significance at the 5% level needs
+four repeats.
 """
 
 from __future__ import annotations
@@ -25,20 +26,21 @@ from rich.table import Table
 
 from rayraft.console import table
 from rayraft.errors import BadConfiguration
+from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.figures import Series
 from rayraft.lab.bench.results import as_html, as_text
 
 LEVEL: Final = 0.05
 TOO_FEW: Final = "too few repeats to tell"
-MAX_WAYS: Final = 200_000  # if there are more, this many are drawn at random
-Source: TypeAlias = "str | Path | Mapping[str, Any]"  # a file, or what it has
-# These must be equal for a comparison to be fair; the commit and the command may differ.
+MAX_WAYS: Final = 200_000  # beyond this, assignments are sampled at random
+Source: TypeAlias = "str | Path | Mapping[str, Any]"  # a file, or its parsed content
+# A fair comparison needs these to match. The commit and the command line may differ.
 SURROUNDINGS: Final = ("ray", "rocksdict", "python", "system", "processor", "cores", "niceness", "RAY_worker_niceness")
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run, as read from its JSON."""
+    """A benchmark run loaded from its JSON."""
 
     surroundings: dict[str, Any]
     settings: dict[str, Any]
@@ -49,20 +51,20 @@ class Run:
 
     @classmethod
     def read(cls, source: Source, name: str) -> Run:
-        """Read a result, or a file of `rayraft bench --json`. Raises BadConfiguration if it is something else."""
+        """Load a result or a `rayraft bench --json` file. Raises BadConfiguration for anything else."""
         name = name if isinstance(source, Mapping) else str(source)
         try:
             content = source if isinstance(source, Mapping) else json.loads(Path(source).read_text())
             return replace(msgspec.convert(content, cls), path=name)
         except (OSError, UnicodeError) as error:
-            raise BadConfiguration(f"{name} cannot be read: {error}") from error
+            raise BadConfiguration(f"cannot read {name}: {error}") from error
         except (ValueError, msgspec.ValidationError) as error:
-            raise BadConfiguration(f"{name} is not a file that `rayraft bench --json` wrote: {error!r}") from error
+            raise BadConfiguration(f"{name} was not written by `rayraft bench --json`: {error!r}") from error
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One figure in both runs."""
+    """One metric's values in both runs."""
 
     name: str
     before: Series
@@ -71,7 +73,7 @@ class Change:
 
     @property
     def relative(self) -> float:
-        """Return the relative change of the median: 0.1 if it rose by ten per cent."""
+        """The relative change of the median: 0.1 means an increase of 10%."""
         return self.after.median / self.before.median - 1 if self.before.median else float("nan")
 
     @property
@@ -91,7 +93,7 @@ class Comparison:
 
     @property
     def differences(self) -> list[str]:
-        """Return the settings and surroundings that differ, for a change may come from them instead of the code."""
+        """The settings and environment details that differ, and so could explain a change."""
         before, after = self.before, self.after
         found = [(name, before.surroundings.get(name), after.surroundings.get(name)) for name in SURROUNDINGS]
         settings = sorted(before.settings.keys() | after.settings.keys())
@@ -100,16 +102,19 @@ class Comparison:
 
     @property
     def warnings(self) -> list[str]:
-        """Return what went wrong in the runs, and which sections only one of them has."""
+        """Failures in either run, and sections with metrics that only one run has."""
         found = []
         for run in (self.before, self.after):
             if run.broken:
-                found.append(f"{run.path}: acknowledged writes were lost, in {', '.join(run.broken)}")
+                found.append(
+                    f"{run.path}: acknowledged writes were lost in {', '.join(map(section_label, run.broken))}"
+                )
             if run.ended_early:
-                found.append(f"{run.path}: the run ended early, {run.ended_early}")
+                found.append(f"{run.path}: the run ended early {run.ended_early}")
         for run, other in ((self.before, self.after), (self.after, self.before)):
             if missing := sorted({name.partition(".")[0] for name in run.figures.keys() - other.figures.keys()}):
-                found.append(f"only {run.path} has all figures of the sections {', '.join(missing)}")
+                sections = ", ".join(map(section_label, missing))
+                found.append(f"some metrics of these sections are only in {run.path}: {sections}")
         return found
 
     def table(self, *, only_changed: bool = False) -> Table:
@@ -145,36 +150,37 @@ class Comparison:
     def closing(self) -> str:
         tested = [change for change in self.changes if change.verdict != TOO_FEW]
         if not tested:
-            return f"Too few repeats to tell a change from noise: run both with --repeats {least_repeats()} or more."
+            return f"Too few repeats to tell a change from noise. Run both with --repeats {least_repeats()} or more."
         return (
-            f"p: how likely chance alone makes the runs differ as much; below {LEVEL} a figure counts as changed. Of "
-            f"these {len(tested)} figures some {LEVEL * len(tested):.0f} will seem to have changed by chance, so trust "
-            "changes that related figures share. Test: exact two-sided Mann-Whitney U over the repeats."
+            f"p is the probability of a difference this large by chance; a metric counts as changed if p < {LEVEL}. "
+            f"Of these {len(tested)} metrics, about {LEVEL * len(tested):.0f} will appear changed by chance, so "
+            "trust changes that show up in several related metrics. Test: exact two-sided Mann-Whitney U over the "
+            "repeats."
         )
 
 
 def compare(before: Source, after: Source) -> Comparison:
-    """Compare two results, or files of `rayraft bench --json`. Raises BadConfiguration if nothing is in both."""
+    """Compare two results or `rayraft bench --json` files. Raises BadConfiguration if they share no metric."""
     one, other = Run.read(before, "before"), Run.read(after, "after")
     shared = [name for name in one.figures if name in other.figures]
     if not shared:
-        raise BadConfiguration(f"{one.path} and {other.path} have no figure in common")
+        raise BadConfiguration(f"{one.path} and {other.path} have no metric in common")
     pairs = [(name, one.figures[name], other.figures[name]) for name in shared]
     return Comparison(one, other, [Change(*pair, p_value(pair[1].values, pair[2].values)) for pair in pairs])
 
 
 def lowest_p(before: int, after: int) -> float:
-    """Return the least p that these numbers of repeats can give: when one run is above the other throughout."""
+    """Return the smallest p-value possible with these repeat counts, reached when the runs do not overlap."""
     return 2 / comb(before + after, before)
 
 
 def least_repeats() -> int:
-    """Return how many repeats each of two runs needs so that a change can be told from noise."""
+    """Return the number of repeats each run needs for a change to be significant."""
     return next(repeats for repeats in count(1) if lowest_p(repeats, repeats) < LEVEL)
 
 
 def p_value(some: Sequence[float], others: Sequence[float]) -> float:
-    """Return the p of the exact two-sided Mann-Whitney test, drawn at random where there are too many ways."""
+    """Return the two-sided Mann-Whitney p-value: exact, or sampled if there are too many assignments."""
     ordered = sorted([*some, *others])
     ranks = [ordered.index(value) + (ordered.count(value) + 1) / 2 for value in (*some, *others)]
     expected = len(some) * (len(ranks) + 1) / 2

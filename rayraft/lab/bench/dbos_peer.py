@@ -1,4 +1,4 @@
-"""The peer of section `workflows`: DBOS in a process of its own, on a temporary Postgres on this machine."""
+"""The peer for the `workflows` section: DBOS in its own process, on a temporary local Postgres."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Engine(NamedTuple):
     """A running workflow engine. Both loads take a count."""
 
     version: str
-    steps: Callable[[int], list[float]]  # the clock before the first step of one workflow, and after each
+    steps: Callable[[int], list[float]]  # timestamps before a workflow's first step and after each step
     runs: Callable[[int], tuple[float, list[int]]]  # the elapsed seconds, and the result of each started run
 
 
@@ -66,7 +66,7 @@ def _environment() -> dict[str, str]:
 
 
 def postgres_binaries() -> Path:
-    """Return the directory of the server on the PATH, or else of Debian's newest. Raises NotInstalled."""
+    """Return the Postgres binary directory: from the PATH, or else Debian's newest. Raises NotInstalled."""
     candidates = sorted(DEBIAN_POSTGRES.glob("[0-9]*/bin"), key=lambda path: float(path.parent.name), reverse=True)
     if on_path := shutil.which("postgres"):
         candidates.insert(0, Path(on_path).resolve().parent)
@@ -77,7 +77,7 @@ def postgres_binaries() -> Path:
 
 
 def _hand_over(*paths: Path) -> dict[str, Any]:
-    """Postgres refuses to run as root: give ``paths`` to an unprivileged user, and return `Popen`'s options for it."""
+    """If running as root, which Postgres refuses, chown ``paths`` to another user and return `Popen` options."""
     if os.geteuid():
         return {}
     for name in ("postgres", "nobody"):
@@ -86,12 +86,12 @@ def _hand_over(*paths: Path) -> dict[str, Any]:
             for path in paths:
                 os.chown(path, user.pw_uid, user.pw_gid)
             return {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
-    raise NotInstalled("Postgres does not run as root, and there is no user postgres or nobody")
+    raise NotInstalled("Postgres cannot run as root, and neither the 'postgres' nor the 'nobody' user exists")
 
 
 @contextlib.contextmanager
 def postgres(directory: Path) -> Iterator[tuple[str, str]]:
-    """Start a new Postgres with its default durability. Give a database URL and the version. Raises NotInstalled."""
+    """Start a new Postgres with default durability. Yield its URL and version. Raises NotInstalled."""
     binaries, directory = postgres_binaries(), directory.resolve()
     # With trust authentication, every local user could run programs as the server's user.
     data, password_file, password = directory / "postgres", directory / "password", secrets.token_hex(16)

@@ -1,4 +1,4 @@
-"""`rayraft demo`: put load on a group, kill the leader's process in the middle, and check that nothing is lost."""
+"""`rayraft demo`: run a load, kill the leader halfway through, and verify that nothing is lost."""
 
 from __future__ import annotations
 
@@ -28,17 +28,16 @@ from rayraft.lab.bench.ycsb import WORKLOADS, Operation, Workload
 from rayraft.lab.history import Report, Verdict
 
 CAPTION: Final = (
-    "p50 / p95 / p99: 50, 95 and 99 of 100 operations took no longer\n"
-    "stale read: an answer that is older than an acknowledged write\n"
-    "linearizable: one order of all operations explains every answer"
+    "stale read: a read that returned a value older than an acknowledged write\n"
+    "linearizable: all results match one real-time order of the operations"
 )
-GAP_SECONDS: Final = 10.0  # the time without service counts until so long after the kill
+GAP_SECONDS: Final = 10.0  # downtime is measured within this window after the kill
 OUTSTANDING: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The results of one workload with a kill. Times in seconds."""
+    """The results of one workload with a leader kill. Times are in seconds."""
 
     workload: str
     operations: int
@@ -54,7 +53,7 @@ class Outcome:
     errors: dict[str, int]
     stale_reads: int
     verification: Verification
-    digests: dict[int, tuple[int, str]]  # (applied index, hash of the state) by node
+    digests: dict[int, tuple[int, str]]  # (applied index, state digest) by node
     hashes_agree: bool
     picture: str | None
 
@@ -64,22 +63,22 @@ class Outcome:
 
 
 def run_demo(plan: Plan, out: Path, console: Console) -> list[Outcome]:
-    """Run the plan's workload, then the write-only one for half the time, and print what happens.
+    """Run the plan's workload, then the write-only workload for half as long, and print the progress.
 
-    Also write pictures and ``demo.json`` to the directory ``out``.
+    Also write plots and ``demo.json`` to the directory ``out``.
     """
     stage = Stage(console)
     out.mkdir(parents=True, exist_ok=True)
     stage.say(
-        f"[bold]rayraft demo[/]: a key-value store on {plan.nodes} nodes, each an actor in Ray with a disk of its own. "
-        "A write is answered when a majority of the nodes has it on disk. The leader is the node that clients talk to; "
-        "its process is killed in the middle of the load.\n"
+        f"[bold]rayraft demo[/]: a key-value store on {plan.nodes} nodes, each a Ray actor with its own storage. A "
+        "write is acknowledged once a majority of the nodes has it on disk. Clients send requests to the leader, "
+        "whose process is killed halfway through the load.\n"
     )
     with plan.group(stage, plan.records, every=1) as target:
         reports, leader = target.handle.cluster.status(), target.handle.cluster.leader()
         pids = {node: report.pid for node, report in reports.items() if not isinstance(report, Exception)}
         processes = ", ".join(f"node {node} is process {pid}" for node, pid in sorted(pids.items()))
-        stage.say(f"[green]✓[/] {processes}; node {leader} leads")
+        stage.say(f"[green]✓[/] {processes}; node {leader} is the leader")
         stage.say(f"[green]✓[/] {plan.records:,} records of {plan.put_bytes:,} bytes loaded")
         durations = dict.fromkeys(plan.workloads, plan.seconds)
         durations.setdefault(WORKLOADS["W"], plan.seconds / 2)
@@ -99,16 +98,16 @@ def _run_one(target: Target, workload: Workload, seconds: float, out: Path) -> O
     def announce(after: float, event: str) -> None:
         stage.say(f"  [green]✓[/] {format_duration(after)} later: {event}" if after else f"  [red]✗[/] {event}")
 
-    with stage.phase(f"workload {workload.name}", seconds) as phase:
+    with stage.phase(f"Workload {workload.name}", seconds) as phase:
         result, kill = run_beside(
             target.handle, load, target.witness, lambda: kill_leader(cluster, announce), after=seconds / 2,
             on_tick=phase.advance, to_the_end=True,
         )  # fmt: skip
     verification = target.verify()
     stage.say(f"  history linearizable: {_verdict(verification.history)}")
-    with stage.phase("comparing the replicas' states"):
+    with stage.phase("Comparing replica states"):
         wait_until_whole(cluster)
-        with contextlib.suppress(StateDiverged, CommandTimeout):  # the states say it themselves
+        with contextlib.suppress(StateDiverged, CommandTimeout):  # the digests below reveal any mismatch
             cluster.wait_until_equal()
         digests = cluster.digests()
     end, times = min(kill.at + GAP_SECONDS, result.origin + result.seconds), result.recorder.times
@@ -141,18 +140,18 @@ def _draw(stage: Stage, result: LoadResult, kill: Kill, title: str, out: Path) -
     try:
         path.write_bytes(draw_timeline(points, events, title, "Time since start (s)"))
     except ImportError as error:
-        stage.say(f"[yellow]No picture is drawn: {escape(str(error))}[/]")
+        stage.say(f"[yellow]Skipping the plot: {escape(str(error))}[/]")
         return None
     return str(path)
 
 
 def _title(workload: Workload) -> str:
     shares = ", ".join(f"{share:.0%} {kind.value}" for kind, share in workload.proportions.items() if share)
-    name = "Write-only load W" if workload.name == "W" else f"YCSB {workload.name}"
+    name = "Write-only workload W" if workload.name == "W" else f"YCSB {workload.name}"
     return f"{name}: {shares}"
 
 
-# --- the end ----------------------------------------------------------------------------------------------------------
+# --- summary ----------------------------------------------------------------------------------------------------------
 
 
 def _conclude(stage: Stage, outcomes: list[Outcome]) -> None:
@@ -166,15 +165,13 @@ def _conclude(stage: Stage, outcomes: list[Outcome]) -> None:
     if pictures := [outcome.picture for outcome in outcomes if outcome.picture is not None]:
         stage.say(f"Throughput over time: {', '.join(pictures)}")
     if all(outcome.good for outcome in outcomes):
-        stage.say("[bold green]The leader died in the middle of the load, and nothing that was acknowledged was lost.")
+        stage.say("[bold green]The leader was killed under load, and no acknowledged write was lost.")
     else:
-        stage.say(
-            "[bold red]An acknowledged write was lost, or the states of the nodes differ: this is a bug in rayraft."
-        )
+        stage.say("[bold red]An acknowledged write was lost, or the replicas diverged. This is a bug in rayraft.")
 
 
 def _table(outcomes: list[Outcome]) -> Table:
-    found = table("", "", *(f"YCSB {one.workload}" if one.workload != "W" else "writes" for one in outcomes))
+    found = table("", "", *(f"YCSB {one.workload}" if one.workload != "W" else "writes only" for one in outcomes))
     for name, cell in _ROWS.items():
         cells = [cell(outcome) for outcome in outcomes]
         if any(cells):
@@ -204,17 +201,17 @@ def _after(node: int | None, seconds: float | None) -> str:
 
 _ROWS: Final[dict[str, Callable[[Outcome], str]]] = {
     "operations": lambda one: f"{one.operations:,} in {format_duration(one.seconds)}",
-    "rate": lambda one: format_rate(one.rate),
+    "throughput": lambda one: format_rate(one.rate),
     "commands committed": lambda one: f"{one.commands:,}",
-    "read, ms: p50 / p95 / p99": lambda one: _percentiles(one.latency.get("read")),
-    "write, ms: p50 / p95 / p99": lambda one: _percentiles(one.latency.get("write")),
-    "time without service at the kill": lambda one: format_duration(one.without_service),
+    "read p50 / p95 / p99 (ms)": lambda one: _percentiles(one.latency.get("read")),
+    "write p50 / p95 / p99 (ms)": lambda one: _percentiles(one.latency.get("write")),
+    "failover downtime": lambda one: format_duration(one.without_service),
     "new leader": lambda one: _after(one.new_leader, one.led_after),
-    "killed node back": lambda one: _after(one.killed_node, one.back_after),
-    "operations failed": lambda one: ", ".join(f"{count:,} {error}" for error, count in one.errors.items()),
-    "keys read back and compared": lambda one: f"{one.verification.keys:,}",
+    "killed node recovered": lambda one: _after(one.killed_node, one.back_after),
+    "failed operations": lambda one: ", ".join(f"{count:,} {error}" for error, count in one.errors.items()),
+    "keys verified": lambda one: f"{one.verification.keys:,}",
     "acknowledged commands lost": lambda one: _none(one.verification.lost + one.verification.damaged),
     "stale reads": lambda one: _none(one.stale_reads),
     "history linearizable": lambda one: _verdict(one.verification.history),
-    "state hashes of the replicas": lambda one: "[green]all equal[/]" if one.hashes_agree else "[bold red]DIFFERENT[/]",
+    "replica state digests": lambda one: "[green]all equal[/]" if one.hashes_agree else "[bold red]DIFFERENT[/]",
 }

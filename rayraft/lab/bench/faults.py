@@ -1,4 +1,4 @@
-"""Kill the leader's process, and observe how the group goes on."""
+"""Kill the leader's process and observe the failover."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport, NodeState
 
 POLL_SECONDS: Final = 0.01
-UNDISTURBED_SECONDS: Final = 0.1  # after the election: to ask for reports would hold up the new leader's first answer
+UNDISTURBED_SECONDS: Final = 0.1  # pause after the election; polling would delay the new leader's first reply
 SETTLE_SECONDS: Final = 60.0
 
 
 @dataclass(slots=True)
 class Kill:
-    """One kill of a leader, at a time of `clock`. Other times are seconds since then; None: it did not happen."""
+    """One leader kill. ``at`` is a `clock` timestamp; other times are seconds since then, or None if never."""
 
     node: int
     at: float
@@ -35,18 +35,19 @@ class Kill:
 
 
 def kill_leader(cluster: Cluster, on_event: Callable[[float, str], None] = lambda after, event: None) -> Kill:
-    """Send SIGKILL to the leader's process, on whichever machine it is. Raises NoQuorum if it does not answer before.
+    """Send SIGKILL to the leader's process on any machine. Raises NoQuorum if the leader is already unreachable.
 
-    Wait until another node leads, and the killed one is back and has caught up.
+    Wait until a new leader is elected and the killed node has restarted and caught up.
     """
     node = cluster.leader()
     victim = _ask(cluster, node)
     if victim is None or victim.replica is None:
-        raise NoQuorum(f"node {node} of {cluster.name!r} was the leader, and does not answer")
-    on_host_of(victim, os.getpid)  # so that Ray has a worker ready there for the kill
+        raise NoQuorum(f"node {node}, the leader of {cluster.name!r}, is not responding")
+    on_host_of(victim, os.getpid)  # warm up a Ray worker on that machine for the kill
     survivors = [other for other in cluster.nodes if other != node]
-    watches = [cluster.actor(other).watch.remote(victim.replica.term, node) for other in survivors]  # for a new leader
-    kill = Kill(node, clock())  # the time without service begins later, at the last answer
+    # Long-poll the other nodes for a new leader.
+    watches = [cluster.actor(other).watch.remote(victim.replica.term, node) for other in survivors]
+    kill = Kill(node, clock())  # downtime starts later, at the last reply
     on_host_of(victim, os.kill, victim.pid, signal.SIGKILL)
 
     def note(after: float, event: str) -> float:
@@ -65,11 +66,13 @@ def kill_leader(cluster: Cluster, on_event: Callable[[float, str], None] = lambd
         if kill.new_leader is None:
             if serving := [each for each in survivors or [node] if each in replicas and replicas[each].serves]:
                 kill.new_leader = serving[0]
-                kill.led_after = note((elected_at if watches else clock()) - kill.at, f"node {serving[0]} leads")
+                kill.led_after = note(
+                    (elected_at if watches else clock()) - kill.at, f"node {serving[0]} elected leader"
+                )
         elif node in replicas and reports[node].state is NodeState.RUNNING:
             leader = replicas.get(kill.new_leader)
             if leader is not None and replicas[node].applied >= leader.commit:
-                kill.back_after = note(clock() - kill.at, f"node {node} is back")
+                kill.back_after = note(clock() - kill.at, f"node {node} recovered")
         time.sleep(POLL_SECONDS)
     return kill
 
@@ -77,13 +80,13 @@ def kill_leader(cluster: Cluster, on_event: Callable[[float, str], None] = lambd
 def _ask(cluster: Cluster, node: int) -> NodeReport | None:
     try:
         report = ray.get(cluster.actor(node).report.remote(), timeout=1.0)
-    except Exception:  # dead, or coming up
+    except Exception:  # dead or restarting
         return None
     return report if isinstance(report, NodeReport) else None
 
 
 def wait_until_whole(cluster: Cluster, timeout_s: float = SETTLE_SECONDS) -> None:
-    """Wait until there is a leader and every node has applied all that it has committed. Raises NoQuorum."""
+    """Wait until a leader exists and every node has applied its committed entries. Raises NoQuorum."""
     deadline = clock() + timeout_s
     while clock() < deadline:
         leader = _ask(cluster, cluster.leader(max(0.0, deadline - clock())))
@@ -92,4 +95,4 @@ def wait_until_whole(cluster: Cluster, timeout_s: float = SETTLE_SECONDS) -> Non
             if all(one and one.replica and one.replica.applied >= leader.replica.commit for one in reports):
                 return
         time.sleep(POLL_SECONDS)
-    raise NoQuorum(f"not every node of {cluster.name!r} was back within {timeout_s} s")
+    raise NoQuorum(f"some nodes of {cluster.name!r} did not catch up within {timeout_s} s")

@@ -1,4 +1,4 @@
-"""The figures of a run, and what they depend on: the machine, versions and settings."""
+"""Benchmark metrics, and the environment they depend on: hardware, versions and settings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rayraft.ray.process.priority import NICENESS
 
 WORKER_NICENESS: Final = "RAY_worker_niceness"
 RAYS_NICENESS: Final = 15
-# Per cent, of the distribution that is kept.
+# The percentiles stored for each latency distribution.
 QUANTILES: Final = (0, 1, 5, *range(10, 100, 10), 95, 98, 99, 99.5, 99.9, 99.99, 100)
 
 
@@ -52,7 +52,7 @@ FORMATS: Final[dict[Unit, Callable[[float], str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """One measured number. Its name is the same in every run, for comparisons; without a name it is only shown."""
+    """One measured value. Its name is the key for comparing runs; an unnamed metric is only displayed."""
 
     name: str
     value: float
@@ -76,12 +76,12 @@ def size(name: str, in_bytes: float) -> Figure:
 
 
 def cost(name: str, times: float) -> Figure:
-    """Return a ratio to a floor or another figure, of which less is better."""
+    """Return a ratio to a baseline or another metric, where lower is better."""
     return Figure(name, times, Unit.RATIO, False)
 
 
 def share(name: str, times: float) -> Figure:
-    """Return a ratio to a floor or another system, of which more is better."""
+    """Return a ratio to a baseline or another system, where higher is better."""
     return Figure(name, times, Unit.RATIO, True)
 
 
@@ -95,7 +95,7 @@ def amount(number: float) -> Figure:
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """The values of one figure in all repeats of a run."""
+    """The values of one metric across all repeats of a run."""
 
     unit: Unit
     more_is_better: bool
@@ -117,7 +117,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Latency:
-    """The latencies of many operations, in seconds."""
+    """Latency statistics for a set of operations, in seconds."""
 
     count: int
     mean: float
@@ -125,7 +125,7 @@ class Latency:
     p95: float
     p99: float
     max: float
-    distribution: tuple[tuple[float, float], ...] = ()  # (seconds, per cent that took no longer)
+    distribution: tuple[tuple[float, float], ...] = ()  # (seconds, percentile) pairs
 
     @classmethod
     def of(cls, latencies: Iterable[float]) -> Latency:
@@ -137,7 +137,7 @@ class Latency:
 
     @classmethod
     def median(cls, found: Sequence[Latency]) -> Latency:
-        """Return the median of each figure; of the maximum the highest."""
+        """Return the median of each statistic, but the highest of the maxima."""
         found = [latency for latency in found if latency.count] or found
         mean, p50, p95, p99 = (median(getattr(one, name) for one in found) for name in ("mean", "p50", "p95", "p99"))
         quantiles = zip(*(one.distribution for one in found), strict=False)
@@ -145,22 +145,22 @@ class Latency:
         return cls(sum(one.count for one in found), mean, p50, p95, p99, max(one.max for one in found), curve)
 
     def cells(self, name: str = "") -> dict[str, Figure | str]:
-        """Return p50, p95, p99 and the maximum by column. Those that runs are compared by are named after ``name``."""
+        """Return p50, p95, p99 and max as table cells. ``name`` prefixes the metrics used to compare runs."""
         named = {"p50": f"{name}.p50" if name else "", "p95": "", "p99": f"{name}.p99" if name else "", "max": ""}
         return {column: seconds(figure, getattr(self, column)) for column, figure in named.items()}
 
     def against(self, other: Latency, name: str) -> dict[str, Figure | str]:
-        """Return the ratios to a floor. Runs are compared by that of the p50."""
+        """Return the p50 and p99 ratios to a baseline. Only the p50 ratio is used to compare runs."""
         return {"p50": cost(f"{name}.p50", self.p50 / other.p50), "p99": cost("", self.p99 / other.p99)}
 
     def ends(self, name: str = "", heading: str = "") -> dict[str, Figure | str]:
-        """Return only p50 and p99, below a heading if there is one."""
+        """Return only the p50 and p99 cells, with ``heading`` as a prefix of the column names."""
         cells = self.cells(name)
         return {f"{heading}{column}": cells[column] for column in ("p50", "p99")}
 
 
 def surroundings() -> dict[str, Any]:
-    """Return what the figures depend on besides the settings: versions and the machine."""
+    """Return the software versions and hardware details that affect the results."""
     return {
         "rayraft": version("rayraft"),
         "ray": version("ray"),
@@ -179,16 +179,16 @@ def surroundings() -> dict[str, Any]:
 
 
 def processor_ticks() -> tuple[int, int]:
-    """Return the steal time of this machine since it started, and the time of all its processors, in clock ticks."""
+    """Return this machine's steal time and total CPU time since boot, in clock ticks."""
     try:
         ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
-    except OSError:  # a service may see only the processes in /proc
+    except OSError:  # a sandboxed service may see only process entries in /proc
         return 0, 0
     return ticks[-1], sum(ticks)
 
 
 def machines() -> list[str]:
-    """Describe the machines of the Ray cluster, without their names."""
+    """Describe the machines in the Ray cluster, omitting their names."""
     if not ray.is_initialized():
         return []
     alive = [node["Resources"] for node in ray.nodes() if node["Alive"]]
@@ -197,14 +197,14 @@ def machines() -> list[str]:
 
 @functools.cache
 def niceness() -> int:
-    """Return the niceness of a group's nodes, as far as this system allows it. Floors and peers get the same."""
+    """Return the niceness that nodes get on this system. Baselines and peers run at the same niceness."""
     tried = subprocess.run(["nice", "-n", str(NICENESS - os.nice(0)), "nice"], capture_output=True, text=True)
     taken = tried.stdout.strip() == str(NICENESS)
     return NICENESS if taken else int(os.environ.get(WORKER_NICENESS, RAYS_NICENESS))
 
 
 def commit() -> str:
-    """Return the commit of the running source, with a + if files were changed; "unknown" outside a repository."""
+    """Return the current commit, with a + for uncommitted changes, or "unknown" outside a repository."""
     git = ["git", "-C", str(Path(__file__).parent)]
     try:
         head = subprocess.run([*git, "rev-parse", "--short=12", "HEAD"], capture_output=True, text=True, timeout=10)

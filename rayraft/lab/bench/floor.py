@@ -1,12 +1,12 @@
-"""The floors: what the steps of a commit cost on this machine without rayraft, by plain Ray calls and synced writes.
+"""Baselines: the cost of a commit's I/O on this machine without rayraft, using Ray calls and synced writes.
 
-- The *call* goes from the driver to an actor and back.
-- The *relay* goes from the driver to an actor, from there to another one, and back. Neither does any work.
-- The *pipe* is a replicated write without consensus. An actor in the leader's place sends the payload to those in the
-  followers' places, and writes it itself meanwhile. Each syncs it to a RocksDB of its own. The answer leaves when a
-  majority has it. There is no order, term or log; nothing is decoded or applied.
+- A *call* is a round trip from the driver to an actor.
+- A *relay* goes from the driver to an actor, on to a second actor, and back. Neither actor does any work.
+- The *pipe* is a replicated write without consensus. A leader actor sends the payload to follower actors and writes it
+  concurrently. Each actor syncs it to its own RocksDB, and the leader replies once a majority has it. The pipe has no
+  ordering, terms or log, and decodes and applies nothing.
 
-rayraft's own connections are faster than Ray's remote calls, so it may beat a floor.
+rayraft's links are faster than Ray remote calls, so rayraft can beat a baseline.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from rayraft.ray.process.priority import NICENESS, set_niceness
 from rayraft.ray.wire import join, split
 from rayraft.storage.rocks_open import options
 
-# Explanations, printed below the tables that use the words.
-FLOOR = "floor: what the same steps take without rayraft, by plain Ray calls and synced writes"
-CALL = "call: a Ray call from the driver to an actor and back; the actor does no work"
-RELAY = "relay: a Ray call from the driver to an actor, on to another one, and back; the actors do no work"
+# Definitions printed below the tables that use these terms.
+FLOOR = "baseline: the same I/O without rayraft, using plain Ray calls and synced writes"
+CALL = "call: a Ray round trip from the driver to a no-op actor"
+RELAY = "relay: a Ray round trip from the driver through one no-op actor to a second"
 PIPE = "pipe: the Ray calls of a replicated write, with a synced RocksDB write on each node, but without Raft"
 
 
 @contextlib.contextmanager
 def _actor(cls: type, *arguments: Any, threads: int = 1) -> Iterator[Any]:
-    """Start an actor. Ray spreads them over the machines, as the nodes of a group are."""
+    """Start an actor. Ray spreads these actors across machines, like the nodes of a group."""
     actor = ray.remote(num_cpus=0, scheduling_strategy="SPREAD", max_concurrency=threads)(cls).remote(*arguments)
     try:
         yield actor
@@ -46,7 +46,7 @@ def _actor(cls: type, *arguments: Any, threads: int = 1) -> Iterator[Any]:
 
 
 class Echo:
-    """Stands for a node, with its priority: it only answers, or passes a call on to its follower."""
+    """A no-op stand-in for a node, at node priority. It replies, or forwards the call to its follower."""
 
     def __init__(self, follower: Any = None) -> None:
         set_niceness(NICENESS)
@@ -64,28 +64,28 @@ class Echo:
 
 @contextlib.contextmanager
 def relay() -> Iterator[Callable[[bytes], Any]]:
-    """Give a function that sends a payload from the driver to an actor, on to another one, and waits for the answer."""
+    """Yield a function that sends a payload through one actor to a second and waits for the reply."""
     with _actor(Echo) as follower, _actor(Echo, follower) as leader:
         yield lambda payload: ray.get(leader.forward.remote(payload))
 
 
 @contextlib.contextmanager
 def call() -> Iterator[Callable[[bytes], Any]]:
-    """Give a function that sends a payload from the driver to an actor and waits for the answer."""
+    """Yield a function that sends a payload to an actor and waits for the reply."""
     with _actor(Echo) as actor:
         yield lambda payload: ray.get(actor.echo.remote(payload))
 
 
 def answers(size: int, in_flight: int, seconds: float) -> float:
-    """Return how many calls a second an actor answers with ``size`` bytes: the floor of large queries."""
+    """Return the calls per second of an actor that replies with ``size`` bytes: the baseline for large queries."""
     with _actor(Echo, threads=in_flight) as actor:
-        ray.get(actor.echo.remote(b""))  # until it runs
+        ray.get(actor.echo.remote(b""))  # wait for the actor to start
         return flow(lambda: actor.answer.remote(size), ray.get, in_flight, seconds)
 
 
 @contextlib.contextmanager
 def synced_writer(directory: Path) -> Iterator[Callable[[bytes], None]]:
-    """Give a function that writes a value to a RocksDB of its own and returns when it is on the disk."""
+    """Yield a function that writes a value to a dedicated RocksDB and returns once the write is durable."""
     db = Rdict(str(directory / "floor"), Options(raw_mode=True))
     durable = WriteOptions()
     durable.sync = True
@@ -100,7 +100,7 @@ def synced_writer(directory: Path) -> Iterator[Callable[[bytes], None]]:
 
 
 class Store:
-    """Stands for a node in the pipe, with its priority and the settings of its database. The leader has followers."""
+    """A stand-in for a node in the pipe, with a node's priority and RocksDB options."""
 
     def __init__(self, directory: str, fsync: bool = True, threads: int = 1, followers: Sequence[Any] = ()) -> None:
         set_niceness(NICENESS)
@@ -111,11 +111,11 @@ class Store:
         self._count = 0
 
     def store(self, *parts: bytes) -> bytes:
-        self._count += 1  # threads may get the same number: one payload then replaces the other, which costs the same
+        self._count += 1  # racy, but overwriting another thread's payload costs the same
         with self._free:
             self._db.put(self._count.to_bytes(8, "big"), join(parts))
             if self._fsync:
-                self._db.flush_wal(True)  # like a node: this releases the interpreter lock
+                self._db.flush_wal(True)  # as in a node, this releases the GIL
         return b""
 
     def submit(self, *parts: bytes) -> bytes:
@@ -127,7 +127,7 @@ class Store:
         return b""
 
     def close(self) -> None:
-        for _ in range(self._threads):  # wait for followers beyond the majority: a database in use cannot be closed
+        for _ in range(self._threads):  # Wait for writes beyond the majority, since a database in use cannot be closed.
             self._free.acquire()
         self._db.close()
 
@@ -139,14 +139,14 @@ class Pipe(NamedTuple):
         ray.get(self.leader.submit.remote(*split(payload)))
 
     def flow(self, size: int, in_flight: int, seconds: float) -> float:
-        """Return how many calls of this size it carries a second."""
+        """Return the throughput, in calls per second, for payloads of this size."""
         parts = split(os.urandom(size))
         return flow(lambda: self.leader.submit.remote(*parts), ray.get, in_flight, seconds)
 
 
 @contextlib.contextmanager
 def pipe(directory: Path, nodes: int, threads: int, *, fsync: bool = True) -> Iterator[Pipe]:
-    """Start actors in the place of nodes. Each takes ``threads`` calls at once, as many as the bench has under way."""
+    """Start one actor per node. Each accepts ``threads`` concurrent calls, matching the calls in flight."""
     with contextlib.ExitStack() as stack:
 
         def start(node: int, *followers: Any) -> Any:

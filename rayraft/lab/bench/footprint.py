@@ -1,6 +1,6 @@
-"""Peak memory of each pass over the whole state, as a multiple of the object: `python -m rayraft.lab.bench.footprint`.
+"""Measure the peak memory of each full pass over the state, as a multiple of the object's size.
 
-It needs Linux and no Ray. Each figure comes from a fresh process.
+Run it with `python -m rayraft.lab.bench.footprint`. It needs Linux but not Ray. Each measurement uses a fresh process.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def _kilobytes(file: str, name: str) -> int:
 
 
 def _growth(work: Callable[[], object]) -> int:
-    """Return by how many kilobytes the resident memory peaks above its present size during ``work``."""
+    """Return the peak growth of resident memory during ``work``, in kilobytes."""
     Path("/proc/self/clear_refs").write_text("5")
     before = _kilobytes("status", "VmRSS")
     work()

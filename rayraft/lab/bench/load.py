@@ -1,4 +1,4 @@
-"""A load on a replicated key-value store: YCSB operations in one of several styles of client, and its results."""
+"""The definition and results of a load: YCSB operations issued in one of several client styles."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from typing import Final
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.ycsb import PUT, Operation, Workload
 
-# Tuples, because a lookup in a set would call the hash function of the enum.
+# Tuples, because a set lookup would call the enum's hash function.
 READS: Final = (Operation.READ, Operation.READ_MODIFY_WRITE)
 WRITES: Final = (Operation.UPDATE, Operation.INSERT, Operation.READ_MODIFY_WRITE)
 
 
 class Style(enum.Enum):
-    CLOSED = "closed loop"  # each client thread waits for the answer before its next call
-    AWAITED = "awaited"  # the same, with coroutines of one event loop instead of threads
-    PIPELINED = "pipelined"  # one thread keeps many calls under way; the client packs them
-    PACKED = "packed"  # the caller packs many commands into one call; each has an answer of its own
-    MANY = "many"  # one command with many puts and one answer: all of them or none, as in a transaction of other stores
+    CLOSED = "closed loop"  # each thread waits for a reply before its next call
+    AWAITED = "awaited"  # a closed loop with coroutines in one event loop instead of threads
+    PIPELINED = "pipelined"  # one thread keeps many calls in flight; the client batches them
+    PACKED = "packed"  # the caller batches many commands into one call; each has its own result
+    MANY = "many"  # one atomic command with many puts and one result, like a transaction in other stores
 
 
 BATCHES: Final = (Style.PACKED, Style.MANY)
@@ -36,14 +36,14 @@ class Load:
     workload: Workload
     records: int
     style: Style = Style.PIPELINED
-    width: int = 64  # client threads or coroutines, calls under way, or batches under way
-    batch: int = 1000  # puts in a batch
+    width: int = 64  # client threads or coroutines, calls in flight, or batches in flight
+    batch: int = 1000  # puts per batch
     seconds: float | None = None
     operations: int | None = None
     seed: int = 0
-    # Where several processes load one store: the number of this one's first writer, and how many writers all have.
+    # When several processes load one store: the index of this process's first writer, and the total number of writers.
     first: int = 0
-    among: int | None = None  # None: there is no other process
+    among: int | None = None  # None: this is the only process
 
     def __post_init__(self) -> None:
         for name in ("records", "width", "batch", "seconds", "operations"):
@@ -51,19 +51,21 @@ class Load:
             if figure is not None and not figure > 0:
                 raise BadConfiguration(f"{name} must be above 0, not {figure}")
         if self.seconds is None and self.operations is None:
-            raise BadConfiguration("a load needs an end: a number of seconds or of operations")
+            raise BadConfiguration("a load needs a limit: set seconds or operations")
         if self.records < self.all_writers:
-            raise BadConfiguration(f"{self.all_writers} writers need as many records, one each, not {self.records}")
+            raise BadConfiguration(
+                f"{self.all_writers} writers need at least one record each, but there are only {self.records}"
+            )
         if self.style in BATCHES and not self.is_plain_puts:
             raise BadConfiguration(f"batches need plain puts, not workload {self.workload.name}")
         if self.style is Style.MANY and self.records < (needed := self.batch * self.all_writers):
             raise BadConfiguration(
-                f"a command can put a key only once, so this needs {needed} records, not {self.records}"
+                f"a command can put each key only once, so this load needs {needed} records, not {self.records}"
             )
 
     @property
     def is_plain_puts(self) -> bool:
-        """Whether it only writes, all keys alike: then the values can be made before the clock runs."""
+        """Whether the load only writes uniformly chosen keys, so its values can be prepared in advance."""
         return self.workload == PUT
 
     @property
@@ -77,7 +79,7 @@ class Load:
 
 @dataclass(slots=True)
 class Recorder:
-    """What one thread has reached; no other thread writes to it."""
+    """One thread's measurements. No other thread writes to it."""
 
     latencies: defaultdict[Operation, array[float]] = field(default_factory=lambda: defaultdict(lambda: array("d")))
     times: array[float] = field(default_factory=lambda: array("d"))  # when each operation succeeded
@@ -99,7 +101,7 @@ class Recorder:
 @dataclass(frozen=True, slots=True)
 class LoadResult:
     load: Load
-    origin: float  # when it began
+    origin: float  # start time
     seconds: float
     recorder: Recorder
 
@@ -117,7 +119,7 @@ class LoadResult:
         return self.operations / self.seconds
 
     def latencies(self, kinds: Iterable[Operation] = Operation) -> array[float]:
-        """Return the latencies of these kinds of operations together."""
+        """Return the combined latencies of the given operation types."""
         found = array("d")
         for kind in kinds:
             found.extend(self.recorder.latencies.get(kind, ()))

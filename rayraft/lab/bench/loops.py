@@ -1,4 +1,4 @@
-"""Time calls of any kind: one at a time, by many callers, in a pipeline, or by a schedule."""
+"""Load generators for arbitrary calls: sequential, closed loop, pipelined and open loop."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from rayraft.lab.bench.stats import clock
 
 T = TypeVar("T")
 Call: TypeAlias = Callable[[], Any]
-WARM_UP: Final = 20  # calls of each kind before any is measured
-PATIENCE: Final = 2.0  # a schedule ends after this many times its length, even if calls remain
-LATE: Final = "not sent in time"  # what these calls count as
+WARM_UP: Final = 20  # unmeasured calls of each kind
+PATIENCE: Final = 2.0  # an open loop stops after this multiple of its duration, even if calls remain
+LATE: Final = "not sent in time"  # error key for those remaining calls
 
 
 @dataclass(frozen=True, slots=True)
 class Calls:
-    """The results of many calls."""
+    """Throughput, latency and errors for a set of calls."""
 
-    rate: float  # answers per second
+    rate: float  # replies per second
     latency: Latency
-    errors: dict[str, int]  # no Counter, of which `asdict` makes one that JSON cannot hold
+    errors: dict[str, int]  # not a Counter, which `asdict` turns into something that JSON cannot encode
 
     @classmethod
     def of(cls, latencies: Sequence[float], seconds: float, errors: Mapping[str, int]) -> Calls:
@@ -42,14 +42,14 @@ class Calls:
 
 
 def interleave(calls: Sequence[Call], count: int, blocks: int, phase: Phase | None = None) -> list[Latency]:
-    """Make each call ``count`` times. They take turns in blocks, so that the machine's noise affects all alike."""
+    """Make each call ``count`` times, alternating in blocks so that machine noise affects all calls equally."""
     measured: list[list[float]] = [[] for _ in calls]
-    for call in calls:  # actors that are still starting would slow down the first measurements
+    for call in calls:  # actors that are still starting would skew the first samples
         for _ in range(WARM_UP):
             call()
     for _ in range(blocks):
         for call, latencies in zip(calls, measured, strict=True):
-            call()  # not measured: the first of a block finds cold caches
+            call()  # not measured: the first call of a block hits cold caches
             for _ in range(max(1, count // blocks)):
                 begin = clock()
                 call()
@@ -60,7 +60,7 @@ def interleave(calls: Sequence[Call], count: int, blocks: int, phase: Phase | No
 
 
 def in_threads(calls: Sequence[Call], seconds: float) -> Calls:
-    """Have a thread for each call repeat it for some seconds. An error is raised."""
+    """Repeat each call in its own thread for ``seconds``. Errors propagate."""
     begin, latencies = clock(), list[float]()
 
     def repeat(call: Call) -> None:
@@ -74,9 +74,9 @@ def in_threads(calls: Sequence[Call], seconds: float) -> Calls:
 
 
 def in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: float) -> Calls:
-    """Let coroutines call for some seconds, in a thread of their own, for a notebook has an event loop already.
+    """Run closed-loop coroutines for ``seconds``. ``send`` receives the caller's index.
 
-    ``send`` gets the number of the caller.
+    The event loop runs in its own thread, because a notebook already has a running loop.
     """
     latencies, errors = list[float](), Counter[str]()
 
@@ -99,7 +99,7 @@ def in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: 
 
 
 def pipelined(calls: Iterable[T], width: int) -> Iterator[T]:
-    """Keep ``width`` calls under way, and yield the oldest to be waited for. To draw from ``calls`` sends one."""
+    """Keep ``width`` calls in flight, yielding the oldest to wait on. Advancing ``calls`` sends a call."""
     under_way = deque[T]()
     for call in calls:
         under_way.append(call)
@@ -110,7 +110,7 @@ def pipelined(calls: Iterable[T], width: int) -> Iterator[T]:
 
 
 def flow(send: Callable[[], T], wait: Callable[[T], Any], width: int, seconds: float) -> float:
-    """Keep calls under way for some seconds, and return how many a second were answered."""
+    """Keep ``width`` calls in flight for ``seconds`` and return the replies per second."""
     count, begin = 0, clock()
 
     def calls() -> Iterator[T]:
@@ -124,10 +124,10 @@ def flow(send: Callable[[], T], wait: Callable[[T], Any], width: int, seconds: f
 
 
 def on_schedule(send: Callable[[random.Random], Call], rate: float, seconds: float, seed: int, phase: Phase) -> Calls:
-    """Send calls by a Poisson process, whether earlier ones were answered or not: an open loop, which hides no queue.
+    """Send calls in an open loop with Poisson arrivals, without waiting for earlier replies.
 
-    ``send`` returns what waits for the answer; another thread calls that. Latency counts from the moment when a call
-    was due, so a client that cannot keep up shows.
+    ``send`` returns a function that waits for the reply, which another thread calls. Latency is measured from the
+    scheduled send time, so it includes queueing delay and any lag in the client.
     """
     latencies, errors, dice = list[float](), Counter[str](), random.Random(seed)
     sent: SimpleQueue[tuple[float, Call] | None] = SimpleQueue()

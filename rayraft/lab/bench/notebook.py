@@ -1,4 +1,4 @@
-"""Measure for a program or a notebook, which gets the results instead of a print."""
+"""Run the benchmark from Python code or a notebook, returning the results instead of printing them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SHOW_SECONDS: Final = 0.2
 def measure(
     what: Sequence[Any], arguments: Any, repeats: int, address: str | None, options: Mapping[str, Any]
 ) -> Report:
-    """Do what `rayraft.benchmark` says."""
+    """Implement `rayraft.benchmark`."""
     plan = Plan.of(**options)
     if not isinstance(repeats, int) or repeats < 1:
         raise BadConfiguration(f"repeats must be 1 or more, not {repeats!r}")
@@ -38,8 +38,8 @@ def measure(
             chosen[each._name if each._name not in chosen else f"{each._name} {len(chosen) + 1}"] = own(each, made)
         else:
             raise BadConfiguration(
-                f"benchmark takes names of sections, such as 'peers', and methods of a handle, such as bank.deposit, "
-                f"not {each!r}"
+                "benchmark takes section names, such as 'peers', and methods of a handle, such as bank.deposit, not "
+                f"{each!r}"
             )
     plan.check(name for name in chosen if name in SECTIONS)
     report, stage = NotebookReport.of(plan), NotebookStage() if Console().is_jupyter else Stage(Console(stderr=True))
@@ -48,19 +48,19 @@ def measure(
             run(plan, chosen, Console(quiet=True), repeats, report, stage)
         except KeyboardInterrupt:
             if not report.repeats:
-                raise  # else the results say that they are not all
+                raise  # otherwise return the partial report, which is marked as incomplete
     return report
 
 
 class NotebookReport(Report):
-    """Shows tables and pictures if it is the last line of a cell."""
+    """A report that renders as tables and plots in a notebook cell."""
 
     def _repr_html_(self) -> str:
         return fragment(self)
 
 
 class NotebookStage(Stage):
-    """Shows the progress in the output of a cell, in one place, which is empty at the end."""
+    """Displays progress in a single cell output, which is cleared at the end."""
 
     def __init__(self) -> None:
         from IPython.display import HTML, display

@@ -1,4 +1,4 @@
-"""Results as HTML: what a notebook shows, and the page of `rayraft bench --html`, which needs no other files."""
+"""Render results as HTML, for notebooks and for the self-contained report of `rayraft bench --html`."""
 
 from __future__ import annotations
 
@@ -15,56 +15,57 @@ from typing import Final
 
 from rayraft.lab.bench import floor
 from rayraft.lab.bench.aims import summary
+from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.figures import Series, share
 from rayraft.lab.bench.pictures import Picture, pictures
 from rayraft.lab.bench.report import Report, without_options
 from rayraft.lab.bench.results import Results, Row, as_html
 
-MOST_SENTENCES: Final = 4  # besides the one that says what was measured
-# The first ones whose figures were all measured are shown. Of the variants in a row the first possible one counts.
+MOST_SENTENCES: Final = 4  # not counting the line that describes the setup
+# Highlights in order of priority. Each entry lists alternatives; the first whose metrics were all measured is used.
 SENTENCES: Final[Sequence[Sequence[str]]] = (
-    ("One put takes {sequential.commit.p50}, and one linearizable read {sequential.read.p50}.",
-     "One put takes {anatomy.alone.p50}."),
-    ("A thread that does not wait for answers makes {single.rate} puts a second, and batches make {packed.rate}.",
-     "A thread that does not wait for answers makes {single.rate} puts a second.",
-     "Batches make {packed.rate} puts a second."),
-    ("Callers with one put at a time each make {peers.callers.rayraft.rate} a second; etcd's make "
-     "{peers.callers.etcd.rate}.",
-     "Coroutines with one put at a time each make {coroutines.rate} a second.",
-     "Threads with one put at a time each make {callers.rate} a second."),
-    ("When the leader is killed, nobody is served for {kills.without_service.p50}.",),
-    ("Queries of many keys read {reads.linearizable.packed} keys a second, always the newest values.",),
-    ("Latency stays low up to {offered.knee} commands a second.",),
-    ("A lock and its release take {coordination.lock.p50}, and a change reaches its watcher in "
-     "{coordination.change.p50}.",),
-    ("A restarted node replays {recovery.replay} commands a second.",),
-    ("A snapshot holds commits up for {snapshots.pause} at most.",),
-    ("Over links a put takes {links.links.one.p50}, by Ray's remote calls {links.remote_calls_alone.one.p50}.",),
-    ("A node's memory grows by {memory.growth} in the second half of the run.",),
+    ("Median latency is {sequential.commit.p50} for a put and {sequential.read.p50} for a linearizable read.",
+     "Median put latency is {anatomy.alone.p50}."),
+    ("Put throughput is {single.rate} ops/s pipelined from one thread and {packed.rate} ops/s in batches.",
+     "Pipelined puts from one thread reach {single.rate} ops/s.",
+     "Batched puts reach {packed.rate} ops/s."),
+    ("Closed-loop clients reach {peers.callers.rayraft.rate} puts/s, compared with {peers.callers.etcd.rate} on "
+    "etcd.",
+     "Closed-loop coroutines reach {coroutines.rate} puts/s.",
+     "Closed-loop threads reach {callers.rate} puts/s."),
+    ("Median downtime after the leader is killed is {kills.without_service.p50}.",),
+    ("Linearizable multi-key reads reach {reads.linearizable.packed} keys/s.",),
+    ("Latency stays low up to {offered.knee} ops/s.",),
+    ("Acquiring and releasing a lock takes {coordination.lock.p50}, and a change reaches its watcher in "
+    "{coordination.change.p50}.",),
+    ("A restarted node replays {recovery.replay} commands per second.",),
+    ("A snapshot pauses commits for at most {snapshots.pause}.",),
+    ("A put takes {links.links.one.p50} over links and {links.remote_calls_alone.one.p50} over Ray remote calls.",),
+    ("Node memory grows by {memory.growth} in the second half of the run.",),
 )  # fmt: skip
-# What rayraft does, and the figures of its ratios to others and to floors.
+# The comparison table. Each row maps a peer or baseline to the metric that holds rayraft's ratio to it.
 COMPARED: Final[Mapping[str, Mapping[str, str]]] = {
-    "time of one put": {
+    "put latency, p50": {
         "etcd": "peers.sequential.etcd.ours_p50",
         "relay": "sequential.of_relay.p50",
         "pipe": "sequential.of_pipe.p50",
     },
-    "time of one read": {"etcd": "peers.sequential_reads.etcd.ours_p50", "call": "sequential.read_of_call.p50"},
-    "puts a second of many callers": {"etcd": "peers.callers.etcd.ours"},
-    "puts a second, 1000 under way": {
+    "read latency, p50": {"etcd": "peers.sequential_reads.etcd.ours_p50", "call": "sequential.read_of_call.p50"},
+    "put throughput, closed loop": {"etcd": "peers.callers.etcd.ours"},
+    "put throughput, 1,000 in flight": {
         "etcd": "peers.1000_singly.etcd.ours",
         "PySyncObj": "peers.1000_singly.PySyncObj.ours",
     },
-    "puts a second of one thread that does not wait": {"pipe": "single.of_pipe"},
-    "puts a second in batches": {"etcd": "peers.best_batch.etcd.ours", "pipe": "packed.of_pipe"},
-    "workflow step, p50": {"DBOS": "workflows.of_dbos.step_p50"},
-    "workflow runs/s": {"DBOS": "workflows.of_dbos.rate"},
+    "put throughput, pipelined": {"pipe": "single.of_pipe"},
+    "put throughput, batched": {"etcd": "peers.best_batch.etcd.ours", "pipe": "packed.of_pipe"},
+    "workflow step latency, p50": {"DBOS": "workflows.of_dbos.step_p50"},
+    "workflow throughput": {"DBOS": "workflows.of_dbos.rate"},
 }
 
 
 def write_report(report: Report, directory: Path) -> Path:
-    """Write ``report.html``, ``report.json`` and a PNG for each picture; return the path of the page."""
-    report.save(directory / "report.json")  # first: it has all figures, and drawing may fail
+    """Write ``report.html``, ``report.json`` and one PNG per plot. Return the path of the HTML file."""
+    report.save(directory / "report.json")  # Save the JSON first: it holds all results, and plotting may fail.
     drawn = list(pictures(report))
     for picture in drawn:
         (directory / f"{picture.name}.png").write_bytes(picture.png)
@@ -74,7 +75,7 @@ def write_report(report: Report, directory: Path) -> Path:
 
 
 def fragment(report: Report) -> str:
-    """Return the tables and pictures for a notebook."""
+    """Return the tables and plots as an HTML fragment for a notebook."""
     try:
         drawn, missing = list(pictures(report)), ""
     except ImportError as error:
@@ -94,7 +95,9 @@ def page_of(report: Report, drawn: list[Picture]) -> str:
     parts += [as_html(table) for table in (compared(figures).table(), judged) if table.row_count]
     for name in report.sections:
         command = _command_of(report, name)
-        parts.append(f'<h2 id="{escape(name)}">{escape(name)}</h2><p><code>{escape(command)}</code></p>')
+        parts.append(
+            f'<h2 id="{escape(name)}">{escape(section_label(name))}</h2><pre><code>{escape(command)}</code></pre>'
+        )
         parts += [_section(report, name, drawn), _to_copy(report, name, command)]
     settings = "".join(f"<tr><td>{escape(a)}</td><td>{escape(b)}</td></tr>" for a, b in [*report.heading(), *versions])
     return Template((files(__package__) / "report.html").read_text()).substitute(
@@ -108,7 +111,7 @@ def page_of(report: Report, drawn: list[Picture]) -> str:
 
 
 def sentences(figures: Mapping[str, Series]) -> list[str]:
-    """Return the most important sentences for which there are figures, with the medians of the repeats."""
+    """Return the top highlights whose metrics were measured, filled in with the medians over the repeats."""
 
     def filled(text: str) -> str:
         if any(name not in figures for name in re.findall(r"{(.*?)}", text)):
@@ -120,7 +123,7 @@ def sentences(figures: Mapping[str, Series]) -> list[str]:
 
 
 def compared(figures: Mapping[str, Series]) -> Results:
-    """Return the ratios to others and to floors."""
+    """Return rayraft's ratios to peers and baselines."""
     rows = []
     for what, others in COMPARED.items():
         cells = {name: share("", figures[figure].median) for name, figure in others.items() if figure in figures}
@@ -128,14 +131,16 @@ def compared(figures: Mapping[str, Series]) -> Results:
     floors = {"relay": floor.RELAY, "call": floor.CALL, "pipe": floor.PIPE}
     notes = [text for name, text in floors.items() if any(name in row.cells for row in rows)]
     return Results(
-        "rayraft against others", rows, ["Of the ratios of times less is better, of those of rates more.", *notes]
+        "rayraft relative to peers and baselines",
+        rows,
+        ["Latency: lower is better. Throughput: higher is better.", *notes],
     )
 
 
 def _command_of(report: Report, section: str) -> str:
-    """Return the command that measures this section alone, as the run did."""
+    """Return the command that runs only this section, with the same options as the original run."""
     words = without_options(shlex.split(report.surroundings["command"]), "--only", "--json", "--html")
-    return shlex.join([*(word for word in words if word != "--memory"), "--only", section])
+    return shlex.join([*(word for word in words if word != "--memory"), "--only", section_label(section)])
 
 
 def _warnings(report: Report) -> Iterator[str]:
@@ -154,9 +159,9 @@ def _section(report: Report, name: str, drawn: Iterable[Picture]) -> str:
 
 
 def _to_copy(report: Report, name: str, command: str) -> str:
-    """Return each figure with its range, the versions and the command; a click selects the whole line."""
+    """Return one click-to-select line per metric, with its range, the versions and the command."""
     of = report.surroundings
     origin = f"rayraft {of['rayraft']}, commit {of['commit']}, Ray {of['ray']}, {of['cores']} cores: {command}"
     own = {figure: series for figure, series in report.figures().items() if figure.startswith(f"{name}.")}
     lines = "".join(f"<code>{escape(f'{figure}: {series} ({origin})')}</code>" for figure, series in own.items())
-    return f'<details class="copy"><summary>{len(own)} figures to copy</summary>{lines}</details>'
+    return f'<details class="copy"><summary>Metrics to copy ({len(own)})</summary>{lines}</details>'

@@ -1,6 +1,6 @@
-"""The processes of another system, which is measured beside rayraft.
+"""Manage the processes of a peer system that is benchmarked alongside rayraft.
 
-They are all on this machine, or each on the machine of one of rayraft's nodes.
+They run either all on this machine, or one on each machine that hosts a rayraft node.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class NotInstalled(RayraftError):
 
 
 def when_up(name: str, attempt: Callable[[], T]) -> T:
-    """Repeat ``attempt`` until it gives something, and return that. Raises NotInstalled if that takes too long."""
+    """Retry ``attempt`` until it returns a truthy value, and return it. Raises NotInstalled on timeout."""
     deadline = time.monotonic() + START_SECONDS
     while time.monotonic() < deadline:
         with contextlib.suppress(RayraftError, ValueError, OSError):
@@ -45,12 +45,12 @@ def when_up(name: str, attempt: Callable[[], T]) -> T:
 
 
 class Member:
-    """Starts and ends one member, on the machine where this object is."""
+    """Starts and stops one member process on the local machine."""
 
     _process: Any = None
 
     def free_addresses(self, address: str, count: int) -> list[str]:
-        """Return addresses with free ports that all differ, which single questions would not guarantee."""
+        """Return addresses with distinct free ports. Separate lookups could return the same port twice."""
         with contextlib.ExitStack() as stack:
             sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
             for each in sockets:
@@ -60,9 +60,9 @@ class Member:
     def start(
         self, command: list[str], log: Path, *, as_client: bool = False, env: dict[str, str] | None = None
     ) -> str:
-        """Start the member, and return its command line. Its stderr goes to ``log``.
+        """Start the member and return its command line. Its stderr goes to ``log``.
 
-        It has the priority of a node, or ``as_client`` that of this process.
+        The member runs at node priority, or at this process's priority if ``as_client`` is set.
         """
         log.parent.mkdir(parents=True, exist_ok=True)
         words = command if as_client else ["nice", "-n", str(niceness() - os.nice(0)), *command]
@@ -72,7 +72,7 @@ class Member:
         return shlex.join(words)
 
     def ask(self, question: dict[str, Any]) -> Any:
-        """Send a question to a member that reads JSON lines from its stdin, and return its answer."""
+        """Send a JSON line to the member's stdin and return its reply."""
         print(json.dumps(question), file=self._process.stdin, flush=True)
         return json.loads(self._process.stdout.readline())
 
@@ -85,9 +85,9 @@ class Member:
 
 
 class Members:
-    """Three members, as actors of Ray on the machines of ``hosts``, or all on this one if those are too few.
+    """Three members, managed by Ray actors on ``hosts``, or all on this machine if there are too few hosts.
 
-    ``directory`` is for these alone: `close` removes it from all machines.
+    ``directory`` must be dedicated to them: `close` removes it from all machines.
     """
 
     def __init__(self, hosts: Sequence[str], directory: Path) -> None:
@@ -120,6 +120,6 @@ class Members:
 
     def close(self) -> None:
         for actor in self.actors:
-            with contextlib.suppress(ray.exceptions.RayError):  # its machine may be gone
+            with contextlib.suppress(ray.exceptions.RayError):  # its machine may be down
                 ray.get(actor.end.remote(self._directory))
             ray.kill(actor)

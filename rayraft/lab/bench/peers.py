@@ -1,9 +1,10 @@
-"""The peers that rayraft is compared with: etcd, PySyncObj, and for locks ZooKeeper, with three members each.
+"""The systems that rayraft is compared with: etcd, PySyncObj and, for locks, ZooKeeper.
 
-Each is started with its defaults, with its own ports and directory, on the machines and at the niceness of a group's
-nodes. A peer that is not installed is left out, and the report says why. Their load generators are in `loads/`: a
-compiled Go client for etcd, at this process's niceness like rayraft's own client; for PySyncObj the process of its
-leader, which is its fastest way.
+Each runs three members with default settings and its own ports and directory, on the same machines and at the same
+niceness as rayraft's nodes. A peer that is not installed is skipped, and the report says why.
+
+The load generators are in `loads/`. etcd uses a compiled Go client, which runs at this process's niceness like
+rayraft's client. PySyncObj generates load inside its leader process, which is its fastest mode.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ BUILD_SECONDS: Final = 900.0
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """The shape of a load: ``clients`` calls under way, each with ``batch`` puts, or with one read."""
+    """A load shape: ``clients`` calls in flight, each with ``batch`` puts or one read."""
 
     clients: int
     batch: int = 1
-    awaited: bool = False  # sent by coroutines, which matters for rayraft only
+    awaited: bool = False  # use coroutines; only affects rayraft
     reads: bool = False  # linearizable reads instead of puts
 
     def __str__(self) -> str:
@@ -55,16 +56,16 @@ class Shape:
 
 
 class Peer(NamedTuple):
-    """A running store that can be put under load."""
+    """A running peer system that accepts load."""
 
     name: str
     version: str
-    commands: list[str]  # the command lines of all processes that were started
-    put: Callable[[Shape, int, int, float], Calls]  # with the size of a value, the number of records, and seconds
+    commands: list[str]  # command lines of all started processes
+    put: Callable[[Shape, int, int, float], Calls]  # takes shape, value size, record count and seconds
 
 
 def _calls(printed: dict[str, Any], shape: Shape) -> Calls:
-    """Return what a load generator has measured. Each put of a transaction counts, with the time of the whole."""
+    """Convert a load generator's output. Each put in a transaction counts, with the transaction's latency."""
     return Calls.of(printed["latencies"] * shape.batch, printed["seconds"], {"failed": printed["errors"]})
 
 
@@ -72,7 +73,7 @@ def _calls(printed: dict[str, Any], shape: Shape) -> Calls:
 def peers_beside(
     handle: Handle, disks: Disks, stage: Stage, *names: str
 ) -> Iterator[tuple[list[Peer], dict[str, str]]]:
-    """Start peers on the machines of a group. Give those that run, and why each of the others is left out."""
+    """Start peers on a group's machines. Yield the running peers and the reason for each skipped one."""
     hosts, peers, left_out = sorted({report.host for report in reports_of(handle)}), [], {}
     with disks.directory() as directory, contextlib.ExitStack() as stack:
         for name in names:
@@ -81,7 +82,7 @@ def peers_beside(
                 peers.append(stack.enter_context(stage.starting(f"Starting {name}", start(directory / name, hosts))))
             except NotInstalled as why:
                 left_out[name] = str(why)
-                stage.say(escape(f"{name} is not measured: {why}"))
+                stage.say(escape(f"Skipping {name}: {why}"))
         yield peers, left_out
 
 
@@ -104,7 +105,7 @@ def put_to_etcd(
 ) -> Calls:
     """Run the client, and add its command line to ``commands``."""
     options = {
-        "endpoints": leader_of(endpoints),  # the other members are slower by up to a third
+        "endpoints": leader_of(endpoints),  # going through a follower is up to a third slower
         "clients": shape.clients,
         "batch": shape.batch,
         "value-size": value_size,
@@ -116,7 +117,7 @@ def put_to_etcd(
         commands.append(line)
     ended = subprocess.run(command, capture_output=True, text=True, timeout=120 + 2 * seconds)
     if ended.returncode:
-        raise RayraftError(f"the client of etcd failed: {ended.stderr.strip()}")
+        raise RayraftError(f"the etcd client failed: {ended.stderr.strip()}")
     return _calls(json.loads(ended.stdout), shape)
 
 
@@ -144,14 +145,14 @@ def _etcd_commands(directory: Path, peers: list[str], clients: list[str]) -> lis
             *("--listen-peer-urls", peers[number], "--initial-advertise-peer-urls", peers[number]),
             *("--listen-client-urls", clients[number], "--advertise-client-urls", clients[number]),
             *("--initial-cluster", together, "--initial-cluster-state", "new"),
-            *("--quota-backend-bytes", str(8 << 30)),  # the default of 2 GiB is too little for old versions of keys
+            *("--quota-backend-bytes", str(8 << 30)),  # the default of 2 GiB is too small for the key history
         ]
         for number in range(MEMBERS)
     ]
 
 
 def build_client() -> Path:
-    """Return the path of the compiled client. Build it if its source has changed; that needs no network.
+    """Return the path of the compiled client, rebuilding it offline if its source changed.
 
     Raises NotInstalled.
     """
@@ -196,19 +197,19 @@ def pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[Peer]:
         journals = [str(directory / f"pysyncobj-{number}") for number in range(MEMBERS)]
         commands = members.start([[*program, *own, *addresses] for own in zip(journals, addresses, strict=True)])
         when_up("PySyncObj", leader)
-        yield Peer("PySyncObj", f"PySyncObj {version('pysyncobj')}, journal, never synced to the disk", commands, put)
+        yield Peer("PySyncObj", f"PySyncObj {version('pysyncobj')}, journal without fsync", commands, put)
 
 
 # --- ZooKeeper --------------------------------------------------------------------------------------------------------
 
-JAR: Final = Path("/usr/share/java/zookeeper.jar")  # of Debian's package; it names the others that it needs
+JAR: Final = Path("/usr/share/java/zookeeper.jar")  # from Debian's package; its manifest lists its dependencies
 MAIN: Final = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-TICK_MS: Final = 2000  # as in the example that comes with ZooKeeper, with the two limits below
+TICK_MS: Final = 2000  # from ZooKeeper's sample configuration, like the two limits below
 
 
 @contextlib.contextmanager
 def kazoo_lock(directory: Path) -> Iterator[tuple[Callable[[], None], str]]:
-    """Start ZooKeeper here. Give what locks and unlocks with kazoo, and the versions. Raises NotInstalled."""
+    """Start ZooKeeper locally. Yield a kazoo lock-and-unlock function and the versions. Raises NotInstalled."""
     if importlib.util.find_spec("kazoo") is None:
         raise NotInstalled("kazoo is not installed (pip install rayraft[peers])")
     if not JAR.is_file() or not shutil.which("java"):
@@ -235,7 +236,7 @@ def _kazoo(hosts: str) -> Any:
     from kazoo.client import KazooClient
     from kazoo.handlers.threading import KazooTimeoutError
 
-    quiet = logging.Logger("kazoo")  # it would print each attempt until the servers have started
+    quiet = logging.Logger("kazoo")  # kazoo would log every attempt until the servers are up
     quiet.addHandler(logging.NullHandler())
     client = KazooClient(hosts, logger=quiet)
     try:
@@ -247,7 +248,7 @@ def _kazoo(hosts: str) -> Any:
 
 
 def _configure(directory: Path, number: int, ports: list[list[str]]) -> list[str]:
-    """Write the files of one server, and return its command."""
+    """Write one server's configuration files and return its command."""
     directory.mkdir(parents=True)
     (directory / "myid").write_text(f"{number + 1}\n")
     servers = "".join(f"server.{at}=127.0.0.1:{peer}:{election}\n" for at, (_, peer, election) in enumerate(ports, 1))

@@ -1,8 +1,9 @@
-"""The pictures of results: PNGs, as narrow as a page on a small screen."""
+"""Plot results as PNGs narrow enough for a small screen."""
 
 from __future__ import annotations
 
 import io
+import math
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import cycle
@@ -26,12 +27,17 @@ LATENCY: Final = "#8250df"
 EVENT_COLOURS: Final = ("#cf222e", "#1a7f37", "#9a6700", "#bf3989", "#57606a")
 COLOURS: Final = (THROUGHPUT, LATENCY, *EVENT_COLOURS)
 TITLE: Final[dict[str, Any]] = {"x": 0.01, "ha": "left", "fontsize": 12, "fontweight": "bold", "color": INK}
-# The units that have a panel of their own, and the titles of these.
-DRAWN: Final = {Unit.SECONDS: "Time", Unit.PER_SECOND: "A second", Unit.BYTES: "Bytes"}
-WIDTH, ROW_HEIGHT, LETTERS = 6.4, 0.3, 34  # in inches; letters of a row's name in one line
-FAR: Final = 30  # times as much as the least: from there on the scale is logarithmic
-STEP_COLOURS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # of matplotlib's ten
-WRITTEN_FROM: Final = 0.07  # of the width: a narrower step of a put has no room for its name
+# The units that get their own panel, and the panel titles.
+DRAWN: Final = {
+    Unit.SECONDS: "Latency: lower is better",
+    Unit.PER_SECOND: "Throughput: higher is better",
+    Unit.BYTES: "Size: lower is better",
+}
+WIDTH, ROW_HEIGHT, LETTERS = 6.4, 0.3, 34  # inches, inches, characters per line of a row label
+LEGEND_COLUMNS: Final = 4
+FAR: Final = 30  # use a log scale when the largest value exceeds the smallest by this factor
+STEP_COLOURS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # from matplotlib's default cycle
+WRITTEN_FROM: Final = 0.07  # fraction of the total; a narrower span is too small for its label
 
 
 class Picture(NamedTuple):
@@ -41,32 +47,32 @@ class Picture(NamedTuple):
 
 
 def pictures(report: Report) -> Iterator[Picture]:
-    """Draw the results of each section, and what has a picture of its own."""
+    """Plot the results of each section, plus a timeline for the sections that recorded one."""
     for name, last in report.sections.items():
         results = report.results(name)
         if name == "anatomy":
-            yield Picture(name, "One put at a time: the average around each percentile.", draw_steps(results))
+            yield Picture(name, "Sequential put latency by span, averaged around each percentile.", draw_steps(results))
         elif drawn := draw(results):
             yield Picture(name, results.title, drawn)
         if len(timeline := last.details.get("timeline", ())) > 1:
             near = [(time, rate) for time, rate in timeline if -0.5 <= time <= 2.0]
             events = [(time, event) for time, event in last.details["events"] if time <= 2.0]
-            kill = draw_timeline(near, events, "The leader's process is killed", "Time since the kill (s)")
-            yield Picture(f"{name}-timeline", "Puts around the last kill, one at a time.", kill)
+            kill = draw_timeline(near, events, "Throughput during leader failover", "Time since the kill (s)")
+            yield Picture(f"{name}-timeline", "Sequential put throughput around the last leader kill.", kill)
 
 
-# --- what all have in common ------------------------------------------------------------------------------------------
+# --- shared helpers ---------------------------------------------------------------------------------------------------
 
 
 def new_drawing(width: float, height: float, title: str = "") -> Drawing:
-    """Return an empty drawing of this size in inches. Raises ImportError if matplotlib is not installed."""
+    """Return an empty matplotlib figure, sized in inches. Raises ImportError if matplotlib is missing."""
     try:
         import matplotlib  # noqa: F401
         from matplotlib.backends.backend_agg import FigureCanvasAgg
         from matplotlib.figure import Figure
     except ImportError as error:
-        raise ImportError("pictures need matplotlib: pip install 'rayraft[plot]'") from error
-    # No pyplot: its figures are global to the process, and it would choose a backend for a notebook's owner.
+        raise ImportError("plots need matplotlib: pip install 'rayraft[plot]'") from error
+    # Avoid pyplot: its figures are process-global, and it would select a backend in the user's notebook.
     drawing = Figure(figsize=(width, height), facecolor="white", layout="constrained")
     FigureCanvasAgg(drawing)
     if title:
@@ -81,7 +87,7 @@ def png(drawing: Drawing) -> bytes:
 
 
 def clean(axes: Axes, grid: Literal["x", "y"] = "y") -> None:
-    """Leave only what helps to read the axes; ``grid`` says for which of them there are lines."""
+    """Apply the minimal axis style. ``grid`` selects the axis that gets grid lines."""
     axes.spines[["top", "right"]].set_visible(False)
     axes.spines[["left", "bottom"]].set_color(FAINT)
     axes.tick_params(colors=INK, labelsize=8, length=3)
@@ -100,15 +106,17 @@ def _scale(axis: Any, unit: Unit) -> None:
 
 
 def _legend(axes: Axes) -> None:
-    """Put the legend above the axes, where it hides nothing and makes nothing wider."""
-    axes.legend(frameon=False, fontsize=8, loc="lower right", bbox_to_anchor=(1.02, 0.98), ncols=4, columnspacing=1)
+    """Place the legend above the axes, where it covers no data and adds no width."""
+    axes.legend(
+        frameon=False, fontsize=8, loc="lower right", bbox_to_anchor=(1.02, 0.98), ncols=LEGEND_COLUMNS, columnspacing=1
+    )
 
 
-# --- rates over time --------------------------------------------------------------------------------------------------
+# --- throughput over time ---------------------------------------------------------------------------------------------
 
 
 def draw_rates(axes: Axes, rates: Sequence[tuple[float, float]], label: str) -> None:
-    """Draw (time, rate) as steps, each from its time to the next."""
+    """Draw (time, throughput) points as a step plot."""
     times, heights = zip(*rates, strict=True)
     axes.fill_between(times, heights, step="post", color=THROUGHPUT, alpha=0.15, linewidth=0)
     axes.step(times, heights, where="post", color=THROUGHPUT, linewidth=1.4)
@@ -120,11 +128,11 @@ def draw_rates(axes: Axes, rates: Sequence[tuple[float, float]], label: str) -> 
 def draw_timeline(
     rates: Sequence[tuple[float, float]], events: Sequence[tuple[float, str]], title: str, clock: str
 ) -> bytes:
-    """Return a PNG of (time, operations a second), with a line where something was done to the group."""
+    """Return a PNG of (time, ops/s) points, with a vertical line for each event."""
     drawing = new_drawing(10.0, 4.2, title)
     axes: Axes = drawing.subplots()
     clean(axes)
-    draw_rates(axes, rates, "Operations per second")
+    draw_rates(axes, rates, "Throughput (ops/s)")
     for (time, event), colour in zip(events, cycle(EVENT_COLOURS), strict=False):
         axes.axvline(time, color=colour, linewidth=1, linestyle=(0, (4, 2)), label=f"{event}, {time:.2f} s")
     axes.set_xlabel(clock, color=INK)
@@ -133,18 +141,18 @@ def draw_timeline(
     return png(drawing)
 
 
-# --- the results of a section -----------------------------------------------------------------------------------------
+# --- section results --------------------------------------------------------------------------------------------------
 
 
 def draw(results: Results) -> bytes | None:
-    """Return a PNG with a panel for each unit, or with lines over ``x``. None: there is nothing to draw."""
+    """Return a PNG with one bar panel per unit, or a line plot over ``x``. Return None if there is no data."""
     if results.x:
         return _lines(results, results.x)
     panels = [(unit, rows, columns) for unit in DRAWN if (found := _of(results, unit)) for rows, columns in [found]]
     if not panels:
         return None
     heights = [1 + sum(max(1, len(columns) * 0.55) for _ in rows) for _, rows, columns in panels]
-    drawing = new_drawing(WIDTH, 0.5 + ROW_HEIGHT * sum(heights))
+    drawing = new_drawing(WIDTH, 0.3 + 0.45 * len(panels) + ROW_HEIGHT * sum(heights))
     every = drawing.subplots(len(panels), 1, squeeze=False, height_ratios=heights)
     for (axes,), panel in zip(every, panels, strict=True):
         _bars(axes, *panel)
@@ -152,13 +160,13 @@ def draw(results: Results) -> bytes | None:
 
 
 def _of(results: Results, unit: Unit) -> tuple[list[tuple[str, Row]], list[str]] | None:
-    """Return the rows that have figures in a unit, with the headings above them in their names, and the columns."""
+    """Return the rows (labeled with their headings) and the columns that have metrics in ``unit``."""
     heading, rows, columns = "", [], dict[str, None]()
     for row in results.rows:
         if not row.name.startswith(" "):
             heading = row.name.partition(" (")[0]
         cells = [column for column, cell in row.cells.items() if isinstance(cell, Figure) and cell.unit is unit]
-        cells = [column for column in cells if column not in ("p95", "max", "lowest", "highest")] or cells
+        cells = [column for column in cells if column not in ("p95", "min", "max")] or cells
         if cells:
             rows.append((f"{heading}: {row.name.strip()}" if row.name.startswith(" ") else row.name, row))
             columns.update(dict.fromkeys(cells))
@@ -184,18 +192,19 @@ def _bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns: Sequ
         axes.set_xlim(min(seen) / 2, max(seen) * 6)
     else:
         axes.set_xlim(0, max(seen) * 1.25)
-    axes.set_yticks(range(len(rows)), [textwrap.fill(name, LETTERS) for name, _ in rows])
+    labels = [textwrap.fill(name, LETTERS, break_long_words=False, break_on_hyphens=False) for name, _ in rows]
+    axes.set_yticks(range(len(rows)), labels)
     axes.invert_yaxis()
     _scale(axes.xaxis, unit)
     clean(axes, grid="x")
-    if len(columns) < 4:
-        axes.set_title(DRAWN[unit], loc="left", fontsize=9, color=INK)
+    legend_rows = math.ceil(len(columns) / LEGEND_COLUMNS) if len(columns) > 1 else 0
+    axes.set_title(DRAWN[unit], loc="left", fontsize=9, color=INK, pad=6 + 14 * legend_rows)  # above the legend
     if len(columns) > 1:
         _legend(axes)
 
 
 def _lines(results: Results, x: str) -> bytes:
-    """Draw p50 and p99 over the column ``x``."""
+    """Plot p50 and p99 against column ``x``."""
     drawing = new_drawing(WIDTH, 3.8)
     axes: Axes = drawing.subplots()
     for column, colour in (("p50", THROUGHPUT), ("p99", LATENCY)):
@@ -206,31 +215,32 @@ def _lines(results: Results, x: str) -> bytes:
     clean(axes)
     _scale(axes.yaxis, Unit.SECONDS)
     axes.xaxis.set_major_formatter(lambda rate, _: f"{rate:,.0f}")
-    axes.set_xlabel("Calls a second", color=INK)
+    axes.set_ylabel(DRAWN[Unit.SECONDS], color=INK)
+    axes.set_xlabel("Achieved throughput (ops/s)", color=INK)
     _legend(axes)
     return png(drawing)
 
 
-# --- the steps of a put -----------------------------------------------------------------------------------------------
+# --- latency breakdown ------------------------------------------------------------------------------------------------
 
 
 def draw_steps(anatomy: Results) -> bytes:
-    """Return a PNG of the puts that were made one at a time: their steps, those of a follower, and others in all."""
-    drawing = new_drawing(10, 5.2, "Where the time of a put goes")
+    """Return a PNG of the leader and follower spans of sequential puts, next to untraced and etcd totals."""
+    drawing = new_drawing(10, 5.2, "Put latency breakdown")
     for axes, percentile in zip(drawing.subplots(2, 1), ("p50", "p99"), strict=True):
         found: dict[str, float] = {}
-        for row in anatomy.rows:  # those of puts one at a time come first
+        for row in anatomy.rows:  # the rows for sequential puts come first
             if isinstance(cell := row.cells.get(percentile), Figure):
                 found.setdefault(row.name.strip(), cell.value)
         leader = {step: found[step] for step in STEPS}
-        lanes: dict[str, Mapping[str, float]] = {f"traced, {format_duration(found['in all'])}": leader}
-        follower = {step: found[name] for step in OF_FOLLOWER if (name := f"meanwhile a follower: {step}") in found}
+        lanes: dict[str, Mapping[str, float]] = {f"traced, {format_duration(found['total'])}": leader}
+        follower = {step: found[name] for step in OF_FOLLOWER if (name := f"follower, in parallel: {step}") in found}
         begins = [0.0]
-        if follower:  # it ends when the leader begins to apply the entry
-            lanes["a follower meanwhile"] = follower
+        if follower:  # the follower's lane ends when the leader starts to apply the entry
+            lanes["follower, in parallel"] = follower
             before = [step for step in STEPS if step not in ("apply", "answer")]
             begins.append(max(0.0, sum(leader[step] for step in before) - sum(follower.values())))
-        for who, name in (("not traced", "rayraft, puts that are not traced"), ("etcd", "etcd, one at a time, in all")):
+        for who, name in (("untraced", "rayraft, untraced"), ("etcd", "etcd, sequential")):
             if name in found:
                 lanes[f"{who}, {format_duration(found[name])}"] = {"": found[name]}
                 begins.append(0.0)
@@ -238,12 +248,12 @@ def draw_steps(anatomy: Results) -> bytes:
             for name, seconds in steps.items():
                 colour, label = STEP_COLOURS.get(name, FAINT), name if lane == 0 else ""
                 axes.barh(lane, seconds, 0.62, begin, color=colour, alpha=0.6, edgecolor="white", label=label)
-                if seconds > WRITTEN_FROM * found["in all"]:
+                if seconds > WRITTEN_FROM * found["total"]:
                     axes.text(begin + seconds / 2, lane, name, ha="center", va="center", fontsize=8, color=INK)
                 begin += seconds
         axes.set_yticks(range(len(lanes)), [*lanes])
         axes.invert_yaxis()
-        axes.set_title(percentile, loc="left", fontsize=10, color=INK)
+        axes.set_title(f"{percentile} latency: lower is better", loc="left", fontsize=10, color=INK)
         clean(axes, grid="x")
         _scale(axes.xaxis, Unit.SECONDS)
     drawing.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(STEPS), fontsize=8)

@@ -1,4 +1,4 @@
-"""Show the progress of long work: on a terminal a bar with rate and remaining time, elsewhere a line now and then."""
+"""Progress display: a bar with throughput and remaining time on a terminal, periodic lines elsewhere."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from rayraft.console import format_rate
 T = TypeVar("T")
 LINE_SECONDS: Final = 5.0
 BAR_SECONDS: Final = 0.1
-RATE_SECONDS: Final = 1.0  # the current rate is that of the last second
+RATE_SECONDS: Final = 1.0  # window for the current throughput
 
-Show: TypeAlias = Callable[[float, str], None]  # gets what is done, and the rate
+Show: TypeAlias = Callable[[float, str], None]  # receives the progress and the formatted throughput
 
 
 class Phase:
-    """One piece of long work, which is shown once in ``every`` seconds."""
+    """A long-running task whose progress is displayed every ``every`` seconds."""
 
     def __init__(self, show: Show, every: float) -> None:
         self._show, self._every, self._next = show, every, time.monotonic() + every
         self._seen: deque[tuple[float, float]] = deque([(time.monotonic(), 0)])
 
     def advance(self, done: float, operations: float | None = None) -> None:
-        """Show that ``done`` of the total is done. The rate shown counts ``operations``, by default ``done``."""
+        """Set the progress to ``done``. The throughput shown counts ``operations``, which defaults to ``done``."""
         now, count = time.monotonic(), done if operations is None else operations
         if now < self._next:
             return
@@ -42,17 +42,17 @@ class Phase:
 
 
 class Stage:
-    """Shows one phase after another on a console."""
+    """Displays a sequence of phases on a console."""
 
     def __init__(self, console: Console) -> None:
         self.console = console
 
     def say(self, line: str) -> None:
-        """Print a line that stays."""
+        """Print a permanent line."""
         self.console.print(line, highlight=False)
 
     def track(self, title: str, items: Sequence[T]) -> Iterator[T]:
-        """Yield the items, each as one step of a phase."""
+        """Yield the items, advancing a phase by one for each."""
         with self.phase(title, len(items)) as phase:
             for done, item in enumerate(items, 1):
                 yield item
@@ -60,7 +60,7 @@ class Stage:
 
     @contextlib.contextmanager
     def starting(self, title: str, context: contextlib.AbstractContextManager[T]) -> Iterator[T]:
-        """Be in ``context``; to enter it is a phase."""
+        """Enter ``context``, displaying its setup as a phase."""
         with contextlib.ExitStack() as stack:
             with self.phase(title):
                 entered = stack.enter_context(context)
@@ -74,7 +74,7 @@ class Stage:
             return
         rate = TextColumn("{task.fields[rate]}", justify="right")
         columns = (SpinnerColumn(), TextColumn("{task.description}"), BarColumn(30), rate, TimeRemainingColumn())
-        # No redirection: `bench_session` has redirected stdout already.
+        # `bench_session` has already redirected stdout.
         quiet = {"transient": True, "redirect_stdout": False, "redirect_stderr": False}
         with Progress(*columns, console=self.console, **quiet) as progress:  # type: ignore[arg-type]
             task = progress.add_task(title, total=total, rate="")

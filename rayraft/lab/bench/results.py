@@ -1,4 +1,4 @@
-"""The results of a section as rows of figures: tables, reports and pictures are made of them."""
+"""A section's results as rows of metrics, the input for tables, reports and plots."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Cells: TypeAlias = Mapping[str, "Figure | str"]  # by column
 
 
 class Row(NamedTuple):
-    """A line of a table. Its figures with a name can be compared with other runs; the others are only shown."""
+    """A table row. Its named metrics can be compared across runs; the others are only displayed."""
 
     name: str
     cells: Cells = {}  # noqa: RUF012 (nobody changes it)
@@ -30,23 +30,23 @@ class Row(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """The results of one section. Figures that were measured again stand in a row of the same name."""
+    """The results of one section. Rows are matched across repeats by name."""
 
     title: str
     rows: Sequence[Row]
     notes: Sequence[str] = ()  # lines below the table
-    first: str = ""  # the heading of the rows' names
-    hidden: Sequence[Figure] = ()  # with names, but not in the table
-    x: str = ""  # the column that the latencies are drawn over, or else each row has bars
-    details: dict[str, Any] = field(default_factory=dict)  # what was measured, for the JSON
-    intact: bool = True  # whether every acknowledged write was still there, as far as the section has checked
+    first: str = ""  # header of the first column
+    hidden: Sequence[Figure] = ()  # named metrics that are left out of the table
+    x: str = ""  # the column to plot latency against; empty for a bar chart
+    details: dict[str, Any] = field(default_factory=dict)  # raw measurements for the JSON
+    intact: bool = True  # False if the section detected a lost write
 
     @property
     def columns(self) -> list[str]:
         return list(dict.fromkeys(column for row in self.rows for column in row.cells))
 
     def figures(self) -> Iterator[Figure]:
-        """Yield the figures that have names."""
+        """Yield the named metrics."""
         for row in self.rows:
             yield from (cell for cell in row.cells.values() if isinstance(cell, Figure) and cell.name)
         yield from self.hidden
@@ -63,7 +63,7 @@ class Results:
 
     @classmethod
     def median(cls, repeats: Sequence[Results]) -> Results:
-        """Return the medians of the repeats, with the rows of all. Text is left out where they do not agree."""
+        """Merge the rows of all repeats, taking medians. Text cells that differ are left blank."""
         last = repeats[-1]
         if len(repeats) == 1:
             return last
@@ -91,18 +91,18 @@ def _median(cells: Sequence[Figure | str]) -> Figure | str:
     return cells[-1] if len({*map(str, cells)}) == 1 else ""
 
 
-# --- tables where there is no terminal --------------------------------------------------------------------------------
+# --- tables outside a terminal ----------------------------------------------------------------------------------------
 
 
 def as_text(show: Callable[[Console], None]) -> str:
-    """Return what is printed on a console as plain text."""
+    """Capture console output as plain text."""
     file = io.StringIO()
     show(Console(file=file, width=TEXT_WIDTH, force_jupyter=False, color_system=None))
     return "\n".join(line.rstrip() for line in file.getvalue().splitlines()).strip("\n")
 
 
 def as_html(found: Table) -> str:
-    """Return a table as HTML."""
+    """Render a table as HTML."""
     rows = [[column.header for column in found.columns], *zip(*(column.cells for column in found.columns), strict=True)]
     lines = []
     for number, row in enumerate(rows):

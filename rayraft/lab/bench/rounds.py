@@ -1,4 +1,4 @@
-"""Puts that are prepared before the clock runs and booked after it: the figures are not to contain the bench's work."""
+"""Puts that are prepared before the clock starts and recorded afterward, to exclude benchmark overhead."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rayraft.lab.history import Operation as Note
 
 
 class KeySet:
-    """Keys that are always written together, with their names and what their values end with."""
+    """Keys that are always written together, with their names and precomputed value suffixes."""
 
     def __init__(self, witness: Witness, keys: Sequence[int]) -> None:
         self.witness, self.keys, self.names = witness, keys, [key_name(key) for key in keys]
@@ -24,7 +24,7 @@ class KeySet:
         self.noted = [at for at, key in enumerate(keys) if key % witness.every == 0]
 
     def puts(self, version: int, count: int) -> Puts:
-        """Return puts of the first ``count`` keys."""
+        """Return puts for the first ``count`` keys."""
         begin, ends = VERSION.pack(version), self.ends[version % SHIFTS]
         if count < len(ends):
             return Puts(self, version, self.names[:count], [begin + end for end in ends[:count]])
@@ -33,7 +33,7 @@ class KeySet:
 
 @dataclass(slots=True)
 class Puts:
-    """Puts with one version of the first keys of a set."""
+    """Puts that write one version to the leading keys of a set."""
 
     of: KeySet
     version: int
@@ -44,11 +44,11 @@ class Puts:
     ends: Sequence[float] = ()
 
     def end(self, begins: Sequence[float], ends: Sequence[float]) -> None:
-        """Note the times of those that were sent. The values go, for all else stays until the load is over."""
+        """Store the timestamps of the sent puts. Free the values, since this object lives until the load ends."""
         self.begins, self.ends, self.values = array("d", begins), array("d", ends), ()
 
     def book(self, recorder: Recorder) -> None:
-        """Tell the witness and ``recorder``. Those of one set must be booked in the order of their versions."""
+        """Report the puts to the verifier and ``recorder``. A set's puts must be recorded in version order."""
         begins, ends, failed, names = self.begins, self.ends, self.failed, self.names
         keys, witness, version = self.of.keys[: len(ends)], self.of.witness, self.version
         witness.issue(keys, version)
@@ -66,11 +66,12 @@ class Puts:
 
 
 class Rounds:
-    """The keys of one writer, shuffled and divided into sets of one size, which are written in turn.
+    """One writer's keys, shuffled and split into equal-sized sets that are written round-robin.
 
-    1. A set has each key once. Only if there are fewer keys than its size it has all of them, and some twice.
-    2. All puts of a round have the same version, which is higher than all before.
-    3. Keys that do not fill a whole set are never written.
+    1. A set contains each key once. If there are fewer keys than the set size, it contains all of them and repeats
+       some.
+    2. All puts in a round share one version, which is higher than all earlier versions.
+    3. Leftover keys that do not fill a set are never written.
     """
 
     def __init__(self, witness: Witness, keys: Sequence[int], size: int, seed: int) -> None:
@@ -82,7 +83,7 @@ class Rounds:
         self._version = 1 + max(map(witness.issued, keys))
 
     def puts(self, total: int | None, is_over: Callable[[], bool]) -> Iterator[Puts]:
-        """Yield one set after the other until ``is_over``, or ``total`` puts in all; the last set may then be cut."""
+        """Yield sets until ``is_over`` returns True or ``total`` puts are reached; the last set may be partial."""
         while True:
             for keys in self._sets:
                 count = len(keys.names) if total is None else min(total, len(keys.names))

@@ -1,4 +1,4 @@
-"""Run a load on a replicated key-value store, with one writer or with many."""
+"""Run a load against a replicated key-value store, with one or more writers."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from rayraft.lab.bench.ycsb import Operation, key_name, operations
 
 T = TypeVar("T")
 TICK_SECONDS: Final = 0.1
-CLOSED_SET: Final = 32  # puts that are prepared together; smaller sets cost up to a fifth of the throughput
-SETS_UNDER_WAY: Final = 16  # sets into which a pipeline divides its plain puts
+CLOSED_SET: Final = 32  # puts prepared together; smaller sets cost up to 20% of the throughput
+SETS_UNDER_WAY: Final = 16  # number of sets that a pipeline's in-flight puts are split into
 
 Answer: TypeAlias = "tuple[Any, Exception | None] | None"  # None before the first call
-# Makes one call at a time, without knowing how: it yields a method of the handle with its arguments, and is sent the
-# `Answer`. So threads, coroutines and pipelines share its bookkeeping.
+# A sequential caller that does no I/O itself: it yields a handle method with its arguments and receives the `Reply`.
+# This lets threads, coroutines and pipelines share the bookkeeping.
 Caller: TypeAlias = Generator[tuple[Any, tuple[Any, ...]], Any, None]
 
 
@@ -40,16 +40,16 @@ def run_load(
     on_tick: Callable[[float, int], None] = lambda elapsed, done: None,
     until: Callable[[], bool] = lambda: False,
 ) -> LoadResult:
-    """Run a load to its end, or until ``until()`` is true.
+    """Run a load until it ends or ``until()`` returns True.
 
-    ``on_tick(seconds, operations so far)`` is called ten times a second. A command without an answer within the
-    handle's timeout counts as an error: its outcome is unknown, and it is not acknowledged.
+    ``on_tick(elapsed seconds, completed operations)`` is called ten times per second. A command that times out counts
+    as an error: it is unacknowledged and its outcome is unknown.
     """
     run = Run(handle, load, witness)
     writers = [Writer(run, index) for index in range(load.writers)]
     works = [lambda: asyncio.run(_together(writers))] if load.style is Style.AWAITED else [one.write for one in writers]
     threads = [threading.Thread(target=run.guard, args=(work,), daemon=True) for work in works]
-    gc.freeze()  # or a collection visits the witness's million records, and stops every thread for 0.4 s
+    gc.freeze()  # Otherwise a collection scans the verifier's million records and stalls every thread for 0.4 s.
     run.start()
     for thread in threads:
         thread.start()
@@ -81,10 +81,10 @@ def run_beside(
     on_tick: Callable[[float, int], None] = lambda elapsed, done: None,
     to_the_end: bool = False,
 ) -> tuple[LoadResult, T]:
-    """Run a load, and do something else beside it that begins ``after`` so many seconds. Return the results of both.
+    """Run a load, and start ``act`` concurrently after ``after`` seconds. Return both results.
 
-    The load ends when that is done; with ``to_the_end`` it runs to its own end. It counts from the first call on, for
-    to prepare a million puts takes seconds.
+    The load stops when ``act`` returns, unless ``to_the_end`` is set. The delay counts from the first call, because
+    preparing a million puts takes seconds.
     """
     acting: list[Future[T]] = []
     with ThreadPoolExecutor(1) as pool:
@@ -99,7 +99,7 @@ def run_beside(
 
 
 class Run:
-    """The state that all writers of a load share."""
+    """State shared by all writers of a load."""
 
     def __init__(self, handle: Any, load: Load, witness: Witness) -> None:
         self.handle, self.load, self.witness = handle, load, witness
@@ -107,7 +107,7 @@ class Run:
         self.error: BaseException | None = None
 
     def start(self) -> None:
-        """Start the clock, when everything is ready."""
+        """Start the clock once all writers are ready."""
         self.origin = clock()
         self.deadline = self.origin + (self.load.seconds or float("inf"))
 
@@ -126,13 +126,13 @@ async def _together(writers: list[Writer]) -> None:
 
 
 class Writer:
-    """One writer, with its operations and its own keys. Plain puts are prepared before the clock runs."""
+    """One writer with its own operations and keys. Plain puts are prepared before the clock starts."""
 
     def __init__(self, run: Run, index: int) -> None:
         load = run.load
         self.recorder = Recorder()
         self._ended: list[Puts] = []
-        self._plain_puts = 0  # that have succeeded
+        self._plain_puts = 0  # successful puts so far
         self._run, self._load, self._witness = run, load, run.witness
         self._get, self._put = run.handle.get, run.handle.put
         self._index, self._writers = load.first + index, load.all_writers
@@ -157,11 +157,11 @@ class Writer:
 
     @property
     def done(self) -> int:
-        """How many operations have succeeded so far."""
+        """The number of operations that have succeeded so far."""
         return self._plain_puts or len(self.recorder.times)
 
     def book(self) -> Recorder:
-        """Return what was reached, when the load is over. Only then the witness learns of plain puts."""
+        """Return the results after the load ends. Plain puts are reported to the verifier only at this point."""
         for puts in self._ended:
             puts.book(self.recorder)
         return self.recorder
@@ -171,7 +171,7 @@ class Writer:
         self._ended.append(puts)
         self._plain_puts += len(ends) - len(puts.failed)
 
-    # --- one call at a time -------------------------------------------------------------------------------------------
+    # --- closed loop --------------------------------------------------------------------------------------------------
 
     def _make_each(self) -> None:
         caller = self._each_put() if self._load.is_plain_puts else self._each_operation(self._operations())
@@ -235,7 +235,7 @@ class Writer:
                 error = None
 
     def _operations(self) -> Iterator[tuple[Operation, int]]:
-        """Yield operations until the run is over. A key that is written is replaced by a near one of this writer."""
+        """Yield operations until the run ends, mapping each written key to a nearby key that this writer owns."""
         load = self._load
         drawn = operations(load.workload, load.records, load.seed, client=self._index, clients=self._writers)
         for operation, key in islice(drawn, self._share):
@@ -244,23 +244,23 @@ class Writer:
             yield operation, self._own(key) if operation in WRITES else key
 
     def _own(self, key: int) -> int:
-        """Return the nearest key of this writer. So every key has one writer, and hot keys stay hot."""
-        if self._writers == 1 or key >= self._load.records:  # an inserted key belongs to its writer already
+        """Return the nearest key that this writer owns, so each key has one writer and hot keys stay hot."""
+        if self._writers == 1 or key >= self._load.records:  # an inserted key already belongs to its writer
             return key
         own = key - key % self._writers + self._index
         return own if own < self._load.records else self._index
 
-    # --- many calls under way -----------------------------------------------------------------------------------------
+    # --- pipelined ----------------------------------------------------------------------------------------------------
 
     def _refused(self, error: Exception) -> Future[Any]:
-        """Return the result of a call that could not be sent: it ends as one that fails."""
+        """Return a failed future for a call that could not be sent."""
         self._run.over |= isinstance(error, ClientClosed)
         refused = Future[Any]()
         refused.set_exception(error)
         return refused
 
     def _pipeline_puts(self) -> None:
-        """Send one set of puts after another, and wait for the oldest one whenever enough are under way."""
+        """Send sets of puts, waiting for the oldest set whenever the pipeline is full."""
         width = math.ceil(self._load.width / self._set_size)
         for puts, begins, results in pipelined(map(self._send_set, self._sets), width):
             ends = []
@@ -270,7 +270,7 @@ class Writer:
                 except Exception as error:
                     puts.failed[at] = error
                 ends.append(clock())
-            results.clear()  # or they would be freed within the times of the next set
+            results.clear()  # otherwise freeing them would count toward the next set's latency
             self._end(puts, begins, ends)
 
     def _send_set(self, puts: Puts) -> tuple[Puts, list[float], list[Any]]:
@@ -286,11 +286,12 @@ class Writer:
         return puts, begins, results
 
     def _pipeline(self) -> None:
-        """Have a caller for each call under way, all with one stream of operations, and serve them in this thread.
+        """Drive one caller per in-flight call from this thread, all drawing from one stream of operations.
 
-        Reads and writes overtake each other, but answers of one kind come in order.
+        Reads and writes can overtake each other, but replies of the same kind arrive in order.
         """
-        reads, writes = deque[tuple[float, Any, Caller]](), deque[tuple[float, Any, Caller]]()  # sent, result, by whom
+        # Send time, future, caller.
+        reads, writes = deque[tuple[float, Any, Caller]](), deque[tuple[float, Any, Caller]]()
 
         def resume(caller: Caller, answer: Answer) -> None:
             try:
@@ -329,7 +330,7 @@ class Writer:
                         put = batch.put
                         for name, value in zip(puts.names, puts.values, strict=True):
                             put(name, value)
-                    _ = batch.results  # raises the error of a put that failed
+                    _ = batch.results  # raises if any put failed
             except Exception as error:
                 puts.failed = dict.fromkeys(range(count), error)
                 self._run.over |= isinstance(error, ClientClosed)

@@ -1,4 +1,4 @@
-"""Connect to Ray, and start a replicated store for a measurement; both are cleaned up afterwards."""
+"""Connect to Ray and start a replicated store for a benchmark, and clean up both afterward."""
 
 from __future__ import annotations
 
@@ -30,22 +30,23 @@ from rayraft.ray.spec import NodeReport
 from rayraft.ray.starting import start
 from rayraft.ray.survey import alive_machines
 
-MACHINES_SECONDS: Final = 600.0  # for the autoscaler to add machines
-ELSEWHERE_SECONDS: Final = 60.0  # for a function on another machine, which may be down
+MACHINES_SECONDS: Final = 600.0  # timeout for the autoscaler to add machines
+ELSEWHERE_SECONDS: Final = 60.0  # timeout for a task on another machine, which may be down
 
 
 @contextlib.contextmanager
 def bench_session(address: str | None, stage: Stage | None = None) -> Iterator[Console]:
-    """Connect to Ray as in `ray_session`, and give a console on stdout. Nothing else is printed there meanwhile.
+    """Connect to Ray like `ray_session`, and yield a console on stdout. All other stdout is suppressed.
 
-    Ray prints a page about every worker that dies, whatever its settings of logging; here workers die on purpose.
+    The benchmark kills workers on purpose, and Ray prints a long message for each one regardless of its logging
+    settings.
     """
     stage = stage or Stage(make_console())
     with contextlib.ExitStack() as stack:
         nowhere = stack.enter_context(open(os.devnull, "w"))
         stack.enter_context(contextlib.redirect_stdout(nowhere))
         log = logging.getLogger("rayraft")
-        # Show warnings, and no news of groups that come and go.
+        # Show warnings, but not the messages about groups starting and stopping.
         if not log.hasHandlers() and logging.lastResort is not None:
             log.addHandler(logging.lastResort)
             stack.callback(log.removeHandler, logging.lastResort)
@@ -56,11 +57,11 @@ def bench_session(address: str | None, stage: Stage | None = None) -> Iterator[C
 
 @contextlib.contextmanager
 def enough_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator[None]:
-    """On an autoscaled cluster, get a machine for each node as far as it can grow, and keep them meanwhile."""
+    """On an autoscaled cluster, request one machine per node, up to the cluster's limit, and hold them."""
 
     def check() -> Shortfall:
         lack = Shortfall.of(nodes, alive_machines(ANYWHERE.label), ANYWHERE)
-        return lack._replace(needed=min(1, lack.needed))  # nodes share machines if there are no more
+        return lack._replace(needed=min(1, lack.needed))  # nodes share machines if the cluster cannot grow
 
     with MachineRequest() as request:
         if ray.is_initialized():
@@ -71,7 +72,7 @@ def enough_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator[
 
 @dataclass(frozen=True, slots=True)
 class Disks:
-    """Where the nodes keep their data, and whether it is kept afterwards."""
+    """Where the nodes store their data, and whether to keep it afterward."""
 
     data_dir: Path | None = None  # None: a temporary directory
     keep: bool = False
@@ -90,18 +91,18 @@ class Disks:
 
 
 def _delete_elsewhere(path: str) -> None:
-    """Delete a directory on all other machines: a node that is down cannot say where it has lived."""
+    """Delete a directory on all other machines, since a node that is down cannot report its location."""
     nodes, here = ray.nodes() if ray.is_initialized() else [], os.uname().nodename
     others = {node["NodeManagerAddress"] for node in nodes if node["Alive"] and node["NodeManagerHostname"] != here}
     tasks = {address: task_at(Place("", address), shutil.rmtree, path, ignore_errors=True) for address in others}
     for address, error in gather(tasks, ELSEWHERE_SECONDS).items():
         if error is not None:
-            logging.getLogger("rayraft").warning("%s may be left on %s: delete it there (%s)", path, address, error)
+            logging.getLogger("rayraft").warning("%s may remain on %s; delete it manually (%s)", path, address, error)
 
 
 @contextlib.contextmanager
 def store(disks: Disks, cls: type = KeyValue, **options: Any) -> Iterator[Handle]:
-    """Start a new group with options of `start`. Shut it down at the end, and delete its data unless that is kept."""
+    """Start a group with `start` options. On exit, shut it down and delete its data unless ``keep`` is set."""
     with disks.directory() as directory:
         name = f"bench-{secrets.token_hex(4)}"
         handle: Handle = start(cls, name=name, data_dir=directory, **{"allow_colocated": True, **options})
@@ -112,18 +113,18 @@ def store(disks: Disks, cls: type = KeyValue, **options: Any) -> Iterator[Handle
 
 
 def reports_of(handle: Handle) -> list[NodeReport]:
-    """Return the reports of the nodes that answer."""
+    """Return the reports of the reachable nodes."""
     return [report for report in handle.cluster.reports().values() if isinstance(report, NodeReport)]
 
 
 def task_at(place: Place, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-    """Call ``function`` in a Ray task on one machine, and return the reference of its result."""
-    # A Ray task must be a Python function, and built-in ones such as `os.kill` are not.
+    """Run ``function`` as a Ray task on the given machine and return its ObjectRef."""
+    # The lambda is needed because Ray cannot make a task from a built-in such as `os.kill`.
     return ray.remote(num_cpus=0, **place.options())(lambda: function(*arguments, **named)).remote()
 
 
 def on_host_of(report: NodeReport, function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call ``function`` on the machine of the node and return its result. On other machines it runs as a Ray task."""
+    """Call ``function`` on the node's machine, as a Ray task if it is remote, and return the result."""
     if report.host == os.uname().nodename:
         return function(*arguments)
     return ray.get(task_at(report.home, function, *arguments), timeout=ELSEWHERE_SECONDS)

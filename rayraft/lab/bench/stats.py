@@ -1,4 +1,4 @@
-"""What is computed from single measurements: percentiles, gaps and rates. All times are in seconds."""
+"""Percentiles, gaps and throughput computed from raw samples. All times are in seconds."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ clock: Final = time.perf_counter
 
 
 def percentile(ordered: Sequence[float], p: float) -> float:
-    """Return the lowest of the values in order that at least ``p`` per cent do not exceed (nearest rank)."""
+    """Return the ``p``-th percentile of sorted values, by the nearest-rank method."""
     return ordered[max(1, math.ceil(p * len(ordered) / 100)) - 1] if ordered else math.nan
 
 
 def longest_gap(times: Iterable[float], begin: float, end: float) -> tuple[float, float]:
-    """Return how long the longest gap between ``begin`` and ``end`` is, and when it began; both ends bound gaps."""
+    """Return the length and start of the longest gap in ``times``, counting ``begin`` and ``end`` as events."""
     marks = [begin, *sorted(time for time in times if begin < time < end), end]
     return max((later - earlier, earlier) for earlier, later in pairwise(marks))
 
 
 def rates(times: Iterable[float], origin: float, step: float) -> list[tuple[float, float]]:
-    """Return (seconds since ``origin``, events a second) for each step, also for those without any."""
+    """Return (seconds since ``origin``, events per second) for each time bucket, including empty ones."""
     counts = Counter(math.floor((time - origin) / step) for time in times)
     return [(at * step, counts[at] / step) for at in range(min(counts), max(counts) + 1)] if counts else []

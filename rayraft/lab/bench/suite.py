@@ -1,4 +1,4 @@
-"""Run the chosen sections, several times if that is wanted."""
+"""Run the selected sections, optionally several times."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from rich.console import Console
 
 from rayraft.console import format_duration, table
 from rayraft.errors import BadConfiguration
+from rayraft.lab.bench.aliases import section_key, section_label
 from rayraft.lab.bench.figures import machines, processor_ticks
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.report import Report
@@ -28,10 +29,10 @@ def run(
     report: Report | None = None,
     stage: Stage | None = None,
 ) -> Report:
-    """Run the sections and print their tables. Raises BadConfiguration for a section that does not exist.
+    """Run the sections and print their tables. Raises BadConfiguration for an unknown section.
 
-    Each repeat runs all sections, so that a slow minute of the machine does not affect one section alone. Results are
-    added to ``report`` as sections end, so the caller has them even if a later one fails.
+    Each repeat runs all sections, so a temporary slowdown does not skew a single section. Results are added to
+    ``report`` as each section finishes, so the caller keeps them if a later section fails.
     """
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
     report, stage = report or Report.of(plan), stage or Stage(console)
@@ -41,7 +42,7 @@ def run(
 
 def _most_nodes(plan: Plan, names: Collection[str]) -> int:
     """Return the size of the largest group that these sections start."""
-    if SECTIONS.keys().isdisjoint(names):  # they measure the user's own object
+    if SECTIONS.keys().isdisjoint(names):  # the user's own object is already running
         return 0
     return max(plan.nodes, *plan.group_sizes) if "nodes" in names else plan.nodes
 
@@ -64,7 +65,7 @@ def _run(
             try:
                 results = chosen[name](plan, stage)
             except BaseException as error:
-                report.ended_early = f"in section {name}: {type(error).__name__}: {error}"
+                report.ended_early = f"in section {section_label(name)}: {type(error).__name__}: {error}"
                 raise
             report.add(repeat, name, results)
             console.print(results.table())
@@ -80,7 +81,7 @@ def _run(
 
 
 def _course(names: list[str], repeats: int, stage: Stage) -> Iterator[tuple[int, str]]:
-    """Yield (repeat, section) in order, and print how much time is left as soon as it is known."""
+    """Yield (repeat, section) in order, printing the estimated remaining time once it is known."""
     took: dict[str, float] = {}
     total = len(names) * repeats
     for step in range(total):
@@ -90,17 +91,19 @@ def _course(names: list[str], repeats: int, stage: Stage) -> Iterator[tuple[int,
             remaining = sum(took.get(names[later % len(names)], usual) for later in range(step, total))
             rest = f", about {format_duration(round(remaining))} left" if took else ""
             which = f" (repeat {repeat + 1} of {repeats})" if repeats > 1 else ""
-            stage.say(f"[dim][{step + 1}/{total}] {name}{which}{rest}[/]")
+            stage.say(f"[dim][{step + 1}/{total}] {section_label(name)}{which}{rest}[/]")
         begin = time.monotonic()
         yield repeat, name
         took[name] = time.monotonic() - begin
 
 
 def check_sections(names: Iterable[str]) -> list[str]:
-    names = list(dict.fromkeys(names))
+    """Return the keys of the named sections, resolving aliases and `all`. Raises BadConfiguration."""
+    names = list(dict.fromkeys(map(section_key, names)))
     if ALL in names:
         return list(SECTIONS)
     unknown = [name for name in names if name not in SECTIONS]
     if unknown or not names:
-        raise BadConfiguration(f"no section {', '.join(unknown) or 'chosen'}: there are {', '.join(SECTIONS)}")
+        problem = f"unknown section {', '.join(unknown)}" if any(unknown) else "no section selected"
+        raise BadConfiguration(f"{problem}: choose from {', '.join(map(section_label, SECTIONS))}")
     return names

@@ -1,8 +1,8 @@
-"""Make the values of a load, remember which writes were acknowledged, and check that they are still there.
+"""Generate a load's values, track acknowledged writes, and verify that none were lost.
 
-A history of the operations is recorded, too, and checked for linearizability. Keys are independent of each other, so
-the verdict stays exact if whole keys are left out. The demo records all of them. The bench makes up to some hundred
-thousand operations a second and records one key in `BENCH_EVERY`: that hardly affects its figures.
+The history of operations is also recorded and checked for linearizability. Keys are independent, so sampling whole keys
+keeps the verdict exact for those keys. The demo records every key. The benchmark reaches several hundred thousand ops/s
+and records one key in `HISTORY_SAMPLE_INTERVAL`, which barely affects its results.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from rayraft.lab.history import History, Kind, Limits, Operation, Report, Verdic
 from rayraft.lab.history.models import Register
 
 BENCH_EVERY: Final = 16
-LIMITS: Final = Limits(steps=100_000)  # enough for seconds; a hot key with many writes of unknown outcome may need more
+# A few seconds of search. A hot key with many indeterminate writes may need more.
+LIMITS: Final = Limits(steps=100_000)
 ABSENT: Final = -1  # the version of a key that does not exist
 CHUNK_BYTES: Final = 64 << 10
 CHUNKS_IN_FLIGHT: Final = 4
-SHIFTS: Final = 2  # a key's values have this many endings in turn, so that two versions in a row differ throughout
+SHIFTS: Final = 2  # a key alternates among this many value suffixes, so consecutive versions differ throughout
 _HEADER: Final = struct.Struct("<qQ")  # version, key
 VERSION: Final = struct.Struct("<q")
 _POOL_BYTES: Final = 1 << 20
@@ -33,35 +34,37 @@ _POOL_BYTES: Final = 1 << 20
 
 @dataclass(slots=True)
 class Verification:
-    """The result of reading every key back, and the verdict on the recorded history."""
+    """The result of reading back every key, and the linearizability verdict for the recorded history."""
 
     keys: int = 0
     lost: int = 0  # acknowledged writes that are missing
-    damaged: int = 0  # values that nobody has written
+    damaged: int = 0  # values that were never written
     examples: list[str] = field(default_factory=list)
     history: Report = field(default_factory=Report)
 
     @property
     def intact(self) -> bool:
-        """Whether nothing is known to be wrong. A history that is undecided counts as right; the report says so."""
+        """Whether no problem was found. An undecided history counts as intact and is flagged in the report."""
         return not self.lost and not self.damaged and self.history.verdict is not Verdict.VIOLATED
 
 
 class Witness:
-    """Knows what must be found in the store. Threads may share it.
+    """Tracks the expected contents of the store. Safe to share between threads.
 
-    Every value contains its key and version, so a read shows which write it comes from.
+    Every value contains its key and version, so a read identifies the write that produced it.
 
-    1. A key has one writer, whose versions rise in the order in which its writes are applied.
-    2. ``acknowledged`` is the newest version of a key whose write was answered. To read an older one is a loss.
-    3. A value follows from its key and version alone, so every byte can be checked without keeping the values.
-    4. ``notes`` has every operation on each key that is a multiple of ``every``. Times are taken before a call is sent
-       and after its answer has come.
+    1. Each key has one writer, whose versions increase in the order in which its writes are applied.
+    2. ``acknowledged`` is a key's latest acknowledged version. Reading an older version means a lost write.
+    3. A value is derived from its key and version alone, so every byte can be checked without storing values.
+    4. ``operations`` holds every operation on the keys that are multiples of ``every``. Timestamps are taken before a
+       call is sent and after its reply arrives.
     """
 
     def __init__(self, value_size: int, seed: int = 0, every: int = 1) -> None:
         if value_size < _HEADER.size:
-            raise BadConfiguration(f"values need at least {_HEADER.size} bytes, for key and version, not {value_size}")
+            raise BadConfiguration(
+                f"values need at least {_HEADER.size} bytes to hold the key and version, not {value_size}"
+            )
         self.value_size, self.every = value_size, every
         self.value = _values(value_size, seed)
         self.notes: list[Operation] = []
@@ -74,34 +77,34 @@ class Witness:
         return version, self.value(key, version)
 
     def issue(self, keys: Iterable[int], version: int) -> None:
-        """Note that all these keys are written with ``version``, which is higher than all before."""
+        """Record that these keys are being written with ``version``, which exceeds all earlier versions."""
         self._issued.update(dict.fromkeys(keys, version))
 
     def issued(self, key: int) -> int:
-        """Return the version of the last write of a key, acknowledged or not."""
+        """Return the version of a key's last write, acknowledged or not."""
         return self._issued.get(key, ABSENT)
 
     def acknowledged(self, key: int) -> int:
-        """Return the version that a read which begins now must find, or a newer one."""
+        """Return the oldest version that a read starting now may return."""
         return self._acknowledged.get(key, ABSENT)
 
     def acknowledge(self, keys: Iterable[int], version: int) -> None:
-        """Note that writes with the newest version of these keys were answered. The caller adds them to the notes."""
+        """Record that these keys' latest writes were acknowledged. The caller adds them to ``operations``."""
         self._acknowledged.update(dict.fromkeys(keys, version))
 
     def wrote(self, key: int, version: int, begin: float) -> None:
-        """Note that a write was answered. It was sent after ``begin``, a time of `clock`."""
+        """Record an acknowledged write that was sent after ``begin``, a `clock` timestamp."""
         if version > self.acknowledged(key):
             self._acknowledged[key] = version
         self._note(Kind.WRITE, key, version, None, begin, clock())
 
     def unsure(self, key: int, version: int, begin: float, error: Exception) -> None:
-        """Note that a write failed. It may still take effect, unless the error says that it does not."""
+        """Record a failed write. It may still take effect unless the error rules that out."""
         if not (isinstance(error, Overloaded) or (isinstance(error, CommandTimeout) and error.outcome_known)):
             self._note(Kind.WRITE, key, version, None, begin, None)
 
     def saw(self, key: int, read: bytes | None, begin: float) -> int:
-        """Note the answer to a read, and return the version that it found."""
+        """Record the result of a read and return the version it saw."""
         version = version_of(read)
         self._note(Kind.READ, key, None, None if read is None else version, begin, clock())
         return version
@@ -110,10 +113,10 @@ class Witness:
         if key % self.every == 0:
             self.notes.append(Operation("load", kind, key_name(key), given, read, begin, end))
 
-    # --- many keys at once --------------------------------------------------------------------------------------------
+    # --- bulk operations ----------------------------------------------------------------------------------------------
 
     def put_many(self, handle: Any, keys: Sequence[int]) -> Callable[[], None]:
-        """Send a new version of each key in one command. Return what waits for the answer, and notes it."""
+        """Send a new version of each key in one command. Return a function that awaits and records the reply."""
         made = {key: self.next_value(key) for key in keys}
         begin = clock()
         result = handle.put_many.remote({key_name(key): value for key, (_, value) in made.items()})
@@ -126,13 +129,13 @@ class Witness:
         return wait
 
     def load(self, handle: Any, records: int, on_progress: Callable[[int], None] = lambda keys: None) -> None:
-        """Write the first version of every record, many in one command: the load phase of YCSB."""
+        """Write the first version of every record in batches (YCSB's load phase)."""
         sent = (self.put_many(handle, keys) for keys in self._chunks(range(records), on_progress))
         for wait in pipelined(sent, CHUNKS_IN_FLIGHT):
             wait()
 
     def verify(self, handle: Any, on_progress: Callable[[int], None] = lambda keys: None) -> Verification:
-        """Read and check every key that was ever written, and check the history. Nobody may write meanwhile."""
+        """Read back every key ever written and check the history. No writes may run concurrently."""
         found, chunks = Verification(len(self._issued)), self._chunks([*self._issued], on_progress)
         sent = ((keys, clock(), handle.get_many.remote([*map(key_name, keys)])) for keys in chunks)
         for keys, begin, result in pipelined(sent, CHUNKS_IN_FLIGHT):
@@ -166,9 +169,9 @@ class Witness:
 
 
 def _values(size: int, seed: int) -> Callable[[int, int], bytes]:
-    """Return a function that makes the value of a (key, version). It must be fast: every write calls it."""
+    """Return a function that maps (key, version) to a value. Every write calls it, so it must be fast."""
     filling, pack = size - _HEADER.size, _HEADER.pack
-    pool = random.Random(seed).randbytes(_POOL_BYTES + filling)  # random, so that nothing can compress it
+    pool = random.Random(seed).randbytes(_POOL_BYTES + filling)  # random, so values are incompressible
 
     def make(key: int, version: int) -> bytes:
         start = (key * 7919 + version % SHIFTS * 104729) % _POOL_BYTES
@@ -178,7 +181,7 @@ def _values(size: int, seed: int) -> Callable[[int, int], bytes]:
 
 
 def version_of(read: bytes | None) -> int:
-    """Return the version that a value contains; ABSENT for None and for bytes that are too short."""
+    """Return the version stored in a value, or ABSENT if the value is None or too short."""
     if read is None or len(read) < _HEADER.size:
         return ABSENT
     version: int = _HEADER.unpack_from(read)[0]

@@ -1,18 +1,18 @@
-"""The core workloads of YCSB (Cooper et al., SoCC 2010), drawn from a seed.
+"""The core workloads of YCSB (Cooper et al., SoCC 2010), generated from a seed.
 
 ============  =====================================  ============
 workload      operations                             keys
 ============  =====================================  ============
-A             50 % read, 50 % update                 zipfian
-B             95 % read, 5 % update                  zipfian
-C             100 % read                             zipfian
-D             95 % read, 5 % insert                  latest
-F             50 % read, 50 % read-modify-write      zipfian
-W (not YCSB)  100 % update                           zipfian
+A             50% read, 50% update                   zipfian
+B             95% read, 5% update                    zipfian
+C             100% read                              zipfian
+D             95% read, 5% insert                    latest
+F             50% read, 50% read-modify-write        zipfian
+W (not YCSB)  100% update                            zipfian
 ============  =====================================  ============
 
-E, the workload of range scans, is not implemented. A record is one value of 1000 bytes instead of YCSB's ten fields of
-100 bytes: an operation moves as many bytes and needs no format for rows.
+Workload E (range scans) is not implemented. A record is one 1000-byte value instead of YCSB's ten 100-byte fields,
+which moves the same number of bytes and needs no row format.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from itertools import accumulate
 from typing import Final
 
 ZIPFIAN_CONSTANT: Final = 0.99
-# YCSB draws a rank among ten billion items, and hashes it to a record. So the hottest record has the same share of all
-# operations, whatever their number is. This is the sum of ``rank ** -ZIPFIAN_CONSTANT`` over all these items.
+# YCSB draws a rank from ten billion items and hashes it to a record, so the hottest record gets the same share of
+# operations for any record count. This is the sum of ``rank ** -ZIPFIAN_CONSTANT`` over those items.
 ALL_ITEMS: Final = 26.46902820178302
 VALUE_SIZE: Final = 1000
-BLOCK: Final = 1000  # operations that are drawn together, which takes half the time
+BLOCK: Final = 1000  # operations drawn at once, which halves the cost
 
 
 class Operation(enum.Enum):
@@ -42,13 +42,13 @@ class Operation(enum.Enum):
 
 class Distribution(enum.Enum):
     UNIFORM = "uniform"
-    ZIPFIAN = "zipfian"  # a few keys are hot, and they are spread over the key space
-    LATEST = "latest"  # the newer a key, the hotter
+    ZIPFIAN = "zipfian"  # a few hot keys, scattered over the key space
+    LATEST = "latest"  # newer keys are hotter
 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """The shares of the operations, and how keys are chosen. Only `LATEST` reads what was inserted."""
+    """An operation mix and a key distribution. Only `LATEST` reads inserted keys."""
 
     name: str
     description: str
@@ -74,7 +74,7 @@ WORKLOADS: Final[dict[str, Workload]] = {
         Workload("W", "write only", update=1.0),
     )
 }
-# Plain puts on evenly chosen keys, as for "puts per second".
+# Puts on uniformly chosen keys, used to measure put throughput.
 PUT: Final = replace(WORKLOADS["W"], name="put", description="puts", distribution=Distribution.UNIFORM)
 ALL_WORKLOADS: Final[dict[str, Workload]] = {**WORKLOADS, PUT.name: PUT}
 
@@ -82,21 +82,21 @@ ALL_WORKLOADS: Final[dict[str, Workload]] = {**WORKLOADS, PUT.name: PUT}
 def operations(
     workload: Workload, records: int, seed: int = 0, *, client: int = 0, clients: int = 1
 ) -> Iterator[tuple[Operation, int]]:
-    """Yield operations and their keys without end: the same ones for the same arguments.
+    """Yield an endless, deterministic stream of (operation, key) pairs.
 
-    The store is loaded with the keys 0 to ``records - 1``. Each of several clients reads these and the keys that it has
-    inserted, which no other client uses. A client with several calls under way may read a key before its insert is
-    done: then "missing" is a right answer.
+    The store is preloaded with keys 0 to ``records - 1``. Each client reads those keys and its own inserts, which no
+    other client uses. A client with several calls in flight may read a key before its insert completes, in which case
+    "missing" is a correct result.
     """
     dice = random.Random(f"{workload.name}/{seed}/{client}")
     latest = workload.distribution is Distribution.LATEST
     shares = [*workload.proportions.values()]
     hotness = None if workload.distribution is Distribution.UNIFORM else _zipfian(records, scattered=not latest)
-    order = random.Random(seed).sample(range(records), records)  # from the hottest key on, for all clients
+    order = random.Random(seed).sample(range(records), records)  # hottest key first; the same for all clients
     inserted = 0
 
     def key_at(position: int) -> int:
-        """Return the key at a position in the order of this client: the loaded keys, then its own inserts."""
+        """Return the key at a position in this client's sequence: the preloaded keys, then its own inserts."""
         own = position - records
         return position if own < 0 else records + own * clients + client
 
@@ -111,7 +111,7 @@ def operations(
 
 
 def _zipfian(records: int, *, scattered: bool) -> list[float]:
-    """Return the cumulated shares of the records. If ``scattered``, each also gets some of YCSB's other items."""
+    """Return cumulative record weights. If ``scattered``, each record also gets a share of YCSB's other items."""
     shares = [rank**-ZIPFIAN_CONSTANT for rank in range(1, records + 1)]
     others = (ALL_ITEMS - sum(shares)) / records if scattered else 0.0
     return [*accumulate(share + others for share in shares)]

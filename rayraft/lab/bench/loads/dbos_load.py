@@ -1,6 +1,6 @@
-"""A DBOS application and its load generator; `rayraft bench` runs it and sends it JSON lines on stdin.
+"""A DBOS application and its load generator, driven by `rayraft bench` with JSON lines on stdin.
 
-The first line has the URL of the database, whose password must not show in the command line.
+The first line holds the database URL, which keeps the password off the command line.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def three_steps(number: int) -> Any:
 
 
 def started_runs(count: int) -> tuple[float, list[int]]:
-    """Return the elapsed seconds and the results. These handles wait on futures, so no polling interval counts."""
+    """Return the elapsed seconds and the results. The handles wait on futures, so there is no polling delay."""
     begin = time.perf_counter()
     handles = [DBOS.start_workflow(three_steps, number) for number in range(count)]
     results = [handle.get_result() for handle in handles]

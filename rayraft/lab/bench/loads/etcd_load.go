@@ -1,7 +1,7 @@
-// Put load on an etcd cluster, puts or linearizable reads, and print the results as one line of JSON.
+// Run puts or linearizable reads against an etcd cluster, and print the results as one line of JSON.
 //
-// A client is a goroutine that waits for each answer before its next put. With -batch above 1 it puts that many keys in
-// one transaction. The clients share the connections, each of which is a gRPC client.
+// Each client is a closed-loop goroutine. With -batch above 1, it puts that many keys in one transaction. The clients
+// share a pool of gRPC connections.
 package main
 
 import (
@@ -22,16 +22,16 @@ const connections = 8
 
 type result struct {
 	Seconds   float64   `json:"seconds"`
-	Errors    int       `json:"errors"`    // single puts, not transactions
-	Latencies []float64 `json:"latencies"` // of each put or transaction that succeeded
+	Errors    int       `json:"errors"`    // counts puts, not transactions
+	Latencies []float64 `json:"latencies"` // one per successful put or transaction
 }
 
 func main() {
-	endpoints := flag.String("endpoints", "127.0.0.1:2379", "addresses of the members, separated by commas")
-	clients := flag.Int("clients", 1, "goroutines, each with one put or transaction at a time")
-	batch := flag.Int("batch", 1, "puts in a transaction")
-	reads := flag.Bool("reads", false, "read instead of putting")
-	size := flag.Int("value-size", 256, "bytes of a value")
+	endpoints := flag.String("endpoints", "127.0.0.1:2379", "comma-separated member addresses")
+	clients := flag.Int("clients", 1, "number of closed-loop goroutines")
+	batch := flag.Int("batch", 1, "puts per transaction")
+	reads := flag.Bool("reads", false, "read instead of writing")
+	size := flag.Int("value-size", 256, "value size in bytes")
 	records := flag.Int("records", 10000, "number of keys")
 	seconds := flag.Float64("seconds", 1, "duration in seconds")
 	flag.Parse()
@@ -54,7 +54,7 @@ func main() {
 	}
 	warmUp, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	for _, client := range shared { // until it is connected and there is a leader
+	for _, client := range shared { // wait for the connection and a leader
 		if _, err := client.Put(warmUp, "warm", "up"); err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			os.Exit(1)
@@ -69,33 +69,33 @@ func main() {
 		all.Add(1)
 		go func(i int) {
 			defer all.Done()
-			dice := rand.New(rand.NewSource(int64(i)))
-			workers[i].run(shared[i%len(shared)], dice, *batch, *size, *records, *reads, end)
+			rng := rand.New(rand.NewSource(int64(i)))
+			workers[i].run(shared[i%len(shared)], rng, *batch, *size, *records, *reads, end)
 		}(i)
 	}
 	all.Wait()
-	found := result{Seconds: time.Since(begin).Seconds(), Latencies: []float64{}}
+	total := result{Seconds: time.Since(begin).Seconds(), Latencies: []float64{}}
 	for _, w := range workers {
-		found.Errors += w.Errors
-		found.Latencies = append(found.Latencies, w.Latencies...)
+		total.Errors += w.Errors
+		total.Latencies = append(total.Latencies, w.Latencies...)
 	}
-	if err := json.NewEncoder(os.Stdout).Encode(found); err != nil {
+	if err := json.NewEncoder(os.Stdout).Encode(total); err != nil {
 		os.Exit(1)
 	}
 }
 
-func (w *result) run(client *clientv3.Client, dice *rand.Rand, batch, size, records int, reads bool, end time.Time) {
+func (w *result) run(client *clientv3.Client, rng *rand.Rand, batch, size, records int, reads bool, end time.Time) {
 	value := make([]byte, size)
 	for time.Now().Before(end) {
 		puts := make([]clientv3.Op, 0, batch)
 		taken := make(map[int]bool, batch) // a transaction can put a key only once
 		for len(puts) < batch {
-			key := dice.Intn(records)
+			key := rng.Intn(records)
 			for taken[key] {
 				key = (key + 1) % records
 			}
 			taken[key] = true
-			dice.Read(value)
+			rng.Read(value)
 			if name := fmt.Sprintf("user%012d", key); reads {
 				puts = append(puts, clientv3.OpGet(name))
 			} else {

@@ -1,9 +1,9 @@
-"""A member of a PySyncObj cluster and its load generator; `rayraft bench` runs it and sends it JSON lines on stdin.
+"""A PySyncObj cluster member and its load generator, driven by `rayraft bench` with JSON lines on stdin.
 
-The load runs in the leader's process, as PySyncObj is meant to be used, which is also its fastest way. The journal is a
-memory-mapped file that PySyncObj never syncs, so a power failure may lose acknowledged writes.
+The load runs in the leader's process, which is PySyncObj's intended and fastest mode. The journal is a memory-mapped
+file that PySyncObj never syncs, so a power failure can lose acknowledged writes.
 
-python pysyncobj_load.py JOURNAL SELF MEMBER MEMBER MEMBER
+Usage: python pysyncobj_load.py JOURNAL SELF MEMBER MEMBER MEMBER
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
 class Store(SyncObj):  # type: ignore[misc]
     def __init__(self, own: str, partners: list[str], journal: str) -> None:
-        # Without batches its thread wakes up for each put. That has to be chosen at the start; see `load`. The default
-        # length of the queue is too short for the puts that the load keeps under way.
+        # With batching off, PySyncObj's thread wakes up for each put. This must be set at startup; see `load`. The
+        # default queue is too short for the number of puts in flight.
         self.settings = SyncObjConf(journalFile=journal, commandsQueueSize=1_000_000, appendEntriesUseBatch=False)
         super().__init__(own, partners, self.settings)
         self._data: dict[str, bytes] = {}
@@ -33,9 +33,9 @@ class Store(SyncObj):  # type: ignore[misc]
 
 
 def load(store: Store, outstanding: int, seconds: float, value_size: int, records: int) -> dict[str, Any]:
-    """Keep ``outstanding`` puts under way: each answer sends the next put."""
-    # By default the puts of a tick of 50 ms are sent together. That is faster with many under way, but a single one
-    # waits for two ticks, 0.1 s instead of 0.4 ms.
+    """Keep ``outstanding`` puts in flight: each reply triggers the next put."""
+    # By default, puts are batched per 50 ms tick. That is faster with many in flight, but a lone put waits two ticks:
+    # 0.1 s instead of 0.4 ms.
     store.settings.appendEntriesUseBatch = outstanding > 1
     dice, latencies, errors = random.Random(0), list[float](), list[int]()
     lock, over = threading.Lock(), threading.Event()
@@ -68,7 +68,7 @@ def load(store: Store, outstanding: int, seconds: float, value_size: int, record
 
 
 def main(journal: str, own: str, *members: str) -> None:
-    """Answer each line with the results of its load, or an empty one with whether this member leads."""
+    """Reply to each request with its load's results, or to an empty request with whether this is the leader."""
     store = Store(own, [member for member in members if member != own], journal)
     for asked in map(json.loads, sys.stdin):
         print(json.dumps(load(store, **asked) if asked else bool(store.isReady() and store._isLeader())), flush=True)

@@ -1,4 +1,4 @@
-"""Section `anatomy`: the steps of a put, alone and among many, and how long etcd takes in all."""
+"""The `breakdown` section: put latency by span, with and without concurrent load, next to etcd's total."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from rayraft.lab.bench.run import run_beside
 from rayraft.lab.bench.stats import clock
 from rayraft.machine.steps import OF_FOLLOWER
 
-# Which traces stand for a percentile, by their ranks among all in order of time. One alone would say little.
+# The quantile range of traces that is averaged for each percentile, since a single trace is too noisy.
 AROUND: Final = {"p50": (0.4, 0.6), "p99": (0.98, 1.0)}
-BLOCKS: Final = 10  # of traced and untraced puts in a turn
+BLOCKS: Final = 10  # alternating blocks of traced and untraced puts per round
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """The average steps of the puts around a percentile, in seconds."""
+    """The mean span durations of the puts around one percentile, in seconds."""
 
     steps: dict[str, float]
     follower: dict[str, float]
@@ -38,7 +38,7 @@ class Cut:
 
 
 def cuts(traces: Sequence[Trace]) -> dict[str, Cut]:
-    """Return the average steps around each percentile."""
+    """Return the mean span durations around each percentile."""
     found, ordered = {}, sorted(traces, key=lambda trace: trace.total)
     for percentile, ranks in AROUND.items():
         low, high = (round(rank * len(traces)) for rank in ranks)
@@ -52,20 +52,20 @@ def cuts(traces: Sequence[Trace]) -> dict[str, Cut]:
 
 
 def anatomy(plan: Plan, stage: Stage) -> Results:
-    """The steps of a put, and where its time goes."""
+    """Put latency, broken down by span."""
     size, value, turns = plan.put_bytes, bytes(plan.put_bytes), plan.turns
     alone, plain, theirs = list[Trace](), list[Latency](), list[Latency]()
     wanted = ["etcd"] if plan.settings.fsync else []
     with plan.shared_group(stage) as target, peers_beside(target.handle, plan.disks, stage, *wanted) as (peers, why):
         traced = target.handle.options(trace=alone.append)
         calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
-        for _ in stage.track("One put at a time", range(turns)):
+        for _ in stage.track("Sequential puts", range(turns)):
             plain.append(interleave(calls, plan.sequential // turns, BLOCKS)[1])
             theirs += [peer.put(Shape(1), size, target.records, plan.seconds / turns).latency for peer in peers]
-        with stage.phase(f"One of {plan.callers} puts at a time"):
+        with stage.phase(f"Puts with {plan.callers} concurrent callers"):
             busy = _among_many(plan, target, value)
         intact = target.verify().intact
-    etcd, left_out = (Latency.median(theirs), "") if theirs else (None, why.get("etcd", "it always syncs"))
+    etcd, left_out = (Latency.median(theirs), "") if theirs else (None, why.get("etcd", "it always runs with fsync"))
     found = {"alone": cuts(alone), "busy": cuts(busy)}
     return of_cuts(size, plan.callers, found, Latency.median(plain), etcd, left_out, intact)
 
@@ -79,9 +79,9 @@ def of_cuts(
     left_out: str = "",
     intact: bool = True,
 ) -> Results:
-    """Return the steps of puts alone and among many, beside puts that were not traced, and etcd's."""
+    """Return the breakdown for sequential and concurrent puts, with untraced puts and etcd for reference."""
     rows = []
-    for (name, cuts), title in zip(found.items(), ("one at a time", f"one of {callers} at a time"), strict=True):
+    for (name, cuts), title in zip(found.items(), ("sequential", f"with {callers} concurrent callers"), strict=True):
         rows.append(Row(title))
         for step in STEPS:
             cells: dict[str, Figure | str] = {}
@@ -89,22 +89,22 @@ def of_cuts(
                 cells[percentile] = seconds(f"{name}.{percentile}.{step}", cut.steps[step])
                 cells[f"share of {percentile}"] = part(cut.steps[step] / cut.total)
             rows.append(Row(f"  {step}", cells))
-        rows.append(Row("  in all", {at: seconds(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
+        rows.append(Row("  total", {at: seconds(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
         for step in OF_FOLLOWER if all(cut.follower for cut in cuts.values()) else ():
             times = {percentile: seconds("", cut.follower[step]) for percentile, cut in cuts.items()}
-            rows.append(Row(f"  meanwhile a follower: {step}", times))
+            rows.append(Row(f"  follower, in parallel: {step}", times))
     if etcd is not None:
-        rows.append(Row("etcd, one at a time, in all", etcd.ends("etcd")))
+        rows.append(Row("etcd, sequential", etcd.ends("etcd")))
     else:
-        rows.append(Row(f"etcd is not measured: {left_out}"))
-    rows.append(Row("rayraft, puts that are not traced", untraced.ends("untraced")))
+        rows.append(Row(f"etcd was not measured: {left_out}"))
+    rows.append(Row("rayraft, untraced", untraced.ends("untraced")))
     details = dict(value_size=size, callers=callers, **found, untraced=untraced, etcd=etcd, left_out=left_out)
     notes = [f"{step}: {what}" for step, what in STEPS.items()]
-    return Results(f"The steps of a put of {size} bytes", rows, notes, details=details, intact=intact)
+    return Results(f"Put latency breakdown, {size}-byte values", rows, notes, details=details, intact=intact)
 
 
 def _among_many(plan: Plan, target: Target, value: bytes) -> list[Trace]:
-    """Trace one caller's puts while as many coroutines as `Plan.callers` put, too."""
+    """Trace one caller's puts while `Plan.callers` coroutines write concurrently."""
     found: list[Trace] = []
     traced, load = target.handle.options(trace=found.append), target.puts(Style.AWAITED, plan.callers, seconds=3600.0)
 

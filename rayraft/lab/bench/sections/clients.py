@@ -1,4 +1,4 @@
-"""The last row of section `processes`: thousands of clients at once, each with its own session and links."""
+"""Thousands of concurrent clients, each with its own session and links: the last row of `processes`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CLIENTS: Final = 2_000
 
 
 class Clients:
-    """The clients of one process. Each writes one key, with one put at a time."""
+    """The clients in one process. Each writes one key in a closed loop."""
 
     def __init__(self, group: str, keys: Sequence[int], witness: Witness) -> None:
         raise_limit()  # each client has a link to every node
@@ -27,7 +27,7 @@ class Clients:
         self.run(0.0)  # the first call opens the session and the links
 
     def run(self, seconds: float) -> array[float]:
-        """Let every client put at least once, and for ``seconds``. Returns the latencies."""
+        """Run every client for ``seconds``, and for at least one put. Return the latencies."""
         latencies, end = array("d"), time.monotonic() + seconds
 
         async def write(key: int, handle: rayraft.Handle) -> None:

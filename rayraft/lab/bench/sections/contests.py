@@ -1,4 +1,4 @@
-"""Section `peers`: rayraft, etcd and PySyncObj in turns, on the same machines, with values of the same size."""
+"""The `peers` section: rayraft, etcd and PySyncObj in alternating rounds, on the same machines and values."""
 
 from __future__ import annotations
 
@@ -21,24 +21,38 @@ from rayraft.lab.bench.session import reports_of
 from rayraft.lab.bench.ycsb import PUT, WORKLOADS
 
 OURS: Final = "rayraft"
-# Each put is a command with its own answer, which a transaction does not offer.
+# Unlike in a transaction, each put is a separate command with its own result.
 COMMANDS: Final = "rayraft, by commands"
-# How long a turn is, with one call at a time and with many. All systems are up, and wait while another is measured. A
-# machine's speed changes within minutes: longer turns would compare different machines.
+# Round length for sequential and for concurrent loads. All systems stay up and are idle while another is measured.
+# Rounds are short because machine speed drifts within minutes.
 ALONE_SECONDS: Final = 0.3
 MANY_SECONDS: Final = 1.0
+# Display names of the scenarios and systems. Their keys appear in metric names and in the JSON, and must not change.
+LABELS: Final = {
+    COMMANDS: "rayraft, separate commands",
+    "sequential": "sequential puts",
+    "best batch": "batches, tuned per system",
+    "1000 singly": "pipelined, 1,000 in flight",
+    "best singly": "pipelined, tuned per system",
+    "callers": "closed loop",
+}
 NOTES: Final = (
-    "calls x puts: calls under way, and puts in each; median, lowest, highest: of the rates of all turns",
-    "rayraft / another: the median of the ratios of turns that followed one another",
-    "batches of N: N puts in a transaction; rayraft, by commands: N commands in a call, each with its own answer",
-    "1000 singly: 1000 single puts under way; callers: each with one put at a time",
+    "calls x puts: calls in flight x puts per call; ops/s, min, max: median and range of the throughput over the "
+    "rounds",
+    "rayraft / peer: the median of the per-round ratios",
+    "batch: one transaction; separate commands: one call with many commands, each with its own result",
+    "pipelined: unbatched puts, many in flight; closed loop: each caller waits for a reply before its next put",
 )
 
 
-def contests(plan: Plan) -> dict[str, dict[str, Shape]]:
-    """Return all contests: the shape of the load for each system, which takes the way that is best for it.
+def _label(key: str) -> str:
+    return LABELS.get(key, key)
 
-    A transaction of etcd is compared with one command of many puts in rayraft (`KeyValue.put_many`).
+
+def contests(plan: Plan) -> dict[str, dict[str, Shape]]:
+    """Return the load shape for each scenario and system. Each system uses its fastest access pattern.
+
+    An etcd transaction is compared with one `KeyValue.put_many` command.
     """
     packs, wide = Shape(plan.in_flight, plan.peer_batch), Shape(8 * plan.in_flight, plan.peer_batch)
     best, single = Shape(plan.in_flight, plan.many), Shape(1000)
@@ -56,15 +70,15 @@ def contests(plan: Plan) -> dict[str, dict[str, Shape]]:
 
 @dataclass(frozen=True, slots=True)
 class Entrant:
-    """The results of one system in one contest."""
+    """The results of one system in one scenario."""
 
     contest: str
     system: str
     shape: str
-    rates: list[float]  # of each turn
-    latency: Latency  # medians of the turns
+    rates: list[float]  # per round
+    latency: Latency  # medians over the rounds
     errors: int
-    p50s: list[float] = field(default_factory=list)  # of each turn
+    p50s: list[float] = field(default_factory=list)  # per round
     p99s: list[float] = field(default_factory=list)
 
     @classmethod
@@ -75,10 +89,10 @@ class Entrant:
         return cls(contest, system, str(shape), rates, Latency.median(latencies), errors, p50s, p99s)
 
     def against(self, other: Entrant, name: str) -> dict[str, Figure | str]:
-        """Return the medians of the ratios to another system, each of two turns that followed one another."""
+        """Return the medians of the per-round ratios to another system."""
         cells: dict[str, Figure | str] = {}
         for column, figure, ours, theirs in (
-            ("median", partial(share, name), self.rates, other.rates),
+            ("ops/s", partial(share, name), self.rates, other.rates),
             ("p50", partial(cost, f"{name}_p50"), self.p50s, other.p50s),
             ("p99", partial(cost, f"{name}_p99"), self.p99s, other.p99s),
         ):
@@ -88,9 +102,9 @@ class Entrant:
 
 
 def peers(plan: Plan, stage: Stage) -> Results:
-    """rayraft, etcd and PySyncObj in turns.
+    """Comparison with etcd and PySyncObj.
 
-    Each has three members that sync to disk, whatever the plan says.
+    Each system has three members, and rayraft runs with fsync, regardless of the plan.
     """
     plan = replace(plan, nodes=MEMBERS).with_settings(fsync=True)
     size, wanted, entrants, done = plan.put_bytes, contests(plan), list[Entrant](), 0
@@ -103,7 +117,7 @@ def peers(plan: Plan, stage: Stage) -> Results:
             Peer(COMMANDS, "this", [], partial(_put, target, Style.PACKED)),
             *others,
         ]
-        with stage.phase("In turns", len(wanted)) as phase:
+        with stage.phase("Alternating rounds", len(wanted)) as phase:
             for number, (contest, shapes) in enumerate(wanted.items()):
                 each = ALONE_SECONDS if shapes[OURS].clients == 1 else MANY_SECONDS
                 turns, outcomes = max(plan.turns, round(plan.seconds / each)), dict[str, list[Calls]]()
@@ -122,7 +136,7 @@ def peers(plan: Plan, stage: Stage) -> Results:
 
 
 def _put(target: Target, together: Style, shape: Shape, _: int, records: int, seconds: float) -> Calls:
-    """Put a load on rayraft as on a peer: batches in the style ``together``, from one thread, or from coroutines."""
+    """Run a peer's load shape on rayraft: batched in style ``batch_style``, pipelined, or from coroutines."""
     style = together if shape.batch > 1 else Style.PIPELINED
     if shape.awaited:
         style = Style.AWAITED
@@ -143,31 +157,31 @@ def of_entrants(
     commands: Sequence[str] = (),
     intact: bool = True,
 ) -> Results:
-    """Return the results of all contests. ``left_out`` says why a system was not measured."""
+    """Return the results of all scenarios. ``left_out`` gives the reason for each skipped system."""
     rows = []
     for contest in dict.fromkeys(one.contest for one in entrants):
-        rows.append(Row(contest))
+        rows.append(Row(_label(contest)))
         found = {one.system: one for one in entrants if one.contest == contest}
         for system, one in found.items():
             name = f"{contest}.{system}".replace(" ", "_")
             cells: dict[str, Figure | str] = {"calls x puts": one.shape}
-            cells["median"] = rate(f"{name}.rate", median(one.rates))
-            cells |= {"lowest": rate("", min(one.rates)), "highest": rate("", max(one.rates))}
-            rows.append(Row(f"  {system}", {**cells, **one.latency.ends(name)}))
+            cells["ops/s"] = rate(f"{name}.rate", median(one.rates))
+            cells |= {"min": rate("", min(one.rates)), "max": rate("", max(one.rates))}
+            rows.append(Row(f"  {_label(system)}", {**cells, **one.latency.ends(name)}))
             if one.errors:
-                rows.append(Row(f"  {system}, failed", {"calls x puts": amount(one.errors)}))
+                rows.append(Row(f"  {_label(system)}, failed", {"calls x puts": amount(one.errors)}))
             if OURS in found and system in versions and system != OURS:
                 rows.append(Row(f"  rayraft / {system}", found[OURS].against(one, f"{name}.ours")))
     best = {system: max([median(one.rates) for one in entrants if one.system == system] or [0]) for system in versions}
     for system, theirs in best.items():
         if system != OURS and theirs:  # 0 if everything failed
             ratio = share(f"best_of_{system}", best[OURS] / theirs)
-            rows.append(Row(f"rayraft's best / {system}'s", {"median": ratio}))
-    rows += [Row(f"{system} is not measured: {why}") for system, why in left_out.items()]
+            rows.append(Row(f"rayraft peak / {system} peak", {"ops/s": ratio}))
+    rows += [Row(f"{system} was not measured: {why}") for system, why in left_out.items()]
     where = "on this machine"
     if machines > 1:
-        where = f"on {machines} machines" + (" (the peers on this one)" if machines < MEMBERS else "")
-    title = f"Puts (or reads) of {size} bytes, three members each {where}, in turns"
+        where = f"on {machines} machines" + (" (peers on this machine)" if machines < MEMBERS else "")
+    title = f"Peer comparison: {size}-byte values, three members each {where}, in alternating rounds"
     details = {"value_size": size, "entrants": entrants, "versions": versions, "commands": commands}
     details |= {"left_out": left_out, "machines": machines}
     return Results(title, rows, NOTES, details=details, intact=intact)

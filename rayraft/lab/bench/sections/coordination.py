@@ -1,4 +1,4 @@
-"""Section `coordination`: locks, queues and watches."""
+"""The `coordination` section: locks, queues and watches."""
 
 from __future__ import annotations
 
@@ -38,21 +38,21 @@ from rayraft.machine.requests import pack
 
 BLOCKS: Final = 10
 TURNS: Final = 3
-WORKERS: Final = 16  # coroutines that take jobs
+WORKERS: Final = 16  # coroutines that consume jobs
 FEW, MANY = 10, 1000  # coroutines that wait for one lock
 NAMED: Final = 100_000
 WAIT_SECONDS: Final = 60.0
 
 
 def coordination(plan: Plan, stage: Stage) -> Results:
-    """Locks, queues, watches and runs of functions, next to kazoo on ZooKeeper."""
+    """Locks (next to ZooKeeper), queues, watches and workflows."""
     with plan.start(stage, Coordinator) as coord, plan.start(stage) as kv:
         found = _alone(plan, stage, coord, kv)
-        found["kills"] = [_kill(coord) for _ in stage.track("Killing holders of a lock", range(plan.kills))]
-        with stage.phase("Handing a lock on"):
+        found["kills"] = [_kill(coord) for _ in stage.track("Killing lock holders", range(plan.kills))]
+        with stage.phase("Lock handoffs"):
             turns = [[asyncio.run(_hand_on(coord, waiting)) for waiting in (FEW, MANY)] for _ in range(TURNS)]
             found["few"], found["many"] = (median(times) for times in zip(*turns, strict=True))
-        with stage.phase("Working off a queue"):
+        with stage.phase("Draining a queue"):
             span, value, jobs, puts = plan.seconds / TURNS, bytes(plan.put_bytes), list[float](), list[float]()
             for _ in range(TURNS):
                 jobs.append(asyncio.run(_work_off(coord, span)))
@@ -79,46 +79,46 @@ def of_times(
     named: tuple[float, float],
     keys: tuple[float, float],
 ) -> Results:
-    """Return the results.
+    """Build the section's results.
 
     Args:
-        put, lock, change: A put; a lock taken and given back; from the beginning of a put until its watcher has it.
-        kazoo, peer: The lock of kazoo. The versions of ZooKeeper and kazoo, or why they were not measured.
-        kills: Seconds from the kill of a holder until the next one has the lock.
-        few, many: Seconds for handing a lock on, with `FEW` and with `MANY` waiting for it.
-        jobs, puts: Jobs that are put, taken and acknowledged a second; puts by as many coroutines.
-        named, keys: Seconds for saving and loading `NAMED` held locks, and as many keys.
+        put, lock, change: Latency of a put, of a lock and unlock, and of a put's delivery to its watcher.
+        kazoo, peer: Latency of kazoo's lock; the ZooKeeper and kazoo versions, or why they were not measured.
+        kills: Seconds from killing a holder until the next waiter has the lock.
+        few, many: Seconds per lock handoff with `FEW_WAITERS` and with `MANY_WAITERS`.
+        jobs, puts: Jobs enqueued, taken and acknowledged per second; puts per second from as many coroutines.
+        named, keys: Seconds to save and to load `SNAPSHOT_ITEMS` held locks, and as many keys.
     """
     details = {**locals()}
     dead = {"p50": seconds("kill.p50", median(kills)), "max": seconds("", max(kills))}
     rows = [
         Row("put", put.cells("put")),
-        Row("lock and unlock, nobody waits", lock.cells("lock")),
-        Row("the same with kazoo on ZooKeeper", kazoo.cells() if kazoo else {"p50": "not measured"}),
-        Row("a put until its watcher has it", change.cells("change")),
-        Row(f"a holder is killed until the next has the lock ({len(kills)} times)", dead),
+        Row("lock and unlock, uncontended", lock.cells("lock")),
+        Row("lock and unlock, kazoo on ZooKeeper", kazoo.cells() if kazoo else {"p50": "not measured"}),
+        Row("watch latency, from put to watcher", change.cells("change")),
+        Row(f"lock handoff after the holder is killed (n={len(kills)})", dead),
         Row("lock and unlock / put", {"p50": cost("lock_of_put.p50", lock.p50 / put.p50)}),
     ]
     if kazoo is not None:
-        rows.append(Row("lock and unlock / kazoo's", {"p50": cost("lock_of_kazoo.p50", lock.p50 / kazoo.p50)}))
+        rows.append(Row("lock and unlock / kazoo", {"p50": cost("lock_of_kazoo.p50", lock.p50 / kazoo.p50)}))
     for name, figure in (
-        ("a put until its watcher has it / put", cost("change_of_put.p50", change.p50 / put.p50)),
-        (f"handing a lock on, {FEW} wait", seconds("", few)),
-        (f"handing a lock on, {MANY:,} wait", seconds("", many)),
-        (f"the same / with {FEW}", cost("many_of_few", many / few)),
-        (f"jobs put, taken and acknowledged by {WORKERS} workers", rate("jobs", jobs)),
-        (f"puts by {WORKERS} coroutines, each with one at a time", rate("", puts)),
-        ("jobs / puts", share("jobs_of_puts", jobs / puts)),
-        (f"{NAMED:,} held locks: saving and loading", seconds("", sum(named))),
-        (f"{NAMED:,} keys: saving and loading", seconds("", sum(keys))),
+        ("watch latency / put", cost("change_of_put.p50", change.p50 / put.p50)),
+        (f"lock handoff, {FEW} waiters", seconds("", few)),
+        (f"lock handoff, {MANY:,} waiters", seconds("", many)),
+        (f"{MANY:,} waiters / {FEW} waiters", cost("many_of_few", many / few)),
+        (f"queue throughput, {WORKERS} workers", rate("jobs", jobs)),
+        (f"put throughput, {WORKERS} coroutines", rate("", puts)),
+        ("queue / put throughput", share("jobs_of_puts", jobs / puts)),
+        (f"save and load {NAMED:,} held locks", seconds("", sum(named))),
+        (f"save and load {NAMED:,} keys", seconds("", sum(keys))),
         ("locks / keys", cost("named_of_keys", sum(named) / sum(keys))),
     ):
-        rows.append(Row(name, {"p50": figure}))
-    return Results("Locks, queues and watches", rows, (peer,), details=details)
+        rows.append(Row(name, {"p50" if figure.name.endswith(".p50") else "value": figure}))
+    return Results("Locks, queues, watches and workflows", rows, (peer,), details=details)
 
 
 def _alone(plan: Plan, stage: Stage, coord: Handle, kv: Handle) -> dict[str, Any]:
-    """Measure what one program does alone, in turns."""
+    """Measure uncontended latencies from a single client, interleaved."""
     value, lock = bytes(plan.put_bytes), Lock(coord, "alone")
     changes = watch(kv, key="watched")
     kv.put("watched", 0)
@@ -138,13 +138,13 @@ def _alone(plan: Plan, stage: Stage, coord: Handle, kv: Handle) -> dict[str, Any
             calls["kazoo"], peer = stack.enter_context(stage.starting("Starting ZooKeeper", kazoo_lock(directory)))
         except NotInstalled as missing:
             peer = str(missing)
-        with stage.phase("One lock at a time, in turns", plan.sequential) as phase:
+        with stage.phase("Sequential locks, puts and watches", plan.sequential) as phase:
             found = interleave([*calls.values()], plan.sequential, BLOCKS, phase)
     return {"kazoo": None, **dict(zip(calls, found, strict=True)), "peer": peer}
 
 
 class Holder:
-    """A process that takes a lock and keeps it."""
+    """An actor that acquires a lock and never releases it."""
 
     def hold(self, lock: Lock) -> int:
         self._held = lock.acquire()
@@ -152,7 +152,7 @@ class Holder:
 
 
 def _kill(coord: Handle) -> float:
-    """Return the seconds from the kill of a lock's holder until this process has the lock."""
+    """Return the seconds from killing a lock's holder until this process acquires the lock."""
     lock = Lock(coord, "deadly")
     holder = ray.remote(num_cpus=0)(Holder).remote()
     pid = ray.get(holder.hold.remote(lock))
@@ -177,7 +177,7 @@ def _kill(coord: Handle) -> float:
 
 
 async def _hand_on(coord: Handle, waiting: int) -> float:
-    """Return the seconds that it takes to hand a lock on while so many wait for it."""
+    """Return the median lock handoff time in seconds, with ``waiting`` waiters."""
     lock, times = Lock(coord, f"busy {waiting}"), list[float]()
     enough = 300
 
@@ -202,7 +202,7 @@ async def _hand_on(coord: Handle, waiting: int) -> float:
 
 
 async def _work_off(coord: Handle, seconds: float) -> float:
-    """Return how many jobs are put, taken and acknowledged per second."""
+    """Return the number of jobs enqueued, taken and acknowledged per second."""
     jobs, done = Queue(coord, "jobs"), 0
     until = clock() + seconds
 
@@ -217,7 +217,7 @@ async def _work_off(coord: Handle, seconds: float) -> float:
     tasks = [asyncio.create_task(work()) for _ in range(WORKERS)]
     begin, number = clock(), 0
     while clock() < until:
-        if number - done < 1000:  # so that none waits for a job, and the queue stays short
+        if number - done < 1000:  # keeps the workers busy and the queue short
             await jobs.put_many.remote([f"job {number + each}" for each in range(500)])
             number += 500
         else:
@@ -228,7 +228,7 @@ async def _work_off(coord: Handle, seconds: float) -> float:
 
 
 def _save_named() -> tuple[tuple[float, float], tuple[float, float]]:
-    """Return the seconds for saving and loading the state of a coordinator with many locks, and of a store."""
+    """Return the save and load times for a coordinator with many locks and for a store with as many keys."""
     before, MOMENT.time = MOMENT.time, 0
     try:
         locks, store = ObjectMachine(Coordinator), ObjectMachine(KeyValue)

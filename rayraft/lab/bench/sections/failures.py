@@ -1,4 +1,4 @@
-"""What users notice of a killed leader, of snapshots, and of a node that comes back."""
+"""The client-visible impact of leader failover, snapshots and node recovery."""
 
 from __future__ import annotations
 
@@ -23,50 +23,50 @@ from rayraft.lab.bench.witness import Verification
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport
 
-KILL_WINDOW_SECONDS: Final = 3.0  # the time without service counts until so long after a kill
-PICTURE_SECONDS: Final = 0.02  # length of one step in the picture
-ON_DEMAND: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}  # no snapshot unless it is asked for
-WAIT_SECONDS: Final = 600.0  # for a snapshot, or for a node to come back
+KILL_WINDOW_SECONDS: Final = 3.0  # downtime is measured within this window after a kill
+PICTURE_SECONDS: Final = 0.02  # bucket width in the timeline plot
+ON_DEMAND: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}  # disables automatic snapshots
+WAIT_SECONDS: Final = 600.0  # timeout for a snapshot or a node's recovery
 POLL_SECONDS: Final = 0.01
-CALLERS: Final = 8  # threads that keep the nodes busy while these save their states
+CALLERS: Final = 8  # threads that generate load during snapshots
 
 
 def _each(times: Sequence[float]) -> str:
     return " ".join(f"{one * 1e3:,.0f}" for one in times)
 
 
-# --- a killed leader --------------------------------------------------------------------------------------------------
+# --- leader failover --------------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class Kills:
-    """Times in seconds, one for each kill of the leader's process."""
+    """Failover times in seconds, one per leader kill."""
 
     without_service: list[float] = field(default_factory=list)
     node_back: list[float] = field(default_factory=list)
     commands: int = 0
-    # Around the last kill, in seconds since it: commands per second, and what happened when.
+    # Throughput (ops/s) and events around the last kill, timed in seconds since that kill.
     timeline: list[tuple[float, float]] = field(default_factory=list)
     events: list[tuple[float, str]] = field(default_factory=list)
 
     def results(self, verification: Verification) -> Results:
         rows = []
         for name, times, figure, longest in (
-            ("time without service", self.without_service, "without_service.p50", "without_service.max"),
-            ("until the killed node is back", self.node_back, "node_back.p50", ""),
+            ("downtime", self.without_service, "without_service.p50", "without_service.max"),
+            ("recovery of the killed node", self.node_back, "node_back.p50", ""),
         ):
             found = {"p50": seconds(figure, median(times)), "max": seconds(longest, max(times))}
-            rows.append(Row(name, {**found, "each, ms": _each(times)}))
+            rows.append(Row(name, {**found, "samples (ms)": _each(times)}))
         lost = f"acknowledged writes lost: {verification.lost + verification.damaged} of {self.commands:,}"
         details = {**asdict(self), "verification": verification}
-        title = f"Kills of the leader's process: {len(self.without_service)}"
+        title = f"Leader failover (n={len(self.without_service)})"
         return Results(title, rows, (lost,), details=details, intact=verification.intact)
 
 
 def kills(plan: Plan, stage: Stage) -> Results:
-    """Time without service after the leader's process is killed.
+    """Downtime after the leader's process is killed.
 
-    One client writes all the time, one command after another.
+    One client writes continuously in a closed loop.
     """
     found = Kills()
     with plan.group(stage) as target:
@@ -98,7 +98,7 @@ def _replicas(cluster: Cluster) -> dict[int, Any]:
 
 
 def _take_snapshots(cluster: Cluster, rest: float) -> tuple[float, float, float]:
-    """Have every node take a snapshot. Return when they were asked, when all were done, and the end of the pauses."""
+    """Snapshot every node. Return when the snapshots were requested, were done, and the wait ``rest`` ended."""
     before = {node: replica.snapshot for node, replica in _replicas(cluster).items()}
     asked = clock()
     cluster.take_snapshot()
@@ -106,29 +106,29 @@ def _take_snapshots(cluster: Cluster, rest: float) -> tuple[float, float, float]
         now = _replicas(cluster)
         if all(node in now and now[node].snapshot > index for node, index in before.items()):
             done = clock()
-            time.sleep(rest)  # the nodes cut their logs
+            time.sleep(rest)  # the nodes compact their logs
             return asked, done, clock()
         time.sleep(POLL_SECONDS)
-    raise TimeoutError(f"no snapshot within {WAIT_SECONDS} s")
+    raise TimeoutError(f"the snapshots did not finish within {WAIT_SECONDS} s")
 
 
 def pauses_of(times: Sequence[float], asked: float, ended: float) -> tuple[float, float]:
-    """Return the longest pauses in seconds: while the nodes saved their states and cut their logs, and before.
+    """Return the longest pause, in seconds, during the snapshot and log compaction, and before them.
 
-    What follows is the end of the load, whose clients take 30 to 80 ms to free a million puts.
+    Later pauses are ignored: at the end of the load, the clients take 30 to 80 ms to free a million puts.
     """
-    begin = min([*times, asked])  # the time before the first answer does not count
+    begin = min([*times, asked])  # ignore the time before the first reply
     return longest_gap(times, asked, ended)[0], longest_gap(times, begin, asked)[0]
 
 
 def snapshots(plan: Plan, stage: Stage) -> Results:
-    """How long puts pause while the nodes save their state."""
+    """Commit pauses during snapshots."""
     keys, calm = plan.snapshot_keys, plan.seconds / 2
     took, pauses, per_second = list[float](), list[tuple[float, float]](), list[float]()
     with plan.with_settings(**ON_DEMAND).group(stage, keys) as target:
         cluster = target.handle.cluster
         for count in range(plan.snapshots):
-            # Each caller has one command at a time: with many in one answer, pauses between answers would not show.
+            # Use a closed loop: if one reply covered many commands, pauses between replies would be hidden.
             load = target.puts(Style.CLOSED, CALLERS, seconds=WAIT_SECONDS, seed=count)
             with stage.phase(f"Snapshot {count + 1} of {plan.snapshots} under load") as phase:
                 result, (asked, done, ended) = run_beside(
@@ -145,22 +145,22 @@ def snapshots(plan: Plan, stage: Stage) -> Results:
 def of_snapshots(
     keys: int, size: int, took: list[float], pauses: list[tuple[float, float]], per_second: float, intact: bool
 ) -> Results:
-    """Return the results: how long each snapshot took, and the longest pauses of commits meanwhile and before."""
+    """Build the results from each snapshot's duration and the longest commit pauses during and before it."""
     during, before = [list(each) for each in zip(*pauses, strict=True)]
     rows = [
-        Row(name, {"longest": seconds(figure, max(times)), "each, ms": _each(times)})
+        Row(name, {"max": seconds(figure, max(times)), "samples (ms)": _each(times)})
         for name, figure, times in (
-            ("until all nodes were done", "took", took),
-            ("longest pause of commits", "pause", during),
-            ("longest pause in the seconds before", "quiet_pause", before),
+            ("snapshot duration, all nodes", "took", took),
+            ("commit pause during the snapshot", "pause", during),
+            ("commit pause before the snapshot", "quiet_pause", before),
         )
     ]
-    if max(before) > 0:  # else there was no load
-        rows.append(Row("pause at a snapshot / before", {"longest": cost("pause_of_quiet", max(during) / max(before))}))
-    rows.append(Row("commands meanwhile", {"longest": rate("rate", per_second)}))
+    if max(before) > 0:  # zero if there was no load
+        rows.append(Row("pause during / before", {"max": cost("pause_of_quiet", max(during) / max(before))}))
+    rows.append(Row("put throughput", {"ops/s": rate("rate", per_second)}))
     details = {"keys": keys, "value_size": size, "took": took, "pauses": during, "quiet_pauses": before}
     details["rate"] = per_second
-    return Results(f"Snapshots of {keys:,} keys under load: {len(took)}", rows, details=details, intact=intact)
+    return Results(f"Snapshots of {keys:,} keys under load (n={len(took)})", rows, details=details, intact=intact)
 
 
 # --- recovery ---------------------------------------------------------------------------------------------------------
@@ -168,44 +168,45 @@ def of_snapshots(
 
 @dataclass(frozen=True, slots=True)
 class Comeback:
-    """How fast a killed follower was back, by the commands since its last snapshot."""
+    """A killed follower's recovery time for a given number of commands since its last snapshot."""
 
     commands: int  # sent since the records were loaded
-    seconds: float  # from the kill until it had caught up
-    replay: float  # of these: from opening its disk until it had applied what was committed there
+    seconds: float  # from the kill until the follower has caught up
+    replay: float  # the part spent opening its storage and applying the committed log
 
 
 def recovery(plan: Plan, stage: Stage) -> Results:
-    """How fast a killed node is back, with more and more to replay."""
+    """Recovery time of a killed node, by log length."""
     points, written = list[Comeback](), 0
     with plan.with_settings(**ON_DEMAND).group(stage) as target:
         for part in plan.recovery_parts:
             more = max(1, round(part * plan.recovery_commands) - written)
             batch = min(plan.batch, more)
             load = target.puts(Style.PACKED, plan.in_flight, batch, operations=more, seed=len(points))
-            target.run(f"{more:,} commands more", load)
+            target.run(f"Writing {more:,} more commands", load)
             written += more
-            with stage.phase("Killing a follower, and waiting for it"):
+            with stage.phase("Killing a follower and waiting for it to recover"):
                 points.append(Comeback(written, *_come_back(target.handle.cluster)))
         return of_recovery(plan.put_bytes, plan.batch, points, target.verify().intact)
 
 
 def of_recovery(size: int, batch: int, points: Sequence[Comeback], intact: bool = True) -> Results:
-    """Return the results. A replay is the slope of a line through all points, so opening the disk does not count."""
-    rows, replay = [], "of these opening and replaying"
+    """Build the results. Replay throughput comes from a regression slope, which excludes opening storage."""
+    rows, replay = [], "open and replay"
     for point in points:
         back = seconds("longest" if point is points[-1] else "", point.seconds)
-        rows.append(Row(f"{point.commands:,}", {"until it is back": back, replay: seconds("", point.replay)}))
+        rows.append(Row(f"{point.commands:,}", {"recovery time": back, replay: seconds("", point.replay)}))
     commands, times = [point.commands for point in points], [point.replay for point in points]
-    if len({*commands}) > 1 and (slope := linear_regression(commands, times).slope) > 0:  # else there are too few
-        rows.append(Row("replay", {replay: rate("replay", 1 / slope)}))
-    title = f"A follower is killed and comes back (batches of {batch:,}, values of {size} bytes)"
+    # Otherwise there is too little data.
+    if len({*commands}) > 1 and (slope := linear_regression(commands, times).slope) > 0:
+        rows.append(Row("replay throughput", {replay: rate("replay", 1 / slope)}))
+    title = f"Follower recovery: batches of {batch:,}, {size}-byte values"
     details = {"value_size": size, "batch": batch, "points": points}
     return Results(title, rows, first="commands since the last snapshot", details=details, intact=intact)
 
 
 def _come_back(cluster: Cluster) -> tuple[float, float]:
-    """Kill a follower. Return the seconds until it is back, and of these the time for opening and replaying its log."""
+    """Kill a follower. Return its recovery time in seconds, and the part spent opening and replaying its log."""
     wait_until_whole(cluster, WAIT_SECONDS)
     leader = cluster.leader()
     follower = next((node for node in cluster.nodes if node != leader), leader)
@@ -217,11 +218,11 @@ def _come_back(cluster: Cluster) -> tuple[float, float]:
     while clock() < begin + WAIT_SECONDS:
         try:
             report = ray.get(cluster.actor(follower).report.remote(), timeout=WAIT_SECONDS)
-        except ray.exceptions.RayError:  # it is coming up
+        except ray.exceptions.RayError:  # still restarting
             time.sleep(POLL_SECONDS)
             continue
         if report.pid != before.pid and report.replica is not None and report.replica.applied >= before.replica.commit:
             assert report.recovery is not None
             return clock() - begin, report.recovery
         time.sleep(POLL_SECONDS)
-    raise NoQuorum(f"node {follower} was not back within {WAIT_SECONDS} s")
+    raise NoQuorum(f"node {follower} did not recover within {WAIT_SECONDS} s")

@@ -1,4 +1,4 @@
-"""What section `coordination` measures of runs of functions (`rayraft.Flow`)."""
+"""The durable workflow (`rayraft.Flow`) measurements of the `coordination` section."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ from rayraft.lab.bench.stats import clock
 from rayraft.ray.names import NAMESPACE
 from rayraft.ray.workflows.actors import live_workers
 
-TURNS: Final = 10  # of steps and of puts
-STEPS: Final = 10_000  # of the run that is started again
-WORKER_STEPS: Final = 20  # before a worker is killed
-RESTARTS: Final = 3  # of all workers that Ray keeps
+TURNS: Final = 10  # alternating rounds of steps and puts
+STEPS: Final = 10_000  # length of the run that is resumed
+WORKER_STEPS: Final = 20  # steps before a worker is killed
+RESTARTS: Final = 3  # times that the whole worker pool is killed
 SLEEPERS, QUIET_SECONDS = 1000, 2.0
 
 
 @step
 def note(_: int) -> float:
-    """Do nothing, and return when."""
+    """Do nothing and return the current time."""
     return clock()
 
 
 @step
 def work(_: int) -> tuple[str, float]:
-    """Return who has done it, and at which time of day."""
+    """Return the executing process and the wall-clock time."""
     time.sleep(0.005)
     return this_process(), time.time()
 
 
 def do_work() -> float:
-    """Do steps until another process goes on. Return the seconds between the last step of one and the first of that."""
+    """Run steps until another process takes over. Return the gap between the two processes' steps, in seconds."""
     steps = pairwise(work(number) for number in itertools.count())
     return next(later - earlier for (one, earlier), (other, later) in steps if one != other)
 
@@ -57,58 +57,58 @@ def die(_: object = None) -> None:
 
 
 class Contender:
-    """A process that works on a run."""
+    """An actor that executes a run."""
 
     def work(self, coord: Handle, name: str) -> None:
         Flow(coord, name, do_work).result()
 
 
 def measure(coord: Handle, kv: Handle, value: bytes, kills: int, stage: Stage) -> list[Row]:
-    """Measure steps one after the other, kills of workers, and a long run that is started again."""
+    """Measure step latency, worker failover, and the time to resume a long run."""
     per_turn, steps, puts = STEPS // TURNS, list[float](), list[float]()
-    for turn in stage.track(f"Doing {STEPS:,} steps of a run, in turns with puts", range(1, TURNS + 1)):
+    for turn in stage.track(f"Running {STEPS:,} workflow steps, alternating with puts", range(1, TURNS + 1)):
         steps.append(median(later - earlier for earlier, later in pairwise(_go_on(coord, turn * per_turn))))
         puts.append(median(_timed(lambda: kv.put("alone", value)) for _ in range(per_turn // TURNS)))
-    gaps = [_kill(coord, f"deadly {number}") for number in stage.track("Killing workers of runs", range(kills))]
+    gaps = [_kill(coord, f"deadly {number}") for number in stage.track("Killing workflow workers", range(kills))]
     begin = clock()
     again = _go_on(coord, STEPS + 1)[-1] - begin
-    with stage.phase("Killing all workers that Ray keeps"):
+    with stage.phase("Killing the whole worker pool"):
         restart = median(_restart(coord, number) for number in range(min(kills, RESTARTS)))
-    with stage.phase(f"Letting {SLEEPERS:,} runs sleep"):
+    with stage.phase(f"Starting {SLEEPERS:,} sleeping runs"):
         threads, entries = _let_sleep(coord)
     return [
         *of_steps(steps, puts, gaps, again, restart),
-        Row(f"{SLEEPERS:,} runs that sleep: threads", {"p50": amount(threads)}),
-        Row(f"the same: entries of the log in {QUIET_SECONDS:g} s", {"p50": amount(entries)}),
+        Row(f"{SLEEPERS:,} sleeping runs: threads", {"value": amount(threads)}),
+        Row(f"{SLEEPERS:,} sleeping runs: log entries in {QUIET_SECONDS:g} s", {"value": amount(entries)}),
     ]
 
 
 def of_steps(steps: list[float], puts: list[float], gaps: list[float], again: float, restart: float) -> list[Row]:
-    """Return the rows for the seconds of steps and of puts in turns, after kills, and until a long run goes on."""
+    """Return the rows for step and put latency, worker failover, and resuming a long run."""
     ratio = cost("step_of_put.p50", median(step / put for step, put in zip(steps, puts, strict=True)))
     dead = {"p50": seconds("step_after_kill.p50", median(gaps)), "max": seconds("", max(gaps))}
     return [
-        Row("a step of a run", {"p50": seconds("step.p50", median(steps))}),
-        Row("a step of a run / put", {"p50": ratio}),
-        Row(f"a run's worker is killed until the next one has done a step ({len(gaps)} times)", dead),
-        Row("all workers are killed until a new one has done a step", {"p50": seconds("step_after_restart", restart)}),
-        Row(f"a run with {STEPS:,} steps is started again, until the next step", {"p50": seconds("again", again)}),
+        Row("workflow step", {"p50": seconds("step.p50", median(steps))}),
+        Row("workflow step / put", {"p50": ratio}),
+        Row(f"workflow failover to a running worker (n={len(gaps)})", dead),
+        Row("workflow failover to a newly started worker", {"p50": seconds("step_after_restart", restart)}),
+        Row(f"resuming a {STEPS:,}-step run", {"value": seconds("again", again)}),
     ]
 
 
 def _go_on(coord: Handle, count: int) -> list[float]:
-    """Do the steps of a run up to number ``count`` that were not done yet. Return when each of these has run."""
+    """Resume the run up to step ``count``. Return the timestamps of the newly executed steps."""
     begin = clock()
     run = Flow(coord, "long", _until, count)
     try:
         run.result()
     except Enough as enough:
         return [at for at in enough.args[0] if at >= begin]
-    raise AssertionError("the run goes on")
+    raise AssertionError("the run should have raised an exception")
 
 
 class Enough(Exception):
-    """Ends a run, so that it can go on later. Its argument says when each step has run."""
+    """Stops a run so that it can be resumed later. Its argument holds the timestamps of the steps."""
 
 
 def _until(count: int) -> None:
@@ -122,11 +122,11 @@ def _timed(call: Any) -> float:
 
 
 def _kill(coord: Handle, name: str) -> float:
-    """Return the seconds from the kill of a run's worker until this process, which waits, has done the next step."""
+    """Return the seconds from killing a run's worker until this process has taken over and run the next step."""
     worker = ray.remote(num_cpus=0, max_concurrency=2)(Contender).remote()
     worker.work.remote(coord, name)
     _wait_for_steps(run := Flow(coord, name, do_work))
-    threading.Timer(0.1, worker.__ray_call__.remote, [die]).start()  # when this process waits
+    threading.Timer(0.1, worker.__ray_call__.remote, [die]).start()  # once this process is waiting
     return float(run.result())
 
 
@@ -140,16 +140,16 @@ def _in_workers(coord: Handle, function: Any) -> list[Any]:
 
 
 def _restart(coord: Handle, number: int) -> float:
-    """Return the seconds without a step when no worker is ready."""
+    """Return the gap between steps, in seconds, when no other worker is ready to take over."""
     _wait_for_steps(run := Flow(coord, f"kept {number}", do_work).start())
-    while any(call.future().exception() for call in _in_workers(coord, id)):  # one is still being started
+    while any(call.future().exception() for call in _in_workers(coord, id)):  # a worker is still starting
         time.sleep(0.1)
     _in_workers(coord, die)
     return float(run.result())
 
 
 def _let_sleep(coord: Handle) -> tuple[int, int]:
-    """Return how many threads the workers keep for runs that sleep, and how many entries the group logs meanwhile."""
+    """Return the worker threads used by sleeping runs, and the log entries written while they sleep."""
     for number in range(SLEEPERS):
         Flow(coord, f"asleep {number}", sleep, days=3).start()
     while any(run["state"] != "resting" for run in coord.runs("asleep", SLEEPERS).values()):

@@ -1,4 +1,4 @@
-"""How long single calls take: one at a time, by a schedule up to more than the group can carry, and by kind of read."""
+"""Latency sections: sequential calls, open-loop load up to saturation, and each read mode."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from rayraft.lab.bench.ycsb import WORKLOADS, Distribution, key_name
 BLOCKS: Final = 20
 RELAYS: Final = 100
 STALENESS_SECONDS: Final = 10.0
-CLOCK_DRIFT: Final = 0.01  # lease reads need such a bound
+CLOCK_DRIFT: Final = 0.01  # lease reads require a drift bound
 GET: Final = replace(WORKLOADS["C"], name="get", description="gets", distribution=Distribution.UNIFORM)
 
 
 def sequential(plan: Plan, stage: Stage) -> Results:
-    """One put or read at a time, next to its floors."""
+    """Sequential put and read latency, with baselines."""
     value = bytes(plan.put_bytes)
     with (
         plan.disks.directory() as directory,
@@ -41,20 +41,20 @@ def sequential(plan: Plan, stage: Stage) -> Results:
     ):
         put, get = partial(target.handle.put, "sequential", value), partial(target.handle.get, "sequential")
         floors = [partial(each, value) for each in (relay, call, write, pipe.put)]
-        with stage.phase("One command at a time, in turns with the floors", plan.sequential) as phase:
+        with stage.phase("Sequential calls, interleaved with baselines", plan.sequential) as phase:
             return one_by_one(plan.put_bytes, interleave([put, get, *floors], plan.sequential, BLOCKS, phase))
 
 
 def one_by_one(value_size: int, found: Sequence[Latency]) -> Results:
-    """Return the results of a put, a read, and the floors: a relay, a call, a synced write and a pipe."""
+    """Build the results from the put and read latencies and the baselines: relay, call, synced write, pipe."""
     put, read, relay, call, write, pipe = found
     rows = [
-        Row(f"put of {value_size} bytes", put.cells("commit")),
+        Row(f"put, {value_size} bytes", put.cells("commit")),
         Row("linearizable read", read.cells("read")),
-        Row("floor: relay, driver → actor → actor", relay.cells("relay")),
-        Row("floor: call, driver → actor", call.cells("call")),
-        Row("floor: synced RocksDB write", write.cells("synced_write")),
-        Row("floor: pipe, calls and synced writes", pipe.cells("pipe")),
+        Row("baseline: relay, driver → actor → actor", relay.cells("relay")),
+        Row("baseline: call, driver → actor", call.cells("call")),
+        Row("baseline: synced RocksDB write", write.cells("synced_write")),
+        Row("baseline: pipe, calls and synced writes", pipe.cells("pipe")),
         Row("put / relay", {**put.against(relay, "of_relay"), "p99": cost("of_relay.p99", put.p99 / relay.p99)}),
         Row("put / (relay + synced write)", {"p50": cost("of_sum.p50", put.p50 / (relay.p50 + write.p50))}),
         Row("put / pipe", put.against(pipe, "of_pipe")),
@@ -63,20 +63,20 @@ def one_by_one(value_size: int, found: Sequence[Latency]) -> Results:
     names = ("commit", "read", "relay", "call", "synced_write", "pipe")
     details = {"value_size": value_size, **dict(zip(names, found, strict=True))}
     notes = (floor.FLOOR, floor.RELAY, floor.CALL, floor.PIPE)
-    return Results("One client, one command at a time", rows, notes, details=details)
+    return Results("Sequential latency, one client", rows, notes, details=details)
 
 
-# --- by a schedule ----------------------------------------------------------------------------------------------------
+# --- open loop --------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The results of one offered load."""
+    """The results at one offered load."""
 
     offered: float  # commands per second
     achieved: float
-    latency: Latency  # since each command was due
-    late: int  # commands of the schedule that were not sent in time
+    latency: Latency  # measured from each command's scheduled send time
+    late: int  # scheduled commands that were not sent in time
     errors: dict[str, int]
 
     @property
@@ -85,12 +85,14 @@ class Step:
 
 
 def offered(plan: Plan, stage: Stage) -> Results:
-    """Latency at chosen loads, up to more than the group can carry."""
+    """Open-loop latency at increasing load, up to saturation."""
     size, each = plan.put_bytes, plan.seconds / 2
     with plan.group(stage) as target:
-        with floor.relay() as relay, stage.phase("Relays, as a floor", RELAYS) as phase:
+        with floor.relay() as relay, stage.phase("Relay baseline", RELAYS) as phase:
             [relayed] = interleave([partial(relay, bytes(size))], RELAYS, 1, phase)
-        top = target.run("Finding the highest rate", target.puts(Style.PIPELINED, plan.outstanding, seconds=each)).rate
+        top = target.run(
+            "Finding the peak throughput", target.puts(Style.PIPELINED, plan.outstanding, seconds=each)
+        ).rate
         steps = []
         for part in sorted(plan.offered):
             with stage.phase(f"Offering {format_rate(part * top)}", each) as phase:
@@ -99,30 +101,30 @@ def offered(plan: Plan, stage: Stage) -> Results:
 
 
 def by_schedule(size: int, top: float, relay: Latency, steps: Sequence[Step], verification: Verification) -> Results:
-    """Return the results of offered loads, which are parts of ``top``, the rate of a closed loop.
+    """Build the results for offered loads, given as fractions of ``top``, the closed-loop throughput.
 
-    The *knee* is where throughput / mean latency, the power (Kleinrock, 1979), is highest.
+    The *knee* is the load that maximizes power: throughput / mean latency (Kleinrock, 1979).
     """
     rows = []
     for number, step in enumerate(steps):
         ratio = cost("" if number else "lightest_of_relay.p50", step.latency.p50 / relay.p50)
-        failed = amount(step.late + sum(step.errors.values()))  # in no latency
-        cells = {"offered": rate("", step.offered), "carried": rate("", step.achieved)}
+        failed = amount(step.late + sum(step.errors.values()))  # excluded from the latencies
+        cells = {"offered": rate("", step.offered), "achieved": rate("", step.achieved)}
         latency = step.latency.cells("" if number else "lightest")
         rows.append(Row(f"{step.offered / top:.0%}", {**cells, **latency, "p50 / relay": ratio, "failed": failed}))
     knee = max(steps, key=lambda step: step.power)
-    rows.append(Row("knee", {"carried": rate("knee", knee.achieved), **knee.latency.cells("knee")}))
-    rows.append(Row("most", {"carried": rate("saturation", max(step.achieved for step in steps))}))
+    rows.append(Row("knee", {"achieved": rate("knee", knee.achieved), **knee.latency.cells("knee")}))
+    rows.append(Row("peak", {"achieved": rate("saturation", max(step.achieved for step in steps))}))
     notes = (
-        "load: in per cent of the highest rate of a client that keeps a number of calls under way",
-        "offered, carried: commands per second that were due, and that were answered; failed: not sent in time, or "
-        "errors",
-        "latencies count from the moment when a command was due; knee: beyond it more load mostly adds waiting",
+        "load: percentage of the peak throughput of a pipelining client",
+        "offered, achieved: ops/s scheduled and completed; failed: errors, and commands not sent in time",
+        "latency is measured from the scheduled send time; knee: beyond this load, more load mostly adds queueing "
+        "delay",
         floor.RELAY,
     )
     details = {"value_size": size, "closed_rate": top, "relay": relay, "steps": steps, "verification": verification}
-    title = f"Puts of {size} bytes, sent by a schedule"
-    return Results(title, rows, notes, "load", x="carried", details=details, intact=verification.intact)
+    title = f"Open-loop puts, {size}-byte values"
+    return Results(title, rows, notes, "load", x="achieved", details=details, intact=verification.intact)
 
 
 def _offer(target: Target, rate: float, seconds: float, phase: Phase) -> Step:
@@ -153,64 +155,64 @@ def _offer(target: Target, rate: float, seconds: float, phase: Phase) -> Step:
     return Step(rate, calls.rate, calls.latency, late, calls.errors)
 
 
-# --- kinds of reads ---------------------------------------------------------------------------------------------------
+# --- read modes -------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """The results of one kind of read. Rates are in keys per second."""
+    """The results for one read mode. Throughput is in keys per second."""
 
     name: str
     one: Latency
     single: float
     packed: float
-    stale: int  # values that were older than an acknowledged write
+    stale: int  # values older than an acknowledged write
 
 
 def reads(plan: Plan, stage: Stage) -> Results:
-    """Each kind of read: linearizable, lease, follower, stale."""
+    """Linearizable, lease, follower and stale reads."""
     size, each, count = plan.put_bytes, plan.seconds / 2, plan.sequential
     with plan.with_settings(max_clock_drift=CLOCK_DRIFT).group(stage) as target:
         batch, readers = min(plan.batch, target.records), {kind: _reading(target, kind) for kind in plan.read_kinds}
         gets = [partial(reader.handle.get, key_name(0)) for reader in readers.values()]
-        with floor.call() as plain, stage.phase("One read at a time, in turns with plain calls", count) as phase:
+        with floor.call() as plain, stage.phase("Sequential reads, interleaved with plain calls", count) as phase:
             call, *ones = interleave([partial(plain, bytes(size)), *gets], count, BLOCKS, phase)
-        puts = target.run("Puts in batches", target.puts(Style.PACKED, plan.in_flight, plan.batch, seconds=each)).rate
-        with stage.phase("Plain calls with large answers"):
+        puts = target.run("Batched puts", target.puts(Style.PACKED, plan.in_flight, plan.batch, seconds=each)).rate
+        with stage.phase("Plain calls with large replies"):
             answered = floor.answers(batch * (size + len(key_name(0))), plan.in_flight, each) * batch
         kinds, load = [], Load(GET, target.records, Style.PIPELINED, plan.outstanding, seconds=each, seed=plan.seed)
         for one, (name, reader) in zip(ones, readers.items(), strict=True):
             single = reader.run(f"{name} reads", load)
-            with stage.phase(f"{name} reads of {batch:,} keys in a query"):
+            with stage.phase(f"{name} reads, {batch:,} keys per query"):
                 packed, stale = _packed(reader, batch, plan.in_flight, each)
             kinds.append(Kind(name, one, single.rate, packed, stale + single.recorder.stale_reads))
     return by_kind(size, batch, call, puts, answered, kinds)
 
 
 def by_kind(size: int, batch: int, call: Latency, puts: float, answers: float, kinds: Sequence[Kind]) -> Results:
-    """Return the results beside plain calls, puts in batches, and plain calls with as large answers."""
-    packed = f"{batch} keys in a query"
-    ends: dict[str, Figure | str] = {"p50 / call": "", "many at once": "", packed: rate("", answers)}
-    rows = [Row("floor: call", {**call.ends("call", "one by one, "), **ends})]
+    """Build the results, with plain calls, batched puts and calls with equally large replies for reference."""
+    packed = f"{batch} keys per query"
+    ends: dict[str, Figure | str] = {"p50 / call": "", "pipelined": "", packed: rate("", answers)}
+    rows = [Row("baseline: call", {**call.ends("call"), **ends})]
     rows.append(Row("batched puts", {packed: rate("", puts)}))
     for kind in kinds:
         cells: dict[str, Figure | str] = {
             "p50 / call": cost(f"{kind.name}.of_call.p50", kind.one.p50 / call.p50),
-            "many at once": rate(f"{kind.name}.single", kind.single),
+            "pipelined": rate(f"{kind.name}.single", kind.single),
             packed: rate(f"{kind.name}.packed", kind.packed),
             "/ puts": share(f"{kind.name}.of_puts", kind.packed / puts),
             "/ calls": share(f"{kind.name}.of_answers", kind.packed / answers),
         }
-        rows.append(Row(kind.name, {**kind.one.ends(kind.name, "one by one, "), **cells}))
+        rows.append(Row(kind.name, {**kind.one.ends(kind.name), **cells}))
     notes = (
         floor.FLOOR,
         floor.CALL,
-        "last two columns: queries with many keys, against batched puts and against calls with answers of the same "
-        "size",
+        "p50, p99: sequential reads; / puts, / calls: multi-key query throughput relative to batched puts and to "
+        "calls with replies of the same size",
     )
     details = {"value_size": size, "batch": batch, "call": call, "put_rate": puts, "answers": answers, "kinds": kinds}
     intact = not any(kind.stale for kind in kinds)
-    return Results(f"Each kind of read, values of {size} bytes", rows, notes, details=details, intact=intact)
+    return Results(f"Read modes, {size}-byte values", rows, notes, details=details, intact=intact)
 
 
 def _reading(target: Target, kind: str) -> Target:
@@ -219,9 +221,9 @@ def _reading(target: Target, kind: str) -> Target:
 
 
 def _packed(target: Target, batch: int, in_flight: int, seconds: float) -> tuple[float, int]:
-    """Return (keys per second, values that were too old). Nobody writes meanwhile, so every value must be the newest.
+    """Return (keys per second, stale values). No writes run concurrently, so every value must be the latest.
 
-    Queries and expected answers are prepared before the clock runs.
+    Queries and expected results are prepared before the clock starts.
     """
     dice, get_many = random.Random(0), target.handle.get_many
     questions = []

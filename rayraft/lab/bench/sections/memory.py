@@ -1,4 +1,4 @@
-"""What the nodes use: memory and disk, the bytes that they write for a command, and what groups cost at rest."""
+"""Resource usage: memory and disk, write amplification, and the cost of idle groups."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ from rayraft.ray.placement import MACHINE_LABEL, machines_of
 from rayraft.ray.spec import NodeReport
 
 STEPS: Final = 8
-SETTLE_SECONDS: Final = 20.0  # after their start groups still compare states, and count as idle some seconds later
-LEAST_SECONDS: Final = 30.0  # for what happens only now and then
-OURS: Final = ("ray::Host", "ray::Node", "ray::Supervisor")  # the names of the actors' processes
+SETTLE_SECONDS: Final = 20.0  # new groups first compare their states, and become idle a few seconds later
+LEAST_SECONDS: Final = 30.0  # long enough to include periodic work
+STYLE_LABELS: Final = {"sequential": "sequential", "single": "pipelined", "packed": "batched"}  # by JSON key
+OURS: Final = ("ray::Host", "ray::Node", "ray::Supervisor")  # process titles of the actors
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,44 +53,44 @@ class Sample:
 
 
 def memory(plan: Plan, stage: Stage) -> Results:
-    """Memory and disk of the nodes as the commands go through."""
+    """Memory and disk usage under sustained writes."""
     each = max(1, plan.memory_commands // STEPS)
     batch = min(plan.batch, each)
     with plan.group(stage) as target:
         samples = [Sample.of(target.handle, 0)]
         for step in range(1, STEPS + 1):
             load = target.puts(Style.PACKED, plan.in_flight, batch, operations=each, seed=step)
-            target.run(f"{each:,} commands, {step} of {STEPS} times", load)
+            target.run(f"Writing {each:,} commands ({step} of {STEPS})", load)
             wait_until_whole(target.handle.cluster)
             samples.append(Sample.of(target.handle, step * each))
         return of_samples(plan.put_bytes, batch, samples, target.verify().intact)
 
 
 def of_samples(value_size: int, batch: int, samples: Sequence[Sample], intact: bool = True) -> Results:
-    """Return the results. Records are overwritten, so only the log grows."""
+    """Build the results. Records are overwritten, so only the log grows."""
     rows = []
     for sample in samples:
         highest, disk = ("highest", "disk") if sample is samples[-1] else ("", "")
         nodes = {f"node {node}": size("", used) for node, used in sorted(sample.rss_bytes.items())}
         most, entries = size(highest, max(sample.rss_bytes.values())), amount(sample.log_entries)
-        rest = {"highest": most, "log entries": entries, "disk (all)": size(disk, sample.disk_bytes)}
+        rest = {"max": most, "log entries": entries, "total disk": size(disk, sample.disk_bytes)}
         rows.append(Row(f"{sample.commands:,}", {**nodes, **rest}))
-    # By how much a node grew at most. A log that is kept in memory would show here.
+    # The largest growth of any node. This would reveal a log that is kept in memory.
     middle, end = samples[len(samples) // 2].rss_bytes, samples[-1].rss_bytes
     growth = max(0, *(end[node] - middle[node] for node in end))
-    rows.append(Row("growth in the second half", {"highest": size("growth", growth)}))
+    rows.append(Row("growth in the second half", {"max": size("growth", growth)}))
     details = {"value_size": value_size, "batch": batch, "samples": samples}
-    title = "Memory and disk as the commands go through"
+    title = "Node memory and disk usage under sustained writes"
     return Results(title, rows, first="commands", details=details, intact=intact)
 
 
-# --- bytes written ----------------------------------------------------------------------------------------------------
+# --- write amplification ----------------------------------------------------------------------------------------------
 
 
 def writes(plan: Plan, stage: Stage) -> Results:
-    """Bytes that each node writes to its disk for a put.
+    """Write amplification: disk bytes per put on each node.
 
-    The kernel counts them for each process: log, tables, compaction and snapshots, whatever reached the disk.
+    The kernel's per-process counter covers everything that reaches the disk: log, tables, compaction and snapshots.
     """
     payload, rows, found = plan.put_bytes + len(key_name(0)), [], []
     with plan.group(stage) as target:
@@ -101,23 +102,23 @@ def writes(plan: Plan, stage: Stage) -> Results:
             wait_until_whole(target.handle.cluster)
             before = _written(target.handle)
             load = target.puts(style, width, plan.batch, seconds=plan.seconds / 2)
-            result = target.run(f"Bytes written: {shape} puts", load)
+            result = target.run(f"Bytes written: {STYLE_LABELS[shape]} puts", load)
             wait_until_whole(target.handle.cluster)
             after = _written(target.handle)
             each = [(after[node] - before[node]) / max(1, result.commands) for node in before.keys() & after.keys()]
             mean = fmean(each) if each else float("nan")
             amplification = cost(f"{shape}.amplification", mean / payload)
-            cells = {"commands": amount(result.commands), "rate": rate("", result.rate), "bytes": amount(mean)}
-            rows.append(Row(shape, {**cells, "amplification": amplification}))
+            cells = {"commands": amount(result.commands), "ops/s": rate("", result.rate), "bytes/put": amount(mean)}
+            rows.append(Row(STYLE_LABELS[shape], {**cells, "amplification": amplification}))
             found.append({"shape": shape, "commands": result.commands, "rate": result.rate, "node_bytes": mean,
                           "amplification": amplification.value})  # fmt: skip
         intact = target.verify().intact
     details = {"value_size": plan.put_bytes, "payload": payload, "rows": found}
-    return Results(f"Bytes written by each node for a put of {payload} bytes", rows, details=details, intact=intact)
+    return Results(f"Disk bytes written per node for each {payload}-byte put", rows, details=details, intact=intact)
 
 
 def _written(handle: Handle) -> dict[int, int]:
-    """Return how many bytes each node's process has written to its disk, as its machine's kernel counts them."""
+    """Return the bytes that each node's process has written to disk, according to its kernel."""
     found = {report.node_id: on_host_of(report, _written_by, report.pid) for report in reports_of(handle)}
     return {node: count for node, count in found.items() if count is not None}
 
@@ -133,7 +134,7 @@ def _counter(pid: int, file: str, name: str) -> int:
     return next(int(line.split()[1]) for line in lines if line.startswith(name))
 
 
-# --- at rest ----------------------------------------------------------------------------------------------------------
+# --- idle groups ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,11 +142,11 @@ class Cost:
     machine: str
     nodes: int
     cores: float
-    memory: int  # bytes; what several processes share counts once
+    memory: int  # bytes (PSS); shared pages count once
 
 
 def idle(plan: Plan, stage: Stage) -> Results:
-    """Processor and memory of groups that nobody uses."""
+    """CPU and memory usage of idle groups."""
     with plan.start(stage, shards=plan.shards, **SPREAD) as handle:
         groups = handle.cluster.status().values()
         reports = [report for group in groups for report in group.values() if isinstance(report, NodeReport)]
@@ -153,7 +154,7 @@ def idle(plan: Plan, stage: Stage) -> Results:
         assert actor is not None
         supervisor: int = ray.get(actor.pid.remote())
         handle.close()
-        with stage.phase("Doing nothing"):
+        with stage.phase("Idling"):
             time.sleep(SETTLE_SECONDS)
             seconds = max(plan.seconds, LEAST_SECONDS)
             tasks = []
@@ -163,12 +164,12 @@ def idle(plan: Plan, stage: Stage) -> Results:
             costs: list[Cost] = ray.get(tasks)
     rows = []
     for one in costs:
-        cells = {"nodes": amount(one.nodes), "of one core": part(one.cores), "memory": size("", one.memory)}
+        cells = {"nodes": amount(one.nodes), "CPU": part(one.cores), "memory": size("", one.memory)}
         rows.append(Row(one.machine, cells))
     most = (cost("cores", max(one.cores for one in costs)), size("memory", max(one.memory for one in costs)))
-    note = "the nodes' processes, their hosts and the supervisor, which is on one machine"
+    note = "CPU: percentage of one core; includes the node processes, their hosts and the supervisor (on one machine)"
     details = {"groups": plan.shards, "machines": costs}
-    return Results(f"Groups that nobody uses: {plan.shards}", rows, (note,), "machine", most, details=details)
+    return Results(f"Resource usage of {plan.shards} idle groups", rows, (note,), "machine", most, details=details)
 
 
 def _cost_here(machine: str, nodes: list[int], supervisor: int, seconds: float) -> Cost:
@@ -182,7 +183,7 @@ def _cost_here(machine: str, nodes: list[int], supervisor: int, seconds: float) 
 
 
 def _up_to_the_actor(process: int) -> set[int]:
-    """Return the node's process and those above it, up to that of its actor."""
+    """Return the node's process and its ancestors up to the actor's process."""
     found = {process}
     while process > 1 and not _command(process).startswith(OURS):
         process = int(Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1])
@@ -198,6 +199,6 @@ def _command(process: int) -> str:
 
 
 def _processor_time(process: int) -> float:
-    """Return the seconds for which a process has had a processor."""
+    """Return the CPU time that a process has used, in seconds."""
     threads = os.listdir(f"/proc/{process}/task")
     return sum(int(Path(f"/proc/{process}/task/{one}/schedstat").read_text().split()[0]) for one in threads) / 1e9

@@ -1,4 +1,4 @@
-"""How fast the methods of a program's own object are."""
+"""Benchmark the methods of a user's object."""
 
 from __future__ import annotations
 
@@ -14,20 +14,21 @@ from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Stage
 from rayraft.lab.bench.results import Results, Row
 
-PARTS: Final = (0.25, 0.5, 0.75)  # of the callers' rate, in calls that come by a schedule
+PARTS: Final = (0.25, 0.5, 0.75)  # open-loop loads, as fractions of the closed-loop throughput
 NOTES: Final = (
-    "callers: each makes its next call when it has the answer to the last one",
-    "by a schedule: calls come whether earlier ones were answered or not; their time counts from when they were due",
+    "callers: closed loop; each caller waits for a reply before its next call",
+    "open loop: calls are sent on a schedule, at a percentage of the closed-loop throughput; latency is measured "
+    "from the scheduled send time",
 )
 
 
 def _row(title: str, name: str, calls: Calls) -> Row:
     failed = {"failed": amount(calls.failed)} if calls.errors else {}
-    return Row(title, {"calls": rate(f"{name}.rate", calls.rate), **calls.latency.cells(name), **failed})
+    return Row(title, {"ops/s": rate(f"{name}.rate", calls.rate), **calls.latency.cells(name), **failed})
 
 
 def own(method: Method, arguments: Any) -> Callable[[Plan, Stage], Results]:
-    """Return what measures a method. ``arguments`` makes them from the number of the call, or are always the same."""
+    """Return a section that benchmarks ``method``. ``arguments`` is fixed, or a function of the call number."""
     numbers, name = count(), method._name
 
     def send(_: int = 0) -> Any:
@@ -36,18 +37,18 @@ def own(method: Method, arguments: Any) -> Callable[[Plan, Stage], Results]:
 
     def measure(plan: Plan, stage: Stage) -> Results:
         each = plan.seconds / (2 + len(PARTS))
-        send().result()  # what is wrong with the call is said at once, and not measured
+        send().result()  # fail fast on an invalid call instead of measuring errors
         with stage.phase(f"{name}: one caller"):
             alone = in_coroutines(send, 1, each)
         with stage.phase(f"{name}: {plan.callers} callers"):
             together = in_coroutines(send, plan.callers, each)
         scheduled = {}
         for part in PARTS if together.rate else ():
-            with stage.phase(f"{name}: {part:.0%} of that, by a schedule", each) as phase:
+            with stage.phase(f"{name}: open loop at {part:.0%}", each) as phase:
                 calls = on_schedule(lambda _: send().result, part * together.rate, each, plan.seed, phase)
             scheduled[f"{part * 100:.0f}"] = calls
         rows = [_row("one caller", "alone", alone), _row(f"{plan.callers} callers", "callers", together)]
-        rows += [_row(f"{part} % of that, by a schedule", part, calls) for part, calls in scheduled.items()]
+        rows += [_row(f"open loop at {part}%", part, calls) for part, calls in scheduled.items()]
         errors = sum((Counter(one.errors) for one in (alone, together, *scheduled.values())), Counter[str]())
         notes = [*NOTES, *(f"failed: {number:,} {error}" for error, number in errors.items())]
         details = {"method": name, "callers": plan.callers, "alone": alone, "together": together}

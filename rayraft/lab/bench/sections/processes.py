@@ -1,4 +1,4 @@
-"""Section `processes`: the same load with more and more client processes, on all machines."""
+"""The `processes` section: the same load from a growing number of client processes across all machines."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from rayraft.lab.bench.ycsb import PUT
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """The results of one client process. Its times are those of the wall clock, which machines share."""
+    """The results of one client process. Times are wall-clock times, which are comparable across machines."""
 
     began: float
     ended: float
@@ -38,7 +38,7 @@ class Part:
 
 
 class Loader:
-    """An actor that is one client process. It has its own keys, and reads back what it wrote."""
+    """An actor that serves as one client process. It writes its own keys and reads them back."""
 
     def __init__(self, group: str) -> None:
         self._handle = rayraft.connect(group)
@@ -65,7 +65,7 @@ class Loader:
 
 
 def processes(plan: Plan, stage: Stage) -> Results:
-    """Puts from one client process, from more and more, and from 2,000 clients."""
+    """Puts from many client processes, and from 2,000 clients."""
     most, crowds = max(plan.processes), []
     records = max(plan.put_records, 16 * most)
     with plan.group(stage, records) as target:
@@ -98,7 +98,7 @@ def _run(loaders: list[Any], load: Load, value_size: int) -> list[Part]:
 
 
 def _run_clients(plan: Plan, stage: Stage, loaders: list[Any], keys: range) -> list[Part]:
-    """Measure one client for each key, in equal shares on the processes."""
+    """Measure one client per key, divided evenly among the processes."""
     with stage.phase(f"Connecting {len(keys):,} clients"):
         shares = [keys[number :: len(loaders)] for number in range(len(loaders))]
         ray.get(
@@ -114,17 +114,17 @@ def _run_clients(plan: Plan, stage: Stage, loaders: list[Any], keys: range) -> l
 
 @dataclass(frozen=True, slots=True)
 class Crowd:
-    """The results of several client processes together."""
+    """The combined results of several client processes."""
 
     processes: int
     machines: int
-    outstanding: int  # calls under way in each
-    rate: float  # of all together, from the start of the first to the end of the last
-    slowest: float  # rate of the slowest process
+    outstanding: int  # calls in flight per client
+    rate: float  # total throughput, from the first start to the last finish
+    slowest: float  # throughput of the slowest process
     latency: Latency
-    lost: int  # acknowledged writes that were lost, damaged or not read
-    clients: int = 0  # in all processes together; 0: one in each
-    links: int = 0  # of the node with the most, while there are ``clients``
+    lost: int  # acknowledged writes that were lost, corrupted or not visible to a read
+    clients: int = 0  # total across processes; 0 means one per process
+    links: int = 0  # highest count on any node; set only with ``clients``
 
     @classmethod
     def of(cls, parts: Sequence[Part], machines: int, outstanding: int) -> Crowd:
@@ -141,14 +141,14 @@ def by_processes(value_size: int, crowds: Sequence[Crowd]) -> Results:
     for crowd in crowds:
         name = f"clients_{crowd.clients}" if crowd.clients else f"{crowd.processes}"
         label = f"{crowd.processes} with {crowd.clients:,} clients" if crowd.clients else name
-        rates = {"all": rate(f"{name}.rate", crowd.rate), "slowest": rate("", crowd.slowest)}
-        cells = {"calls in each": amount(crowd.outstanding), **rates, **crowd.latency.cells(name)}
+        rates = {"total": rate(f"{name}.rate", crowd.rate), "slowest": rate("", crowd.slowest)}
+        cells = {"in flight": amount(crowd.outstanding), **rates, **crowd.latency.cells(name)}
         rows.append(Row(f"{label} ({crowd.machines} machine{'s' * (crowd.machines > 1)})", cells))
     notes = (
-        "calls in each: puts that a client keeps under way; all, slowest: puts per second, of all processes and of one",
+        "in flight: puts per client; total, slowest: ops/s of all processes and of the slowest one",
         *(f"links to one node with {each.clients:,} clients: {each.links:,}" for each in crowds if each.clients),
         f"acknowledged writes lost: {lost}",
     )
-    title = f"Puts of {value_size} bytes from several client processes"
+    title = f"Puts from multiple client processes, {value_size}-byte values"
     details = {"value_size": value_size, "rows": crowds}
     return Results(title, rows, notes, "processes", details=details, intact=not lost)

@@ -1,4 +1,4 @@
-"""One object over several groups: on more and more machines, and while its keys go to twice as many groups."""
+"""Sharded objects: scaling with the number of machines, and resharding under load."""
 
 from __future__ import annotations
 
@@ -23,35 +23,36 @@ from rayraft.lab.bench.ycsb import key_name
 from rayraft.machine.routes import shard_of
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 
-STEPS: Final = (3, 6, 12, 24, 48, 96)  # machines
-PART: Final = 250  # puts or keys in a call
-CALLERS: Final = 4  # for each group
-WRITERS: Final = 8  # with one put at a time each, while keys move
-LOADED: Final = 5_000  # keys in a call while the store is filled
-SPREAD: Final[dict[str, Any]] = {"start_timeout_s": 600, "timeout_s": 120}  # for many groups on slow machines
+STEPS: Final = (3, 6, 12, 24, 48, 96)
+PART: Final = 250  # puts or keys per call
+CALLERS: Final = 4  # per shard
+WRITERS: Final = 8  # closed-loop threads during resharding
+LOADED: Final = 5_000  # keys per call while loading the store
+SPREAD: Final[dict[str, Any]] = {"start_timeout_s": 600, "timeout_s": 120}  # for many shards on slow machines
 
 
-# --- more machines ----------------------------------------------------------------------------------------------------
+# --- scaling out ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Scale:
     machines: int
     groups: int
-    puts: float  # a second
+    puts: float  # per second
     reads: float
-    latency: Latency  # of a call with `PART` puts
+    latency: Latency  # per call with `KEYS_PER_CALL` puts
     verification: Verification
 
 
 def shards(plan: Plan, stage: Stage) -> Results:
-    """One store on 3, 6, 12 machines and more."""
+    """A sharded store on 3, 6, 12 or more machines."""
     found = machines_of(ray.nodes(), MACHINE_LABEL)
     machines = [machine.name for machine in found]
-    if len(machines) > STEPS[0]:  # the clients keep this one for themselves
+    if len(machines) > STEPS[0]:  # reserve this machine for the clients
         machines = [machine.name for machine in found if machine.host != os.uname().nodename]
     counts = [count for count in STEPS if count <= len(machines)] or [len(machines)]
-    # The most machines first: Ray still starts processes on new ones, which would slow down the smallest group most.
+    # Run the largest configuration first: Ray is still starting processes on new machines, which would distort the
+    # smallest one most.
     steps = [_step(plan, stage, machines[:count], max(1, plan.shards * count // counts[-1])) for count in counts[::-1]]
     return by_machines(plan.put_bytes, steps[::-1])
 
@@ -59,19 +60,19 @@ def shards(plan: Plan, stage: Stage) -> Results:
 def by_machines(value_size: int, steps: Sequence[Scale]) -> Results:
     first, rows = steps[0], []
     for step in steps:
-        cells: dict[str, Figure | str] = {"groups": amount(step.groups)}
+        cells: dict[str, Figure | str] = {"shards": amount(step.groups)}
         for what in ("puts", "reads"):
             name, ratio = f"{step.machines}.{what}", getattr(step, what) / getattr(first, what)
             cells[what] = rate(name, getattr(step, what))
-            cells[f"{what} / first"] = share(f"{name}_of_{first.machines}" if step is not first else "", ratio)
+            cells[f"{what} speedup"] = share(f"{name}_of_{first.machines}" if step is not first else "", ratio)
         rows.append(Row(f"{step.machines}", {**cells, **step.latency.ends()}))
     notes = (
-        f"puts, reads: keys a second, by {CALLERS} callers for each group, {PART} keys in a call",
-        "p50, p99: of a call with puts",
+        f"puts, reads: keys/s, with {CALLERS} callers per shard and {PART} keys per call; speedup: over the first row",
+        "p50, p99: latency of one batch of puts",
         f"acknowledged writes lost: {sum(step.verification.lost for step in steps)}",
     )
     details, intact = {"value_size": value_size, "steps": steps}, all(step.verification.intact for step in steps)
-    title = f"One store on more machines, values of {value_size} bytes"
+    title = f"Scaling a sharded store, {value_size}-byte values"
     return Results(title, rows, notes, "machines", details=details, intact=intact)
 
 
@@ -82,13 +83,13 @@ def _step(plan: Plan, stage: Stage, machines: list[str], groups: int) -> Scale:
         puts = [lambda keys=keys: target.witness.put_many(target.handle, keys)() for keys in callers]
         gets = [partial(target.handle.get_many, [key_name(key) for key in keys]) for keys in callers]
         with stage.phase("Puts and reads"):
-            in_threads(puts, plan.seconds / 2)  # the machines are still busy with their start
+            in_threads(puts, plan.seconds / 2)  # warm-up: the machines are still starting up
             written, read = in_threads(puts, plan.seconds), in_threads(gets, plan.seconds)
         return Scale(len(machines), groups, PART * written.rate, PART * read.rate, written.latency, target.verify())
 
 
 def keys_of_callers(records: int, groups: int) -> list[list[int]]:
-    """Return the keys of each caller: `PART` that one group has. So no caller waits for two groups."""
+    """Return up to `KEYS_PER_CALL` keys per caller, all in one shard, so no caller waits for two shards."""
     by_group: dict[int, list[int]] = {}
     for key in range(records):
         by_group.setdefault(shard_of(key_name(key), groups), []).append(key)
@@ -96,11 +97,11 @@ def keys_of_callers(records: int, groups: int) -> list[list[int]]:
     return [keys for keys in found if keys]
 
 
-# --- more groups ------------------------------------------------------------------------------------------------------
+# --- resharding -------------------------------------------------------------------------------------------------------
 
 
 def reshard(plan: Plan, stage: Stage) -> Results:
-    """Twice as many groups, while programs write."""
+    """Doubling the number of shards under write load."""
     groups, keys = max(1, plan.shards // 2), max(plan.snapshot_keys, plan.put_records)
     with plan.group(stage, shards=groups, supervise=False, **SPREAD) as target:
         handle: Any = target.handle
@@ -115,7 +116,7 @@ def reshard(plan: Plan, stage: Stage) -> Results:
             handle.cluster.reshard(2 * groups)
             return clock() - begun
 
-        with stage.phase("Puts while keys move"):
+        with stage.phase("Puts during resharding"):
             during, took = run_beside(handle, replace(load, seconds=3600.0), target.witness, move)
         missing, verification = keys - handle.count(), target.verify()
     waits = [Latency.of(result.latencies()) for result in (before, during)]
@@ -131,16 +132,16 @@ def of_move(
     missing: int,
     verification: Verification,
 ) -> Results:
-    """Return the results: puts a second and how long they took, before the keys moved and meanwhile."""
+    """Build the results from put throughput and latency before and during resharding."""
     rows = []
     for name, figure, longest, per_second, latency in zip(
-        ("before", "meanwhile"), ("before", "during"), ("", "longest"), rates, waits, strict=True
+        ("before", "during"), ("before", "during"), ("", "longest"), rates, waits, strict=True
     ):
-        cells = {"puts": rate(figure, per_second), **latency.ends(), "longest": seconds(longest, latency.max)}
+        cells = {"ops/s": rate(figure, per_second), **latency.ends(), "max latency": seconds(longest, latency.max)}
         rows.append(Row(name, cells))
-    rows.append(Row("until the keys were spread anew", {"longest": seconds("took", took)}))
-    lost = f"acknowledged writes lost: {verification.lost}, keys: {missing}"
-    notes = (f"puts: a second, by {WRITERS} threads with one at a time each", lost)
+    rows.append(Row("resharding", {"duration": seconds("took", took)}))
+    lost = f"acknowledged writes lost: {verification.lost}; keys missing: {missing}"
+    notes = (f"ops/s: puts from {WRITERS} closed-loop threads", lost)
     details: dict[str, Any] = {"groups": groups, "keys": keys, "seconds": took, "before": rates[0], "during": rates[1]}
     details |= {
         "latency_before": waits[0],
@@ -148,5 +149,8 @@ def of_move(
         "missing": missing,
         "verification": verification,
     }
-    title, intact = f"From {groups} to {2 * groups} groups with {keys:,} keys", verification.intact and not missing
+    title, intact = (
+        f"Resharding {keys:,} keys from {groups} to {2 * groups} shards",
+        verification.intact and not missing,
+    )
     return Results(title, rows, notes, details=details, intact=intact)

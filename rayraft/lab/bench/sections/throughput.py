@@ -1,4 +1,4 @@
-"""Loads at full speed: puts in each style of client, of each size and by groups of each size, and YCSB's workloads."""
+"""Throughput sections: puts by client style, value size and group size, and the YCSB workloads."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from rayraft.lab.bench.witness import Verification
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT, VALUE_SIZE, Workload, key_name
 from rayraft.machine.calls import encode_call
 
-CALL_BYTES: Final = 512 << 10  # limit for the values in one call, so large ones are sent in smaller batches
-WAYS: Final = ("links", "remote calls alone")
-TURNS: Final = 4  # how often each of these groups is measured, in turn with the other
+CALL_BYTES: Final = 512 << 10  # cap on value bytes per call, so large values use smaller batches
+WAYS: Final = {"links": "links", "remote calls alone": "Ray remote calls"}  # JSON key: display name
+TURNS: Final = 4  # alternating rounds per transport
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +40,11 @@ class Throughput:
     commands: int
     seconds: float
     rate: float
-    latency: dict[str, Latency]  # by kind of operation
+    latency: dict[str, Latency]  # by operation type
     errors: dict[str, int]
     stale_reads: int
     verification: Verification
-    pipe: float | None = None  # commands per second that the pipe carries in calls of the same size
+    pipe: float | None = None  # ops/s of the pipe baseline, with calls of the same size
 
     @property
     def intact(self) -> bool:
@@ -52,46 +52,46 @@ class Throughput:
 
     @property
     def lost(self) -> str:
-        """How many acknowledged writes are missing or damaged, or were not seen by a read."""
+        """The number of acknowledged writes that are missing, corrupted, or were not visible to a read."""
         lost = self.verification.lost + self.verification.damaged + self.stale_reads
         return f"{lost} of {self.commands:,}"
 
     @property
     def how(self) -> str:
         return {
-            Style.CLOSED.value: f"{self.width} clients, one call each",
-            Style.AWAITED.value: f"{self.width} coroutines, one call each",
-            Style.PIPELINED.value: f"one client, {self.width} calls under way",
-            Style.PACKED.value: f"batches of {self.batch}, {self.width} under way",
+            Style.CLOSED.value: f"{self.width} threads, closed loop",
+            Style.AWAITED.value: f"{self.width} coroutines, closed loop",
+            Style.PIPELINED.value: f"one client, {self.width} calls in flight",
+            Style.PACKED.value: f"batches of {self.batch}, {self.width} in flight",
         }[self.style]
 
     def results(self) -> Results:
-        rows = [Row("all operations", {"rate": rate("rate", self.rate)}), *self.kinds()]
+        rows = [Row("all operations", {"ops/s": rate("rate", self.rate)}), *self.kinds()]
         notes = [f"acknowledged writes lost: {self.lost}", f"history linearizable: {self.verification.history}"]
         if self.pipe is not None:
-            rows.append(Row("floor: pipe", {"rate": rate("pipe", self.pipe)}))
-            rows.append(Row("puts / pipe", {"rate": share("of_pipe", self.rate / self.pipe)}))
-            notes += [floor.FLOOR, f"{floor.PIPE}, in calls of the same size"]
-        title = f"Puts of {self.value_size} bytes: {self.how}"
+            rows.append(Row("baseline: pipe", {"ops/s": rate("pipe", self.pipe)}))
+            rows.append(Row("puts / pipe", {"ops/s": share("of_pipe", self.rate / self.pipe)}))
+            notes += [floor.FLOOR, f"{floor.PIPE} (same call size)"]
+        title = f"Put throughput, {self.value_size}-byte values: {self.how}"
         return Results(title, rows, notes, details=asdict(self), intact=self.intact)
 
     def kinds(self, prefix: str = "", indent: str = "") -> Iterator[Row]:
-        """Yield a row for each kind of operation, then for each kind of error."""
+        """Yield one row per operation type, then one per error type."""
         for kind, latency in self.latency.items():
-            yield Row(indent + kind, {"rate": rate("", latency.count / self.seconds), **latency.cells(prefix + kind)})
+            yield Row(indent + kind, {"ops/s": rate("", latency.count / self.seconds), **latency.cells(prefix + kind)})
         for error, number in self.errors.items():
-            yield Row(f"{indent}failed: {error}", {"rate": amount(number)})
+            yield Row(f"{indent}failed: {error}", {"ops/s": amount(number)})
 
     def of_puts(self, name: str) -> dict[str, Figure | str]:
-        """Return the cells of puts in batches."""
-        cells = {"puts": rate(f"{name}.rate", self.rate), **self.latency["update"].ends(name)}
+        """Return the table cells for batched puts."""
+        cells = {"ops/s": rate(f"{name}.rate", self.rate), **self.latency["update"].ends(name)}
         return {**cells, "puts / pipe": share(f"{name}.of_pipe", self.rate / self.pipe)} if self.pipe else cells
 
 
 def measure(plan: Plan, stage: Stage, load: Load, title: str, packed: tuple[int, int] | None = None) -> Throughput:
-    """Run a load on a shared group, and read every key back.
+    """Run a load on a shared group, then verify every key.
 
-    ``packed``: (commands in a call, calls under way), to measure a pipe that carries as many bytes.
+    If ``packed`` is given as (commands per call, calls in flight), also measure a pipe baseline of that shape.
     """
     with plan.shared_group(stage) as target:
         result, pipe = _beside_pipe(plan, target, load, title, *packed) if packed else (target.run(title, load), None)
@@ -118,17 +118,17 @@ def measure(plan: Plan, stage: Stage, load: Load, title: str, packed: tuple[int,
 def _beside_pipe(
     plan: Plan, target: Target, load: Load, title: str, commands: int, calls: int
 ) -> tuple[LoadResult, float]:
-    """Run a load. Also return the commands a second of the pipe before and after it, for a machine's speed changes."""
+    """Run a load. Also return the pipe's ops/s, averaged before and after the load because machine speed drifts."""
     payload, stage = commands * _put_size(plan), target.stage
     with (
         plan.disks.directory() as directory,
         floor.pipe(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
     ):
-        with stage.phase("The pipe"):
-            pipe.put(bytes(payload))  # until it runs
+        with stage.phase("Pipe baseline"):
+            pipe.put(bytes(payload))  # wait for the actors to start
             before = pipe.flow(payload, calls, plan.seconds / 4)
         result = target.run(title, load)
-        with stage.phase("The pipe"):
+        with stage.phase("Pipe baseline"):
             return result, commands * (before + pipe.flow(payload, calls, plan.seconds / 4)) / 2
 
 
@@ -147,39 +147,39 @@ def _packed(plan: Plan, stage: Stage, *, pipe: bool = True) -> Throughput:
 
 
 def packed(plan: Plan, stage: Stage) -> Results:
-    """Puts that the caller packs into batches."""
+    """Throughput of explicitly batched puts."""
     return _packed(plan, stage).results()
 
 
 def single(plan: Plan, stage: Stage) -> Results:
-    """Single puts from one thread; the client packs them."""
+    """Pipelined puts from one thread, batched by the client."""
     client, each = plan.settings.client, _put_size(plan)
     together = max(1, min(client.packet_bytes // each, client.packet_calls, plan.outstanding))
     shape = (together, max(1, min(client.max_window, plan.outstanding // together)))
-    load, title = _puts(plan, Style.PIPELINED, plan.outstanding), "Single puts, packed by the client"
+    load, title = _puts(plan, Style.PIPELINED, plan.outstanding), "Pipelined puts, batched by the client"
     return measure(plan, stage, load, title, shape).results()
 
 
 def callers(plan: Plan, stage: Stage) -> Results:
-    """Many threads, each with one put at a time."""
-    title = f"{plan.callers} threads, each with one put at a time"
+    """Closed-loop puts from many threads."""
+    title = f"{plan.callers} threads, closed loop"
     return measure(plan, stage, _puts(plan, Style.CLOSED, plan.callers), title).results()
 
 
 def coroutines(plan: Plan, stage: Stage) -> Results:
-    """The same with coroutines of one event loop.
+    """Closed-loop puts from many coroutines in one event loop.
 
-    Python wakes them far more cheaply than threads.
+    Waking a coroutine is much cheaper in Python than waking a thread.
     """
-    title = f"{plan.callers} coroutines, each with one put at a time"
+    title = f"{plan.callers} coroutines, closed loop"
     return measure(plan, stage, _puts(plan, Style.AWAITED, plan.callers), title).results()
 
 
-# --- the same loads with another setting ------------------------------------------------------------------------------
+# --- parameter sweeps -------------------------------------------------------------------------------------------------
 
 
 def sizes(plan: Plan, stage: Stage) -> Results:
-    """Values from 16 bytes to 1 MiB."""
+    """Throughput with values from 16 bytes to 1 MiB."""
     found = [
         _packed(replace(plan, value_size=size, batch=max(1, min(plan.batch, CALL_BYTES // size))), stage)
         for size in plan.value_sizes
@@ -187,38 +187,41 @@ def sizes(plan: Plan, stage: Stage) -> Results:
     rows = []
     for one in found:
         cells = {"batch": amount(one.batch), **one.of_puts(f"{one.value_size}")}
-        rows.append(Row(format_size(one.value_size), {**cells, "bytes": f"{format_size(one.rate * one.value_size)}/s"}))
+        rows.append(
+            Row(format_size(one.value_size), {**cells, "bandwidth": f"{format_size(one.rate * one.value_size)}/s"})
+        )
     intact = all(one.intact for one in found)
-    title = "Values of different sizes, in batches"
-    return Results(title, rows, (floor.PIPE,), "value", details={"rows": found}, intact=intact)
+    title = "Batched puts by value size"
+    return Results(title, rows, (floor.PIPE,), "value size", details={"rows": found}, intact=intact)
 
 
 def nodes(plan: Plan, stage: Stage) -> Results:
-    """Groups of 1, 3, 5 and 7 nodes."""
+    """Throughput of groups with 1, 3, 5 and 7 nodes."""
     plan.release()
-    alone = replace(plan, shared=None)  # all groups new, because one that has run for a while is faster
+    alone = replace(plan, shared=None)  # use only new groups, because a warm group is faster
     return by_nodes(
         {count: _packed(replace(alone, nodes=count), stage, pipe=plan.group_pipes) for count in plan.group_sizes}
     )
 
 
 def by_nodes(found: dict[int, Throughput]) -> Results:
-    rows, base, written = [], found.get(3), "bytes written / 3 nodes"
+    rows, base, written = [], found.get(3), "write bandwidth"
     for count, one in found.items():
         cells = one.of_puts(f"{count}")
-        if base is not None:  # above 1 the larger group writes more bytes in all
+        if base is not None:  # above 1, this group writes more bytes per second in total
             cells[written] = share(f"{count}.per_byte" if one is not base else "", one.rate * count / (base.rate * 3))
         rows.append(Row(f"{count}", cells))
-    notes = (floor.PIPE, f"{written}: by all nodes in a second, divided by the same of three nodes")
+    notes = (floor.PIPE, f"{written}: bytes/s written by all nodes, relative to a three-node group")
     intact = all(one.intact for one in found.values())
-    title = "Groups of different sizes, puts in batches"
+    title = "Batched puts by group size"
     return Results(title, rows, notes, "nodes", details={"rows": found}, intact=intact)
 
 
 def workload(plan: Plan, stage: Stage) -> Results:
-    """YCSB's mixes of reads and writes, see --workload.
+    """YCSB read/write mixes; see --workload.
 
-    Each goes on with the records that the one before has left, so one that inserts should be last, as YCSB advises.
+    Each workload continues with the previous one's records, so a workload that inserts should run last, as YCSB
+    advises.
     """
     with contextlib.nullcontext(plan.shared) if plan.shared else contextlib.closing(SharedGroup()) as shared:
         return by_workload({one.name: _workload(replace(plan, shared=shared), stage, one) for one in plan.workloads})
@@ -235,7 +238,7 @@ def by_workload(found: dict[str, Throughput]) -> Results:
     rows = []
     for name, one in found.items():
         about = f"{name} ({ALL_WORKLOADS[name].description}), {one.value_size} bytes"
-        rows += [Row(about, {"rate": rate(f"{name}.rate", one.rate)}), *one.kinds(f"{name}.", "  ")]
+        rows += [Row(about, {"ops/s": rate(f"{name}.rate", one.rate)}), *one.kinds(f"{name}.", "  ")]
     notes = (
         f"acknowledged writes lost: {', '.join(f'{name} {one.lost}' for name, one in found.items())}",
         "history linearizable: "
@@ -247,9 +250,9 @@ def by_workload(found: dict[str, Throughput]) -> Results:
 
 
 def links(plan: Plan, stage: Stage) -> Results:
-    """Puts over links, and by Ray's remote calls alone.
+    """Puts over links compared with Ray remote calls.
 
-    Two groups are measured in turns, so that both have the same minutes of the machine.
+    Two groups are measured in alternating rounds, so drift in machine speed affects both equally.
     """
     records = max(plan.callers, plan.put_records)
     latencies = {(name, width): array("d") for name in WAYS for width in (1, plan.callers)}
@@ -259,7 +262,7 @@ def links(plan: Plan, stage: Stage) -> Results:
         plan.with_settings(links=False).group(stage, records) as unlinked,
     ):
         targets = dict(zip(WAYS, (linked, unlinked), strict=True))
-        for turn, (name, width) in stage.track("In turns", [*product(range(TURNS), latencies)]):
+        for turn, (name, width) in stage.track("Alternating rounds", [*product(range(TURNS), latencies)]):
             target = targets[name]
             load = target.puts(Style.CLOSED, width, seconds=plan.seconds / TURNS, seed=turn)
             result = run_load(target.handle, load, target.witness)
@@ -270,11 +273,11 @@ def links(plan: Plan, stage: Stage) -> Results:
     for name in WAYS:
         one, many = (Latency.of(latencies[name, width]) for width in (1, plan.callers))
         per_second, figure = many.count / seconds[name, plan.callers], name.replace(" ", "_")
-        cells = {**one.ends(f"{figure}.one", "one at a time, "),
-                 f"{plan.callers} threads, all": rate(f"{figure}.many.rate", per_second),
-                 **many.ends(f"{figure}.many", "threads, ")}  # fmt: skip
-        rows.append(Row(name, cells))
+        cells = {**one.ends(f"{figure}.one", "1 thread "),
+                 f"{plan.callers} threads ops/s": rate(f"{figure}.many.rate", per_second),
+                 **many.ends(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip
+        rows.append(Row(WAYS[name], cells))
         found.append({"name": name, "one": one, "many": many, "rate": per_second})
     details = {"value_size": plan.put_bytes, "callers": plan.callers, "rows": found, "whole": intact}
-    title = f"Puts of {plan.put_bytes} bytes, over links and by Ray's remote calls"
+    title = f"Links compared with Ray remote calls, {plan.put_bytes}-byte puts"
     return Results(title, rows, details=details, intact=intact)

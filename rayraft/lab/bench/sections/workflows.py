@@ -1,4 +1,4 @@
-"""Section `workflows`: step latency and throughput of durable workflows, in alternating rounds with DBOS."""
+"""The `workflows` section: step latency and throughput of durable workflows, in alternating rounds with DBOS."""
 
 from __future__ import annotations
 
@@ -59,9 +59,9 @@ def _runs(coord: Handle, count: int) -> tuple[float, list[int]]:
 
 
 def workflows(plan: Plan, stage: Stage) -> Results:
-    """Step latency and throughput of workflows, next to DBOS on Postgres.
+    """Workflow latency and throughput, next to DBOS on Postgres.
 
-    rayraft has three replicas that sync to disk, whatever the plan says.
+    rayraft uses three replicas with fsync, regardless of the plan.
     """
     plan = replace(plan, nodes=MEMBERS).with_settings(fsync=True)
     with plan.start(stage, Coordinator) as coord, plan.disks.directory() as directory, contextlib.ExitStack() as stack:
@@ -97,14 +97,14 @@ def throughput(name: str, engine: Engine, count: int) -> float:
 def of_rounds(
     runs: int, p50s: Mapping[str, Sequence[float]], rates: Mapping[str, Sequence[float]], peer: str
 ) -> Results:
-    """Return the results for the step latencies and runs/s of each round, by system.
+    """Build the results from each system's per-round step latency and runs/s.
 
-    ``peer`` has the versions of DBOS and Postgres, or why they were not measured.
+    ``peer`` holds the DBOS and Postgres versions, or the reason they were not measured.
     """
     rows = []
     for title, key, rounds, figure, ratio in (
         ("no-op step, p50", "step_p50", p50s, seconds, cost),
-        (f"{runs:,} started runs of 3 steps, runs/s", "rate", rates, rate, share),
+        (f"{runs:,} runs of 3 steps, runs/s", "rate", rates, rate, share),
     ):
         cells: dict[str, Figure | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}
         if PEER in rounds:

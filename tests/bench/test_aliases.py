@@ -1,0 +1,55 @@
+"""Sections accept their aliases and their keys. Reports show the aliases, and the JSON keeps the keys."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+from pathlib import Path
+
+import pytest
+from rich.console import Console
+from typer.testing import CliRunner
+
+from rayraft.cli import app
+from rayraft.errors import BadConfiguration
+from rayraft.lab.bench.aliases import SECTION_ALIASES
+from rayraft.lab.bench.page import page_of
+from rayraft.lab.bench.report import Report, settings_of
+from rayraft.lab.bench.sections import SECTIONS, Plan
+from rayraft.lab.bench.suite import check_sections
+from tests.bench.test_report import SURROUNDINGS, everything
+from tests.bench.test_sections import named, text
+
+
+@pytest.mark.parametrize(("alias", "key"), [("breakdown", "anatomy"), ("sharding", "shards")])
+def test_an_alias_runs_the_section_and_saves_it_under_its_key(
+    alias: str, key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    console = Console(file=io.StringIO())
+    monkeypatch.setitem(SECTIONS, key, lambda plan, stage: everything(1.0)[key])
+    monkeypatch.setattr("rayraft.cli.lab.bench.bench_session", lambda address: contextlib.nullcontext(console))
+    for name in (alias, key):
+        path = tmp_path / f"{name}.json"
+        assert CliRunner().invoke(app, ["bench", "--only", name, "--json", str(path)]).exit_code == 0
+        saved = json.loads(path.read_text())
+        assert list(saved["repeats"][0]) == [key]
+        assert {metric.partition(".")[0] for metric in saved["figures"]} == {key}
+    assert check_sections([alias, key]) == [key]
+
+
+def test_messages_and_reports_show_the_aliases() -> None:
+    assert SECTIONS.keys().isdisjoint(SECTION_ALIASES)
+    with pytest.raises(BadConfiguration, match="choose from sequential, breakdown, links"):
+        check_sections(["speed"])
+    page = page_of(Report(SURROUNDINGS, settings_of(Plan()), [everything(1.0)]), [])
+    for alias, key in SECTION_ALIASES.items():
+        assert f'<h2 id="{key}">{alias}</h2>' in page
+        assert f"--only {alias}<" in page
+
+
+def test_peer_labels_do_not_change_metric_names() -> None:
+    peers = everything(1.0)["peers"]
+    assert {"1000_singly.etcd.rate", "best_batch.rayraft,_by_commands.rate"} <= named(peers).keys()
+    assert "pipelined, 1,000 in flight" in text(peers.table())
+    assert "singly" not in text(peers.table())
