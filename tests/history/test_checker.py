@@ -59,8 +59,8 @@ def test_a_violation_is_explained() -> None:
     assert two.key == "y"
     assert two.possible == (None,)
     text = report.explain()
-    assert "key 'x': client 6: read => 1  [6 .. 7]\n  cannot be placed; expected was 2\n" in text
-    assert "longest order found, 4 operations (1 remain)" in text
+    assert "key 'x': client 6: read => 1  [6 .. 7]\n  cannot be linearized; expected 2\n" in text
+    assert "longest linearization: 4 operations (1 remaining)" in text
     assert "after which the value is 2" in text
 
 
@@ -72,7 +72,7 @@ def test_an_explanation_names_every_value_that_was_possible() -> None:
 
 def test_only_so_many_violations_are_told() -> None:
     history = History([read(1, 0, 1, f"key {number}") for number in range(10)])
-    assert check(history, Register()).explain().endswith("and 7 more keys whose operations have no order")
+    assert check(history, Register()).explain().endswith("and 7 more keys that are not linearizable")
 
 
 def test_an_empty_history_is_linearizable() -> None:
@@ -92,7 +92,7 @@ def test_a_search_that_is_too_long_is_undecided(limits: Limits) -> None:
     report = check(crowd(20, wrong=True), Register(), limits)
     assert report.verdict is Verdict.UNDECIDED
     assert report.undecided == ["x"]
-    assert "key 'x': undecided, because the search reached its limits" in report.explain()
+    assert "key 'x': undecided because the search reached its limits" in report.explain()
     assert check(crowd(8, wrong=True), Register()).verdict is Verdict.VIOLATED
     assert check(crowd(20, wrong=False), Register(), Limits(steps=1000)).verdict is Verdict.LINEARIZABLE
 
@@ -135,9 +135,9 @@ def test_many_unknown_writes_do_not_make_it_slow() -> None:
 
 
 def test_an_operation_that_the_model_does_not_know_is_an_error() -> None:
-    with pytest.raises(BadHistory, match="a register has no operation append"):
+    with pytest.raises(BadHistory, match="the register model does not support append"):
         check(History([append("a", None, 0, 1)]), Register())
-    with pytest.raises(BadHistory, match="a text has no operation increment"):
+    with pytest.raises(BadHistory, match="the text model does not support increment"):
         check(History([increment(1, 1, 0, 1)]), Text())
     with pytest.raises(BadHistory, match="only strings"):
         check(History([append(1, None, 0, 1)]), Text())

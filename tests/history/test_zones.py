@@ -89,7 +89,7 @@ def test_a_hot_key_is_decided_where_the_search_gives_up() -> None:
     stale = History([*found, read(5, 40, 41)])
     report = check(stale, Register(), limits)
     assert report.verdict is Verdict.VIOLATED
-    assert "cannot be placed" in report.explain()
+    assert "cannot be linearized" in report.explain()
 
 
 # --- bugs planted on purpose ------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Histories of what clients asked and were answered, and the check whether one order explains them all."""
+"""Histories of client operations, and a linearizability checker for them."""
 
 from rayraft.lab.history.checker import Limits, Report, Verdict, Violation, check
 from rayraft.lab.history.operations import History, Kind, Operation, Recording

@@ -1,19 +1,20 @@
-"""Check whether a history is linearizable, with the search of Wing and Gong and the cache of Lowe, key by key.
+"""Check a history for linearizability, key by key, using Wing and Gong's search with Lowe's cache.
 
-A *configuration* is a set of operations that were put in an order, and the state they lead to. From each one the search
-goes on with every operation that may come next: one that was invoked before any of the remaining ones returned. Two
-orders of the same operations that lead to the same state have the same future, so a cache of the configurations that
-were seen keeps the search from repeating itself. What keeps the configurations few and small:
+A *configuration* is a set of linearized operations and the resulting state. The search extends a configuration with
+each operation that can come next: one that was invoked before any remaining operation returned. Two orders of the same
+operations that reach the same state have the same future, so a cache of visited configurations avoids repeated work.
+These rules keep configurations few and small:
 
-1. Operations are sorted by invocation. A configuration holds how many leading ones are all done, and a bitset of the
-   others: its size depends on what is concurrent, not on the length of the history.
-2. An operation that only reads comes first wherever it can. It hinders no other one, so no other choice is tried.
-3. An operation of unknown outcome may never have happened. It is tried only where it changes the state, and of equal
-   ones only the first is tried. A configuration is skipped if the same one was seen with fewer of them used.
-4. A search that exceeds `Limits` ends as undecided, and the report says so.
+1. Operations are sorted by invocation. A configuration stores the length of the fully linearized prefix and a bitset
+   for the rest, so its size depends on concurrency rather than on the length of the history.
+2. A read-only operation is linearized as early as possible. It cannot block another operation, so no alternative is
+   tried.
+3. An operation with an unknown outcome may never have happened. It is tried only where it changes the state, and among
+   identical ones only the first is tried. A configuration is skipped if it was already visited using fewer of them.
+4. A search that exceeds `Limits` is reported as undecided.
 
-If each write of a key has a value of its own, the verdict needs no search (`rayraft.lab.history.zones`): only the
-explanation does.
+If all writes to a key have distinct values, `rayraft.lab.history.zones` reaches the verdict directly, and the search
+runs only to explain a violation.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ from rayraft.lab.history.models import Model, State
 from rayraft.lab.history.operations import History, Operation, show
 from rayraft.lab.history.zones import decide
 
-SHOWN_PREFIX: Final = 8  # operations that an explanation shows, from the end of the longest prefix
+SHOWN_PREFIX: Final = 8  # trailing operations of the longest prefix that an explanation shows
 SHOWN_VIOLATIONS: Final = 3
-POSSIBLE: Final = 6  # expected outputs that an explanation shows ...
-POSSIBLE_FROM: Final = 100_000  # ... searched for in this many configurations
+POSSIBLE: Final = 6  # maximum number of expected outputs in an explanation
+POSSIBLE_FROM: Final = 100_000  # maximum number of configurations scanned for those outputs
 
 
 class Verdict(enum.Enum):
@@ -44,7 +45,7 @@ class Verdict(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How long to search, for each key."""
+    """Search limits per key."""
 
     steps: int = 1_000_000  # operations tried on a state
     configurations: int = 500_000  # kept in memory
@@ -52,22 +53,22 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """The longest order that was found for the operations of a key, and why it cannot be continued."""
+    """The longest linearization found for a key, and why it cannot be extended."""
 
     key: str
     prefix: tuple[Operation, ...]
     state: State
-    stuck: tuple[Operation, ...]  # all that may come next; the first has to come before whatever began later
-    possible: tuple[Any, ...]  # what the first of them could have returned, in this and other orders
-    unplaced: int  # operations with an answer that are not in the prefix
+    stuck: tuple[Operation, ...]  # candidates for the next position; the first must precede all later invocations
+    possible: tuple[Any, ...]  # outputs that the first candidate could have returned, in any order tried
+    unplaced: int  # completed operations that are not in the prefix
 
     def __str__(self) -> str:
         first, *others = self.stuck
         last = self.prefix[-SHOWN_PREFIX:]
         lines = [
             f"key {self.key!r}: {first}",
-            f"  cannot be placed; expected was {' or '.join(map(show, self.possible))}",
-            f"  longest order found, {len(self.prefix)} operations ({self.unplaced} remain)",
+            f"  cannot be linearized; expected {' or '.join(map(show, self.possible))}",
+            f"  longest linearization: {len(self.prefix)} operations ({self.unplaced} remaining)",
             *(["    ..."] if len(last) < len(self.prefix) else []),
             *(f"    {operation}" for operation in last),
             f"  after which the value is {show(self.state)}",
@@ -79,7 +80,7 @@ class Violation:
 
 @dataclass(slots=True)
 class Report:
-    """What was found for all keys together."""
+    """The combined result for all keys."""
 
     operations: int = 0
     keys: int = 0
@@ -97,16 +98,16 @@ class Report:
         return f"{self.verdict.value} ({self.operations:,} operations, {self.keys:,} keys)"
 
     def explain(self) -> str:
-        """Say what is wrong, for a reader; empty if nothing is."""
+        """Describe the violations and undecided keys. Return an empty string if there are none."""
         lines = [str(violation) for violation in self.violations[:SHOWN_VIOLATIONS]]
         if len(self.violations) > len(lines):
-            lines.append(f"and {len(self.violations) - len(lines)} more keys whose operations have no order")
-        lines += (f"key {key!r}: undecided, because the search reached its limits" for key in self.undecided)
+            lines.append(f"and {len(self.violations) - len(lines)} more keys that are not linearizable")
+        lines += (f"key {key!r}: undecided because the search reached its limits" for key in self.undecided)
         return "\n".join(lines)
 
 
 def check(history: History, model: Model, limits: Limits | None = None) -> Report:
-    """Check that the operations of each key have an order that fits real time and the model. Raises BadHistory."""
+    """Check that each key's operations are linearizable with respect to the model. Raises BadHistory."""
     report, limits = Report(operations=len(history)), limits or Limits()
     for key, operations in history.by_key().items():
         report.keys += 1
@@ -116,7 +117,8 @@ def check(history: History, model: Model, limits: Limits | None = None) -> Repor
         search = _Search(operations, model, limits)
         verdict = search.run()
         report.steps += search.steps
-        if fits is False or verdict is Verdict.VIOLATED:  # where ``fits`` is False, the search was only to explain it
+        # If ``linearizable`` is False, the search ran only to produce an explanation.
+        if fits is False or verdict is Verdict.VIOLATED:
             report.violations.append(search.explain(key))
         elif verdict is Verdict.UNDECIDED:
             report.undecided.append(key)
@@ -124,11 +126,11 @@ def check(history: History, model: Model, limits: Limits | None = None) -> Repor
 
 
 class _Configuration(NamedTuple):
-    low: int  # this many leading operations are done ...
-    done: int  # ... and of the later ones those in this bitset
-    used: int  # bitset of the operations of unknown outcome that were used
+    low: int  # length of the fully linearized prefix
+    done: int  # bitset of the linearized operations after that prefix
+    used: int  # bitset of the linearized operations with unknown outcome
     state: State
-    parent: _Configuration | None  # the one before, for the explanation
+    parent: _Configuration | None  # kept for the explanation
     by: Operation | None
 
     @property
@@ -137,7 +139,7 @@ class _Configuration(NamedTuple):
 
 
 class _Search:
-    """The search on one key."""
+    """The linearizability search for one key."""
 
     def __init__(self, operations: list[Operation], model: Model, limits: Limits) -> None:
         self._apply = model.apply
@@ -166,7 +168,7 @@ class _Search:
         return Verdict.VIOLATED
 
     def _is_new(self, here: _Configuration) -> bool:
-        """Remember a configuration, and return whether it can do more than those seen before."""
+        """Cache a configuration. Return False if a visited configuration subsumes it."""
         key = here.low, here.done, here.state
         seen = self._seen.get(key)
         if seen is None:
@@ -179,10 +181,10 @@ class _Search:
         return True
 
     def _next(self, here: _Configuration) -> list[_Configuration]:
-        """Return the configurations that are one operation further, the most promising last.
+        """Return the successor configurations, the most promising last.
 
-        Nothing that began later can come before the first operation to return. So what makes that one fit is tried
-        first; then the others in the order in which they returned; then operations that may never have happened.
+        The operation that returns first must precede all later invocations, so successors that let it be linearized are
+        tried first. The others follow in order of return, and operations with an unknown outcome come last.
         """
         found: list[tuple[float, _Configuration]] = []
         urgent: Operation | None = None
@@ -207,9 +209,9 @@ class _Search:
         return further
 
     def _candidates(self, here: _Configuration) -> Iterator[tuple[int, Operation]]:
-        """Yield the operations that may come next, each with its position above ``low``.
+        """Yield the operations that can come next, each with its offset from ``prefix_length``.
 
-        They are not done, and were invoked before any other of these returned.
+        These are the remaining operations that were invoked before any other remaining operation returned.
         """
         closed, low, done = self._closed, here.low, here.done
         bound = float("inf")
@@ -234,7 +236,7 @@ class _Search:
                 yield _Configuration(here.low, here.done, here.used | mark, state, here, equal[used])
 
     def explain(self, key: str) -> Violation:
-        """Explain why nothing fits after the deepest configuration: if something did, there would be a deeper one."""
+        """Explain why the deepest configuration cannot be extended."""
         end = self._deepest
         stuck = sorted((operation for _, operation in self._candidates(end)), key=lambda one: one.returned or 0.0)
         prefix: list[Operation] = []
@@ -246,7 +248,7 @@ class _Search:
         return Violation(key, tuple(prefix[::-1]), end.state, tuple(stuck), possible, len(self._closed) - end.depth)
 
     def _possible(self, operation: Operation, end: _Configuration) -> tuple[Any, ...]:
-        """Return what an operation could have returned, after ``end`` and at the other points that were tried."""
+        """Return the outputs that an operation could have had after ``end`` or in other visited configurations."""
         found = [self._apply(end.state, operation)[1]]
         for low, done, state in islice(self._seen, POSSIBLE_FROM):
             if len(found) == POSSIBLE:
@@ -261,12 +263,12 @@ class _Search:
 
 def _with(here: _Configuration, position: int, state: State, operation: Operation) -> _Configuration:
     done = here.done | 1 << position
-    leading = (~done & (done + 1)).bit_length() - 1  # how many ones it has at its low end
+    leading = (~done & (done + 1)).bit_length() - 1  # number of trailing one bits
     return _Configuration(here.low + leading, done >> leading, here.used, state, here, operation)
 
 
 def _groups(operations: Iterable[Operation]) -> list[tuple[int, list[Operation]]]:
-    """Group equal operations, in the order of invocation, each with the position of its first one in the bitset."""
+    """Group identical operations in invocation order. Return each group with its first bit position."""
     groups: dict[tuple[Any, Any], list[Operation]] = defaultdict(list)
     for operation in sorted(operations, key=attrgetter("invoked")):
         groups[operation.kind, operation.input].append(operation)

@@ -1,6 +1,6 @@
-"""Sequential models: what one key holds, and what each operation does to it when nothing else goes on.
+"""Sequential models: the state of one key, and the effect of each operation without concurrency.
 
-A model is deterministic: state and operation determine the next state and the output. The checker needs no more.
+A model is deterministic: the state and the operation determine the next state and the output.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ State: TypeAlias = Hashable
 
 
 class Model(Protocol):
-    """``apply`` returns the state after an operation and the output that it must have had. Raises BadHistory."""
+    """A sequential specification. ``apply`` returns the next state and expected output, or raises BadHistory."""
 
     name: ClassVar[str]
     initial: ClassVar[State]
@@ -24,7 +24,7 @@ class Model(Protocol):
 
 
 class Register:
-    """Read, write, and compare-and-swap of one value, which is None at first."""
+    """A single value, initially None, that supports read, write and compare-and-swap."""
 
     name: ClassVar[str] = "register"
     initial: ClassVar[State] = None
@@ -38,11 +38,11 @@ class Register:
         if kind is Kind.CAS:
             expected, new = operation.input
             return (new, True) if state == expected else (state, False)
-        raise BadHistory(f"a {self.name} has no operation {kind.value}: {operation}")
+        raise BadHistory(f"the {self.name} model does not support {kind.value}: {operation}")
 
 
 class Text(Register):
-    """A string, empty at first, that can be read, written and appended to."""
+    """A string, initially empty, that supports read, write and append."""
 
     name: ClassVar[str] = "text"
     initial: ClassVar[State] = ""
@@ -56,9 +56,9 @@ class Text(Register):
 
 
 class KeyValueEntry(Register):
-    """One key of `rayraft.KeyValue` and of the simulator's machine: a value, a number or a list; None when absent.
+    """One key of `rayraft.KeyValue` or the simulator's state machine: a value, number or list; None if absent.
 
-    Incrementing or appending to anything else is refused: it changes nothing, and its output is an error.
+    Incrementing or appending to a value of another type changes nothing, and its output is an error.
     """
 
     name: ClassVar[str] = "key-value"

@@ -1,13 +1,13 @@
-"""Decide without a search whether a register is linearizable, if each write has a value of its own.
+"""Decide a register's linearizability without searching, provided that all written values are distinct.
 
-This is the algorithm of Gibbons and Korach (1997). Each read names the write that it saw. A *cluster* is a write and
-its reads. It stretches from the first return to the last invocation among them. If the return comes first, the register
-held this value all the time between the two: a *forward zone*. If the last invocation comes first, all of the cluster
-may have happened at one moment between the two: a *backward zone*. The history is linearizable if and only if
+This is the algorithm of Gibbons and Korach (1997). Each read identifies the write that it saw. A *cluster* is a write
+and its reads, and its zone spans the earliest return and the latest invocation among them. If the return comes first,
+the register held the value throughout the zone: a *forward zone*. Otherwise the whole cluster may have happened at one
+instant within it: a *backward zone*. The history is linearizable if and only if:
 
-1. no read returned before its write was invoked, and none saw a value that nobody wrote,
-2. no two forward zones overlap,
-3. no backward zone lies inside a forward one.
+1. No read returned before its write was invoked, or saw a value that was never written.
+2. No two forward zones overlap.
+3. No backward zone lies inside a forward zone.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from rayraft.lab.history.operations import Kind, Operation
 @dataclass(slots=True)
 class _Cluster:
     written: float  # when the write was invoked
-    returned: float  # the first return
-    invoked: float  # the last invocation
+    returned: float  # the earliest return
+    invoked: float  # the latest invocation
 
 
 def decide(operations: Sequence[Operation], initial: State) -> bool | None:
-    """Return whether the operations are linearizable; None if a value was written twice or there is a cas, say."""
+    """Return whether the operations are linearizable, or None if a value repeats or a cas or the like occurs."""
     reads, clusters = list[Operation](), {initial: _Cluster(-float("inf"), -float("inf"), -float("inf"))}
     for one in operations:
         if one.kind is Kind.READ:
@@ -44,7 +44,7 @@ def decide(operations: Sequence[Operation], initial: State) -> bool | None:
         if cluster is None or _end(one) < cluster.written:
             return False
         cluster.returned, cluster.invoked = min(cluster.returned, _end(one)), max(cluster.invoked, one.invoked)
-    # A write without an answer that nobody saw has a backward zone without an end, which lies inside no other.
+    # An unacknowledged write that no read saw has an unbounded backward zone, which lies inside no other zone.
     return _fit(list(clusters.values()))
 
 
@@ -55,7 +55,8 @@ def _fit(clusters: list[_Cluster]) -> bool:
     begins = [begin for begin, _ in forward]
     for each in clusters:
         if each.returned >= each.invoked:
-            before = bisect_left(begins, each.invoked) - 1  # the last one that began earlier; the others end before it
+            # The last forward zone that starts earlier. All previous ones end before it starts.
+            before = bisect_left(begins, each.invoked) - 1
             if before >= 0 and each.returned < forward[before][1]:
                 return False
     return True
