@@ -1,4 +1,4 @@
-"""Python objects that survive: a plain class, replicated by Raft as actors in a Ray cluster, durable on a majority."""
+"""Fault-tolerant Python objects: replicate a plain class across Ray actors with Raft, durable on a majority."""
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import Batch, Handle
@@ -58,12 +58,12 @@ from rayraft.errors import (
     WrongVersion,
 )
 from rayraft.lab.bench.benchmark import benchmark
-from rayraft.machine.code.former import formerly
+from rayraft.machine.code.former import formerly, renamed_from
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.determinism import check_determinism
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command, query
-from rayraft.machine.moment import after, after_end, cancel, emit, new_token, now
+from rayraft.machine.moment import after, after_end, cancel, emit, new_token, now, on_process_exit
 from rayraft.machine.parting import by_key
 from rayraft.machine.typed import Replicated
 from rayraft.ray.cluster import Cluster, forget
@@ -158,8 +158,10 @@ __all__ = [
     "iterate",
     "new_token",
     "now",
+    "on_process_exit",
     "query",
     "receive",
+    "renamed_from",
     "restore",
     "sleep",
     "start",

@@ -1,4 +1,4 @@
-"""Tests that users wrote with simulated machines import these modules here. They live in `rayraft.lab.chaos`."""
+"""Aliases for the `rayraft.lab.chaos` modules, which users' tests may import from here."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""What commands and measurements print: consoles, tables, and figures with their units."""
+"""Console output for the CLI and benchmarks: tables, and numbers formatted with units."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
-PLAIN_WIDTH = 120  # columns where there is no terminal
-HEADER_WIDTH: Final = 9  # of a column with figures
+PLAIN_WIDTH = 120  # columns when stdout is not a terminal
+HEADER_WIDTH: Final = 9  # for numeric columns
 
 
 def make_console() -> Console:
-    """Return a console on stdout. Where that is not a terminal, it is wide enough for every table."""
+    """Return a console on stdout. If stdout is not a terminal, the console is wide enough for every table."""
     return Console(file=sys.stdout, width=None if sys.stdout.isatty() else PLAIN_WIDTH)
 
 
 def table(title: str, *columns: str) -> Table:
-    """Return an empty table whose first column is text and whose others are figures."""
+    """Return an empty table with a text column followed by numeric columns."""
     found = Table(title=title, title_justify="left", title_style="bold", box=SIMPLE_HEAD, pad_edge=False)
     found.collapse_padding = True
     found.caption_justify, found.caption_style = "left", "dim"
     for position, column in enumerate(columns):
-        # So most tables fit 80 characters. A figure without room takes two lines: cut off, it would be wrong.
+        # Wrapped headers let most tables fit 80 columns. Numbers fold, because a truncated number would be wrong.
         header = (
             "\n".join(textwrap.wrap(column, HEADER_WIDTH, break_long_words=False, break_on_hyphens=False))
             if position
@@ -37,14 +37,14 @@ def table(title: str, *columns: str) -> Table:
 
 
 def format_rate(per_second: float) -> str:
-    """Format a rate: ``74,000/s``, with a digit after the point if it is small."""
+    """Format a rate, such as ``74,000/s``. Rates below 100 get one decimal place."""
     if math.isnan(per_second):
         return "-"
     return f"{per_second:,.0f}/s" if per_second >= 100 else f"{per_second:.1f}/s"
 
 
 def format_duration(seconds: float) -> str:
-    """Format a duration with three digits: ``140 µs``, ``2.85 ms``, ``1.50 s``, ``2 min 05 s``."""
+    """Format a duration with three significant digits: ``140 µs``, ``2.85 ms``, ``1.50 s``, ``2 min 05 s``."""
     if math.isnan(seconds):
         return "-"
     if seconds >= 59.95:
@@ -68,7 +68,7 @@ def format_size(size: float) -> str:
 
 
 def _three_digits(figure: float) -> str:
-    """Format a number with three digits, without an exponent; above 999 with all its digits."""
+    """Format a number with three significant digits and no exponent. Numbers above 999 keep all their digits."""
     for digits, limit in ((2, 9.995), (1, 99.95)):
         if figure < limit:
             return f"{figure:.{digits}f}"

@@ -1,4 +1,4 @@
-"""The errors of rayraft. Each message says what happened and what to do."""
+"""The exceptions that rayraft raises. Each message states what happened and what to do."""
 
 from __future__ import annotations
 
@@ -6,17 +6,18 @@ from concurrent import futures
 
 
 class RayraftError(Exception):
-    """The base of all errors of this package."""
+    """The base class of all rayraft errors."""
 
 
-# --- the caller's side ------------------------------------------------------------------------------------------------
+# --- calls ------------------------------------------------------------------------------------------------------------
 
 
 class CommandTimeout(RayraftError, TimeoutError):
-    """There was no answer within the timeout, or the group was shut down.
+    """The call got no reply within its timeout, or the group was shut down.
 
-    If ``outcome_known`` is True, the command has no effect. If it is False, it may take effect, once, also later. The
-    message says why the nodes do not serve; if the reason is one of these errors, it is the ``__cause__``.
+    If ``outcome_known`` is True, the command has no effect. If it is False, the command may still take effect, at most
+    once and possibly later. The message explains why the nodes are not serving. If the reason is another rayraft error,
+    that error is the ``__cause__``.
     """
 
     def __init__(self, message: str, *, outcome_known: bool = False) -> None:
@@ -25,47 +26,47 @@ class CommandTimeout(RayraftError, TimeoutError):
 
 
 class Overloaded(RayraftError):
-    """Too many calls have no answer yet, and this one found no room within its timeout. It was not sent."""
+    """Too many calls are in flight, and no capacity became available within the timeout. The call was not sent."""
 
 
 class SessionExpired(RayraftError):
-    """The group has forgotten this client, so it is not known whether the command was applied.
+    """The client's session expired, so it is unknown whether the command was applied.
 
-    To send it again might apply it twice. Commands that were certainly not applied are sent again without this
-    error.
+    Resending the command might apply it twice. Commands that were definitely not applied are resent automatically and
+    do not raise this error.
     """
 
 
 class CommandFailed(RayraftError):
-    """The method raised something that cannot be sent to its caller, or the command was skipped."""
+    """The method raised an exception that cannot be sent to the caller, or the command was skipped."""
 
 
 class QueryAborted(RayraftError):
-    """A query was given up: its reply exceeds the size limit, or the node lacks the memory for it, or it crashed."""
+    """A query was aborted because its reply exceeds the size limit, the node ran out of memory, or it crashed."""
 
 
 class Unreadable(RayraftError):
-    """A stored value cannot be opened here: a module or class is missing, or it is of a Ray cluster that has ended."""
+    """A stored value cannot be unpickled here: a module or class is missing, or its Ray cluster has shut down."""
 
 
 class StateDiverged(RayraftError):
-    """Nodes that applied the same commands have different objects.
+    """Nodes that applied the same commands have different states.
 
-    The message names the command if it is known. Change it, so that it depends on nothing but the object and its
-    arguments. A node that differs from the majority gets the object of the others.
+    The message names the command if it is known. Change that command to depend only on the object and its arguments. A
+    node that differs from the majority is repaired with the majority's state.
     """
 
 
 class ClientClosed(RayraftError):
-    """The handle was closed, or the group shut down, before the call had an answer."""
+    """The handle was closed, or the group was shut down, before the call got a reply."""
 
 
 class StaleFence(RayraftError):
-    """The call was made under a lock that somebody else has had since. It has changed nothing."""
+    """The call was made under a lock that another holder has since acquired. The call had no effect."""
 
 
 class LockLost(RayraftError):
-    """This process holds the lock no longer: its time was over, or it was taken for dead."""
+    """This process lost the lock because its TTL expired or the process was declared dead."""
 
 
 class FlowStopped(RayraftError):
@@ -73,9 +74,9 @@ class FlowStopped(RayraftError):
 
 
 class FlowTimeout(RayraftError, futures.CancelledError):
-    """A workflow run was cancelled because it exceeded its timeout.
+    """A workflow run was canceled because it exceeded its timeout.
 
-    It is no TimeoutError, which `Flow.result` raises while the run is still in progress.
+    This is not a TimeoutError, which `Flow.result` raises while the run is still in progress.
     """
 
 
@@ -88,61 +89,61 @@ class NonRetryableError(RayraftError):
 
 
 class BadCall(RayraftError, TypeError):
-    """The call is not possible: there is no such method, or the arguments cannot be pickled or are too large."""
+    """The call is invalid: the method does not exist, or the arguments cannot be pickled or are too large."""
 
 
 class UpgradeFailed(RayraftError):
-    """The class could not be replaced. Nothing was changed, on any node."""
+    """The class could not be upgraded. Nothing was changed on any node."""
 
 
 class ClassNotLoadable(RayraftError):
-    """A node cannot load the class of its group, because a module is missing there. The node stops."""
+    """A node cannot load its group's class because a module is missing on its machine. The node stops."""
 
 
 # --- starting and finding a group -------------------------------------------------------------------------------------
 
 
 class NoSuchGroup(RayraftError):
-    """No group of this name runs in this Ray cluster."""
+    """No group with this name is running in this Ray cluster."""
 
 
 class GroupExists(RayraftError):
-    """A group of this name runs already and is another one, or could not be shut down."""
+    """A different group with this name is already running, or the existing group could not be shut down."""
 
 
 class BadConfiguration(RayraftError, ValueError):
-    """An argument or a setting is not possible, or contradicts another one."""
+    """An argument or setting is invalid or conflicts with another."""
 
 
 class NotEnoughMachines(RayraftError):
-    """There are fewer machines than nodes, and nodes may not share one."""
+    """There are fewer machines than nodes, and nodes are not allowed to share a machine."""
 
 
 class NoQuorum(RayraftError):
-    """A majority of the nodes cannot be reached, so nothing can be changed."""
+    """A majority of the nodes is unreachable, so the group cannot accept changes."""
 
 
 class MembershipRefused(RayraftError):
-    """A change of the members or of the leader is not possible, or was not made in time."""
+    """A membership change or leadership transfer was rejected or timed out."""
 
 
 class TooStale(RayraftError):
-    """No node could be sure to have a state as new as the query asks for."""
+    """No node could guarantee a state as fresh as the query requires."""
 
 
 class WrongVersion(RayraftError):
-    """The program and the nodes, or two nodes, run versions of rayraft that do not work together."""
+    """The client and the nodes, or two nodes, run incompatible versions of rayraft."""
 
 
 class NodeRemoved(RayraftError):
-    """The node has left its group and cannot come back, neither with its number nor with its directory."""
+    """The node was removed from its group. Neither its ID nor its data directory can be reused."""
 
 
 # --- storage ----------------------------------------------------------------------------------------------------------
 
 
 class StorageError(RayraftError):
-    """Something is wrong with a node's data directory."""
+    """The base class of errors in a node's data directory."""
 
 
 class WrongDirectory(StorageError):
@@ -154,13 +155,13 @@ class LostDisk(StorageError):
 
 
 class DirectoryInUse(StorageError):
-    """Another process uses the data directory."""
+    """Another process is using the data directory."""
 
 
 class DamagedLog(StorageError):
-    """Entries are missing on the disk or fail their checksum, from ``index`` on."""
+    """Log entries are missing from disk or fail their checksum, starting at ``index``."""
 
-    # The defaults are for pickle, which makes the error from its message and then restores the attributes.
+    # Pickle needs the defaults: it constructs the error from its message and then restores the attributes.
     def __init__(self, message: str, *, directory: str = "", index: int = 0) -> None:
         super().__init__(message)
         self.directory = directory
@@ -168,15 +169,15 @@ class DamagedLog(StorageError):
 
 
 class DamagedSnapshot(StorageError):
-    """A snapshot is cut short or fails its checksum."""
+    """A snapshot is truncated or fails its checksum."""
 
 
 class DiskFailed(StorageError):
-    """A write or a sync to disk failed. What was written since the last sync may be lost."""
+    """A disk write or sync failed. Data written since the last sync may be lost."""
 
 
 class DiskFull(DiskFailed):
-    """The disk of ``directory`` is full. The node comes back by itself when there is room."""
+    """The disk that holds ``directory`` is full. The node recovers automatically once space is available."""
 
     def __init__(self, message: str, *, directory: str = "") -> None:
         super().__init__(message)
@@ -184,14 +185,14 @@ class DiskFull(DiskFailed):
 
 
 class DamagedBackup(StorageError):
-    """A backup is cut short, fails its checksum, or is none. Nothing was restored."""
+    """A backup is truncated, fails its checksum, or is not a backup file. Nothing was restored."""
 
 
 # --- histories --------------------------------------------------------------------------------------------------------
 
 
 class BadHistory(RayraftError, ValueError):
-    """A history cannot be read. ``line`` counts from 1; 0 means the whole file."""
+    """A history file cannot be parsed. ``line`` is 1-based, and 0 refers to the whole file."""
 
     def __init__(self, message: str, *, line: int = 0) -> None:
         super().__init__(message)

@@ -1,4 +1,4 @@
-"""Pickle the arguments of calls: what nodes open, what stays sealed or closed, and what is refused."""
+"""Pickle call arguments, seal those that nodes never read, and reject those that cannot be stored."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from rayraft.machine.foreign import ForeignClass, keep_closed
 from rayraft.machine.sealed import Sealed
 
 PROTOCOL = 5
-PLAIN: frozenset[type] = frozenset({int, str, bytes, float, bool, type(None)})  # immutable, and quick to pickle
-# The arguments of each method that nobody but callers opens, by position and by name. True: the values of a dictionary.
+PLAIN: frozenset[type] = frozenset({int, str, bytes, float, bool, type(None)})  # immutable and fast to pickle
+# Per method, the arguments that only clients unpickle, by position and by name. True seals the values of a dict.
 SealedArguments: TypeAlias = Mapping[str, Mapping[int | str, bool]]
 _STRINGS = frozenset({str})
 
 
 def is_flat(value: Any, plain: frozenset[type] = PLAIN) -> bool:
-    """Whether it is a list, or a dictionary by strings, of plain values: then a shallow copy is a full copy."""
+    """Return whether ``value`` is a list or string-keyed dict of plain values, so a shallow copy suffices."""
     kind = type(value)
     if kind is dict:
         return _STRINGS.issuperset(map(type, value)) and plain.issuperset(map(type, value.values()))
@@ -29,7 +29,7 @@ def is_flat(value: Any, plain: frozenset[type] = PLAIN) -> bool:
 
 
 def seal(method: str, name: int | str, argument: Any, sealed: Mapping[int | str, bool]) -> Any:
-    """Return an argument as the nodes get it: sealed, if they never open it and it is not plain."""
+    """Return an argument as it is sent to the nodes: sealed if they never read it and it is not plain."""
     inside = sealed.get(name)
     if inside is None or type(argument) in PLAIN:
         return argument
@@ -44,13 +44,13 @@ def seal(method: str, name: int | str, argument: Any, sealed: Mapping[int | str,
 
 
 class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles what a caller sends: classes of its ``__main__`` by value, because their name means nothing elsewhere."""
+    """Pickles call arguments. Classes from ``__main__`` go by value, since other processes cannot import them."""
 
     dispatch_table: ClassVar = ChainMap[type, Any]({}, *cloudpickle.Pickler.dispatch_table.maps)
 
 
 def refuse_argument(kind: type, why: str) -> None:
-    """Refuse calls with an object of this class, also deep inside an argument, because it does not survive."""
+    """Reject calls that contain an instance of ``kind`` at any depth, because it cannot be stored."""
 
     def refuse(_: Any) -> Any:
         raise BadCall(why)
@@ -59,7 +59,7 @@ def refuse_argument(kind: type, why: str) -> None:
 
 
 def close_argument(cls: type, kind: ForeignClass) -> None:
-    """Let nodes keep objects of this class closed, also deep inside an argument (`rayraft.machine.foreign`)."""
+    """Make nodes keep instances of ``cls`` pickled, at any depth in an argument (`rayraft.machine.foreign`)."""
     ValuePickler.dispatch_table[cls] = keep_closed(cls, kind)
 
 
@@ -78,8 +78,8 @@ def cannot_travel(method: str, arguments: list[tuple[int | str, Any]], error: Ex
             which = f"argument {name} (a {type(argument).__name__})"
             break
     if isinstance(error, BadCall):
-        return BadCall(f"{which} of {method}() cannot be kept: {error}")
+        return BadCall(f"{which} of {method}() cannot be stored: {error}")
     return BadCall(
-        f"{which} of {method}() cannot be serialised: {error}. Pass data only: locks, open files and connections "
+        f"{which} of {method}() cannot be serialized: {error}. Pass data only; locks, open files and connections "
         "cannot be sent"
     )

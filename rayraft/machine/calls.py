@@ -1,8 +1,8 @@
 """Encode calls and results as bytes.
 
-A call is one MessagePack value: ``[method, *args]`` when every argument is plain, sealed or a flat container of such
-values, else the pickled call as bytes. The calls of a packet follow one another and are decoded in one go, most of them
-without any pickle.
+A call is one MessagePack value. It is ``[method, *args]`` if every argument is plain, sealed or a flat container of
+such values, and otherwise the pickled call as bytes. The calls in a packet are concatenated and decoded in one pass,
+usually without pickle.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from rayraft.machine.sealed import Sealed
 from rayraft.machine.yielding import stream_of
 
 _SENT = PLAIN | {Sealed}
-FENCED = "__rayraft_fenced__"  # no user's command begins with an underscore
+FENCED = "__rayraft_fenced__"  # user commands cannot start with an underscore
 _MAX_FRAMES = 20
 _MAX_WHERE = 4096
 _PICKLE_BEGINS = 0x80
-PICKLED = b"\x80\x05\x95"  # begins each pickle that is sent
-_SEALED = 1  # the MessagePack extension that is a `Sealed`
+PICKLED = b"\x80\x05\x95"  # the prefix of every pickle that is sent
+_SEALED = 1  # the MessagePack extension code for `Sealed`
 
 
 def _encode_sealed(value: Any) -> msgspec.msgpack.Ext:
     if type(value) is Sealed:
         return msgspec.msgpack.Ext(_SEALED, value.data)
-    raise TypeError(f"{type(value).__name__} is not plain")
+    raise TypeError(f"{type(value).__name__} is not a plain type")
 
 
 def _decode_sealed(code: int, data: memoryview) -> Any:
@@ -44,7 +44,7 @@ def _decode_sealed(code: int, data: memoryview) -> Any:
 
 
 _encode = msgspec.msgpack.Encoder(enc_hook=_encode_sealed).encode
-# Returns the calls of a packet (`requests.pack`), each as ``[method, *args]`` or as its pickle in bytes.
+# Returns the calls in a packet (`requests.pack`), each as ``[method, *args]`` or as pickled bytes.
 decode_calls = msgspec.msgpack.Decoder(list[Any], ext_hook=_decode_sealed).decode
 decode_item = msgspec.msgpack.Decoder(ext_hook=_decode_sealed).decode  # one call, for `open_call`
 
@@ -56,9 +56,9 @@ class Call(NamedTuple):
 
 
 class Raised:
-    """A result that is an exception. It is pickled on its own, so that a strange one cannot spoil the other results.
+    """A result that is an exception. It is pickled separately, so a bad pickle cannot break other results.
 
-    ``where`` it was raised is not pickled with it: see `encode_tracebacks`.
+    The traceback text, ``where``, is not pickled with it. See `encode_tracebacks`.
     """
 
     __slots__ = ("pickled", "where")
@@ -71,9 +71,9 @@ class Raised:
     def of(cls, error: BaseException) -> Raised:
         try:
             pickled = cloudpickle.dumps(error.with_traceback(None), PROTOCOL)
-            # An exception may pickle and yet fail to load at the caller, or load as something else.
+            # An exception may pickle but then fail to load, or load as something else.
             travels = isinstance(pickle.loads(pickled), BaseException)
-        except BaseException:  # pickling runs methods of the error, and they may raise anything
+        except BaseException:  # pickling runs the exception's own methods, which may raise anything
             travels = False
         if not travels:
             pickled = pickle.dumps(CommandFailed(f"{type(error).__name__}: {_text(error)}"), PROTOCOL)
@@ -84,8 +84,8 @@ class Raised:
 
     def error(self) -> BaseException:
         error: BaseException = loads_result(self.pickled)
-        if self.where and hasattr(error, "add_note"):  # from Python 3.11 on
-            error.add_note(f"It was raised on a node of the group (most recent call last):\n{self.where}")
+        if self.where and hasattr(error, "add_note"):  # Python 3.11 and later
+            error.add_note(f"Raised on a node of the group (most recent call last):\n{self.where}")
         return error
 
 
@@ -93,14 +93,13 @@ def _text(error: BaseException) -> str:
     try:
         return str(error)
     except BaseException:
-        return "(its message cannot be shown)"
+        return "(message unavailable)"
 
 
 def where_raised(error: BaseException) -> str:
-    """Return the innermost calls that led to ``error``, without the one that caught it.
+    """Format the innermost frames of ``error``'s traceback, excluding the frame that caught it.
 
-    This is a traceback without the source lines: reading the files takes ten times as long, and nodes may not have
-    them.
+    Source lines are omitted: reading the files takes ten times as long, and nodes may not have them.
     """
     lines: deque[str] = deque(maxlen=_MAX_FRAMES)
     trace = error.__traceback__.tb_next if error.__traceback__ is not None else None
@@ -112,7 +111,7 @@ def where_raised(error: BaseException) -> str:
 
 
 class Pickled:
-    """A result, pickled when its command returned, because later commands may change the object it came from."""
+    """A result pickled as soon as its command returned, because later commands may mutate the original."""
 
     __slots__ = ("data",)
 
@@ -130,7 +129,7 @@ def _travels_plain(argument: Any) -> bool:
 def encode_call(
     method: str, args: tuple[Any, ...], kwargs: dict[str, Any], sealed: Mapping[int | str, bool] = {}
 ) -> bytes:
-    """Encode a call. Raise BadCall when an argument cannot be serialised. ``sealed``: of `SealedArguments`."""
+    """Encode a call, sealing the arguments in ``sealed``. Raise BadCall if one cannot be serialized."""
     is_plain = not kwargs
     for each in args:
         is_plain = is_plain and (type(each) in PLAIN or is_flat(each))
@@ -140,11 +139,11 @@ def encode_call(
     if is_plain or (not kwargs and all(map(_travels_plain, args))):
         try:
             return _encode((method, *args))
-        except (OverflowError, UnicodeEncodeError):  # pickle takes an int above 64 bits and half a surrogate pair
+        except (OverflowError, UnicodeEncodeError):  # only pickle handles ints over 64 bits and lone surrogates
             return _encode(pickle.dumps((method, args, kwargs), PROTOCOL))
         except msgspec.EncodeError as error:
             raise BadCall(
-                f"an argument of {method}() is too large to be sent ({error}): split it into several calls"
+                f"an argument of {method}() is too large to send ({error}). Split it across several calls"
             ) from error
     try:
         data = pickled((method, args, kwargs))
@@ -154,16 +153,15 @@ def encode_call(
 
 
 def encode_fenced(fence: str, token: int, call: bytes) -> bytes:
-    """Encode a call that is made only if nobody with a newer token of this fence has come before."""
+    """Encode a call that runs only if the group has not seen a newer token for ``fence``."""
     return _encode((FENCED, fence, token, call))
 
 
 def open_call(item: Any, names: Mapping[Name, type] = {}) -> Call:
-    """Return the call in an item of `decode_calls`, which may be open already.
+    """Return the `Call` for an item from `decode_calls`. The item may already be a `Call`.
 
-    Its arguments are of the classes in ``names`` where these fit.
-
-    Raise BadCall, or whatever unpickling raises.
+    Arguments are unpickled with the classes in ``names`` where these match. Raise BadCall, or any exception from
+    unpickling.
     """
     if type(item) is Call:
         return item
@@ -171,17 +169,17 @@ def open_call(item: Any, names: Mapping[Name, type] = {}) -> Call:
         return Call._make(loads_call(item, names))
     if type(item) is list and item and type(item[0]) is str:
         return Call(item[0], tuple(item[1:]), {})
-    raise BadCall("this is not a call: expected [method, *args] or a pickled call")
+    raise BadCall("malformed call: expected [method, *args] or a pickled call")
 
 
 def decode_call(data: bytes) -> Call:
-    """Decode what `encode_call` returned, with any class that came by value: to look at the call, not to apply it."""
+    """Decode the output of `encode_call` for inspection only. By-value classes are not mapped to local ones."""
     item = decode_item(data)
     return Call._make(pickle.loads(item)) if type(item) is bytes else open_call(item)
 
 
 def freeze(result: Any) -> Any:
-    """Return the result as it is now, safe from later changes. Plain values are immutable already."""
+    """Return a copy of ``result`` that later mutations cannot affect. Plain values are already immutable."""
     if type(result) in PLAIN or type(result) is Raised:
         return result
     if is_flat(result):
@@ -194,7 +192,7 @@ def freeze(result: Any) -> Any:
 
 
 class ResultPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Lets the caller's unpickler open what is sealed."""
+    """Pickles `Sealed` values so that the client's unpickler unseals them."""
 
     dispatch_table: ClassVar = ChainMap[type, Any](
         {Sealed: lambda sealed: (pickle.loads, (sealed.data,))}, *cloudpickle.Pickler.dispatch_table.maps
@@ -204,25 +202,26 @@ class ResultPickler(cloudpickle.Pickler):  # type: ignore[misc]
 def encode_results(results: list[Any]) -> bytes:
     """Encode results that are frozen (`freeze`) or `Raised`.
 
-    MessagePack is much quicker and serves when all of them are plain or flat; else pickle, which the first byte shows.
+    MessagePack is much faster and is used if every result is plain or flat. Otherwise pickle is used. The first byte
+    identifies the format.
     """
     try:
         return _encode(results)
-    except (TypeError, OverflowError, UnicodeEncodeError, msgspec.EncodeError):  # `Pickled`, `Raised`, more than 4 GiB
+    except (TypeError, OverflowError, UnicodeEncodeError, msgspec.EncodeError):  # `Pickled`, `Raised`, or over 4 GiB
         return pickle.dumps(results, PROTOCOL)
 
 
 def encode_tracebacks(tracebacks: Mapping[int, str]) -> bytes:
-    """Encode where the results of these numbers were raised (`where_raised`), to be sent behind encoded results.
+    """Encode tracebacks (`format_traceback`) by result index, to be appended to the encoded results.
 
-    This is never stored, because the code may be in different places on different nodes.
+    Tracebacks are never stored, because file paths may differ between nodes.
     """
     return pickle.dumps(dict(tracebacks), PROTOCOL) if tracebacks else b""
 
 
 def decode_results(data: bytes) -> list[Any]:
-    """Return one item for each command: a plain value, a flat container, a `Pickled` or a `Raised`. See `unwrap`."""
-    if data[0] != _PICKLE_BEGINS:  # a MessagePack list never begins with it
+    """Return one item per command: a plain value, a flat container, a `Pickled` or a `Raised`. See `unwrap`."""
+    if data[0] != _PICKLE_BEGINS:  # a MessagePack list never starts with this byte
         return decode_calls(data)
     stream = stream_of(data)
     results: list[Any] = pickle.load(stream)
@@ -233,7 +232,7 @@ def decode_results(data: bytes) -> list[Any]:
 
 
 def unwrap(result: Any) -> Any:
-    """Return the value for the caller, who may change it. Raise what the command raised."""
+    """Return a value that the caller may safely mutate, or raise the command's exception."""
     if type(result) is Pickled:
         return loads_result(result.data)
     if type(result) is Raised:
@@ -242,12 +241,12 @@ def unwrap(result: Any) -> Any:
 
 
 def encode_refusal(error: BaseException) -> bytes:
-    """Encode why a node does not serve, as the body of a FAILED reply. People can read it too."""
+    """Encode why a node cannot serve, as the human-readable body of a FAILED reply."""
     return f"{type(error).__name__}: {_text(error)}".encode(errors="replace")
 
 
 def decode_refusal(body: bytes) -> tuple[str, RayraftError | None]:
-    """Return the node's message, and the error if it is one of rayraft's own."""
+    """Return the node's message, and the exception if it is a rayraft error."""
     text = body.decode(errors="replace")
     name, _, message = text.partition(": ")
     kind = getattr(errors, name, None)

@@ -1,7 +1,7 @@
-"""Go as deep on every node, whatever Python's limit says: in commands that recurse, and in objects that lie deep.
+"""Give every node the same recursion depth, for recursive commands and for deeply nested objects.
 
-Python ends pickling and hashing of a linked list after some 300 objects. Unpickling has no such limit, so what was
-saved can be restored on every node.
+At Python's default limit, pickling or hashing a linked list fails after about 300 objects. Unpickling has no such
+limit, so any saved state can be restored on every node.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ import cloudpickle
 from rayraft.machine.memo import CompactMemo
 
 Result = TypeVar("Result")
-ROOM = 1000  # calls that a command may go deep: Python's default, without those that the thread is in already
-STACKS = (1 << 30, 1 << 28, 1 << 26)  # bytes for a thread's calls; only what it uses is taken from the memory
-PER_CALL = 2048  # bytes of the stack, at most, that one call takes
-# From then on calls between Python functions take no stack. But there pickle's own code in C follows no more than some
-# 1,000 to 10,000 objects into each other, however large the stack is.
+ROOM = 1000  # frames that a command may add to the current stack; Python's default limit
+STACKS = (1 << 30, 1 << 28, 1 << 26)  # thread stack sizes to try, in bytes; only used pages take memory
+PER_CALL = 2048  # maximum stack bytes per call
+# Since Python 3.12, calls between Python functions use no C stack, but the C pickler stops at a nesting depth of about
+# 1,000 to 10,000 regardless of the stack size.
 ON_THE_HEAP = sys.version_info >= (3, 12)
-DEEPEST = 50_000_000  # calls that take no stack: the memory ends before
+DEEPEST = 50_000_000  # the limit when frames use no C stack; memory runs out first
 PROTOCOL = cloudpickle.DEFAULT_PROTOCOL
 _PLAIN = {bool, bytes, dict, float, int, list, set, str, tuple, type(None)}
 _NO_DATA = (type, FunctionType, BuiltinFunctionType, ModuleType)
@@ -39,21 +39,21 @@ _here = threading.local()
 
 def _renew_lock() -> None:
     global _one_at_a_time
-    _one_at_a_time = threading.Lock()  # a thread that is not in this copy of the process may have had it
+    _one_at_a_time = threading.Lock()  # the holder may be a thread that does not exist in the forked child
 
 
 os.register_at_fork(after_in_child=_renew_lock)
 
 
 def is_too_deep(error: BaseException) -> bool:
-    """Return whether there was no room for the calls that this takes. cloudpickle raises an error of its own then."""
+    """Return whether ``error`` is a RecursionError or was caused by one, as when cloudpickle wraps it."""
     return isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError)
 
 
 def with_room(work: Callable[[], Result]) -> Result:
-    """Return what ``work`` returns. If there is no room for its calls, call it again in a thread with a large stack.
+    """Return ``work()``. If it exceeds the recursion limit, retry it in a thread with a large stack.
 
-    Meanwhile this thread waits, and all threads have the higher limit of recursion.
+    During the retry this thread blocks, and the raised recursion limit applies to all threads.
     """
     try:
         return work()
@@ -69,18 +69,18 @@ def with_room(work: Callable[[], Result]) -> Result:
                     before = threading.stack_size(size)
                     try:
                         done = thread.submit(work)
-                    except RuntimeError:  # there is no memory for such a stack
+                    except RuntimeError:  # not enough memory for a stack of this size
                         continue
                     finally:
                         threading.stack_size(before)
                     return done.result()
         finally:
             sys.setrecursionlimit(limit)
-    raise RecursionError("there is no memory for a thread that could follow objects which lie deep in each other")
+    raise RecursionError("not enough memory for a thread stack that can traverse such deeply nested objects")
 
 
 def has_room() -> bool:
-    """Return whether this is the thread with a large stack."""
+    """Return whether the current thread is the one with the large stack."""
     return getattr(_here, "has_room", False)
 
 
@@ -95,7 +95,7 @@ def compact_memo() -> Iterator[None]:
 
 
 def dump(value: Any, stream: BinaryIO) -> None:
-    """Pickle ``value`` as cloudpickle does. Where there is no room (`is_too_deep`), begin again in `with_room`."""
+    """Pickle ``value`` like cloudpickle. If that fails with `is_too_deep`, retry in `with_deep_stack`."""
     compact = getattr(_here, "compact", False)
     pickler: Any = (_DeepPickler if compact or (ON_THE_HEAP and has_room()) else cloudpickle.Pickler)(stream, PROTOCOL)
     if compact:
@@ -108,7 +108,7 @@ def dumps(value: Any) -> bytes:
 
 
 def saved(save: Callable[[BinaryIO], None]) -> bytes:
-    """Return what ``save`` writes, with room for what lies deep."""
+    """Return the bytes that ``save`` writes, using a large stack if needed."""
 
     def work() -> bytes:
         stream = io.BytesIO()
@@ -119,7 +119,7 @@ def saved(save: Callable[[BinaryIO], None]) -> bytes:
 
 
 class _DeepPickler(pickle._Pickler):
-    """Pickles what `cloudpickle` does, by functions in Python that call each other. It takes ten times as long."""
+    """A pure-Python equivalent of cloudpickle's pickler. It is about ten times slower."""
 
     dispatch_table = cloudpickle.Pickler.dispatch_table
 
@@ -130,7 +130,7 @@ class _DeepPickler(pickle._Pickler):
         def save_reduce(*reduced: Any, obj: Any = None) -> None:
             pickle._Pickler.save_reduce(self, *reduced, obj=obj)  # type: ignore[attr-defined]
 
-        # A call of a method with *arguments would take stack, one of a function does not.
+        # Calling a bound method with *args uses C stack, but calling a function does not.
         self.save_reduce = save_reduce
 
     def reducer_override(self, obj: Any) -> Any:
@@ -138,10 +138,10 @@ class _DeepPickler(pickle._Pickler):
 
 
 def depth_of(value: Any) -> int:
-    """Return in how many steps everything that belongs to ``value`` is reached from it."""
+    """Return the nesting depth of ``value``: the distance to the farthest object reachable from it."""
     seen, level, depth = {id(value)}, [value], 0
     while level:
-        depth += any(type(each) is not dict for each in level)  # an object and its attributes are one step
+        depth += any(type(each) is not dict for each in level)  # an object and its __dict__ count as one level
         found = {id(each): each for each in gc.get_referents(*level) if not isinstance(each, _NO_DATA)}
         level = [each for each in found.values() if id(each) not in seen]
         seen.update(found)
@@ -149,15 +149,15 @@ def depth_of(value: Any) -> int:
 
 
 def make_room() -> None:
-    """Let the caller go `ROOM` calls deeper than it is now, whatever limit was set.
+    """Set the recursion limit to `RECURSION_HEADROOM` frames beyond the caller's current depth.
 
-    Python has one limit for the process, and counts from the bottom of each thread's stack. So one thread may raise
-    RecursionError where another goes on, and the states of two nodes would differ. From Python 3.12 on, recursion
-    through C alone has another limit, which nothing can set.
+    Python has one limit per process and counts from the bottom of each thread's stack. One node could therefore raise
+    RecursionError where another succeeds, and their states would diverge. Since Python 3.12, recursion purely in C has
+    a separate limit that cannot be changed.
     """
     try:
         sys.setrecursionlimit(1)
-    except RecursionError as error:  # only this tells the depth with the calls through C, which leave no frame
+    except RecursionError as error:  # only this message counts C calls, which leave no frame
         limit = int(str(error).partition("recursion depth ")[2].partition(":")[0]) + ROOM
-    if limit != sys.getrecursionlimit():  # setting it visits all threads, and a node has many
+    if limit != sys.getrecursionlimit():  # setting it visits every thread, and a node has many
         sys.setrecursionlimit(limit)

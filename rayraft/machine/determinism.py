@@ -1,8 +1,8 @@
-"""Find the command that is not deterministic: make the same calls in two fresh processes and compare their states.
+"""Find a nondeterministic command by replaying the same calls in two fresh processes and comparing states.
 
-The two processes differ in all that a command must not depend on: the seed of hashes (and so the order of sets), the
-clock, random numbers, the addresses of objects, the process. What is the same in both is not found: files, the network,
-environment variables, and values that a global variable has kept from earlier calls.
+The processes differ in what a command must not depend on: the hash seed (and so set order), the clock, random numbers,
+object addresses and the process ID. Inputs that are the same in both go undetected: files, the network, environment
+variables, and values that a global variable retains from earlier calls.
 """
 
 from __future__ import annotations
@@ -48,48 +48,48 @@ from rayraft.raft.types import Entry, EntryKind
 if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
-PARTS = 32  # digests per pass: each pass searches one such part of the log, where the pass before found a difference
+PARTS = 32  # each pass searches the segment of the log in which the previous pass found a difference
 WrittenCall: TypeAlias = "tuple[str, Sequence[Any]] | tuple[str, Sequence[Any], dict[str, Any]]"
 
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """A state and what was applied to it. ``snapshot`` is from `ReplicatedMachine.save`, or empty for a new state."""
+    """A snapshot from `ReplicatedMachine.save` (empty for a new object) and the entries applied after it."""
 
     snapshot: bytes
     entries: list[Entry]
 
 
 class ReplayWork(NamedTuple):
-    """The work of two processes."""
+    """The input of both replay processes."""
 
     path: list[str]
     founding: bytes  # cloudpickle of (class, args, kwargs)
     evidence: Evidence
-    span: tuple[int, int, int]  # from and to which command the states are compared, and after how many each
+    span: tuple[int, int, int]  # first command, last command and stride of the comparison
 
 
 @dataclass(frozen=True, slots=True)
 class ReplayedState:
     """The state after a command, or after ``__init__``."""
 
-    step: int  # the command's number, counted from 1 over all that were applied; 0: the new object
+    step: int  # the 1-based position among all applied commands; 0 is the new object
     index: int  # of the command's log entry
-    call: str  # as it would be written in Python
+    call: str  # in Python syntax
     digest: bytes
 
     def __str__(self) -> str:
         if not self.step:
-            return f"{self.call} is not deterministic: run twice it makes two states"
-        return f"{self.call} (entry {self.index}) is not deterministic: applied twice it gives two states"
+            return f"{self.call} is not deterministic: running it twice produces different states"
+        return f"{self.call} (entry {self.index}) is not deterministic: applying it twice produces different states"
 
 
 def first_difference(founding: bytes, evidence: Evidence, *, timeout_s: float = 600.0) -> ReplayedState | None:
-    """Return the first state in ``evidence`` that differs between two processes; None if none does.
+    """Return the first state in ``evidence`` that differs between two processes, or None.
 
-    ``founding`` is the cloudpickle of (class, args, kwargs). This takes a few passes; in each, two processes apply the
-    entries and hash the state at most `PARTS` times. Raises CommandFailed when it fails, or takes longer than
-    ``timeout_s`` seconds.
+    ``founding`` is the cloudpickle of (class, args, kwargs). The search takes a few passes. In each, two processes
+    apply the entries and hash the state at most `DIGESTS_PER_PASS` times. Raises CommandFailed if the replay fails or
+    takes longer than ``timeout_s`` seconds.
     """
     low, high = 0, sum(_count(entry) for entry in evidence.entries)  # the states are equal after ``low`` commands
     deadline = time.monotonic() + timeout_s
@@ -111,18 +111,18 @@ def first_difference(founding: bytes, evidence: Evidence, *, timeout_s: float = 
 
 
 def _count(entry: Entry) -> int:
-    """Return how many commands an entry has; some may be repeats."""
+    """Return the number of commands in an entry, including duplicates."""
     if entry.kind is not EntryKind.COMMAND or not entry.data:
         return 0
     count = 0
     for request in decode_batch(entry.data).requests:
-        with suppress(msgspec.DecodeError):  # it was answered as malformed
+        with suppress(msgspec.DecodeError):  # the request was rejected as malformed
             count += len(request_commands(request)) if request_header(request).session != NEW_SESSION else 0
     return count
 
 
 def _replay_twice(work: ReplayWork, timeout_s: float) -> list[tuple[ReplayedState, ReplayedState]]:
-    """Do ``work`` in two different processes, and return the states of both."""
+    """Run ``work`` in two different processes and return their states in pairs."""
     data, processes, states = pickle.dumps(work), [_start(0), _start(1)], []
 
     def kill() -> None:
@@ -139,7 +139,7 @@ def _replay_twice(work: ReplayWork, timeout_s: float) -> list[tuple[ReplayedStat
         for process in processes:
             states.append(pickle.load(process.stdout))  # type: ignore[arg-type]
     except (OSError, EOFError, pickle.UnpicklingError) as error:
-        text = f"the commands could not be applied again: the process ended with status {process.poll()}"
+        text = f"the commands could not be replayed: the process exited with status {process.poll()}"
         raise CommandFailed(text) from error
     finally:
         timer.cancel()
@@ -160,7 +160,7 @@ def _start(number: int) -> subprocess.Popen[bytes]:
 
 
 def describe(command: bytes) -> str:
-    """Return a command as it would be written in Python."""
+    """Format a command as a Python call."""
     call = decode_call(command)
     if call.method == UPGRADE:
         return f"the upgrade to {unpack_class(call.args[1]).name}"
@@ -177,7 +177,7 @@ def _short(value: Any, limit: int = 80) -> str:
     return text if len(text) <= limit else text[: limit - 1] + "…"
 
 
-# --- in the tests of a user -------------------------------------------------------------------------------------------
+# --- for users' tests -------------------------------------------------------------------------------------------------
 
 
 def check_determinism(
@@ -187,12 +187,12 @@ def check_determinism(
     args: Sequence[Any] = (),
     kwargs: dict[str, Any] | None = None,
 ) -> None:
-    """Check in your own tests that a class is deterministic: make the same ``calls`` in two fresh processes.
+    """Check in your own tests that a class is deterministic, by running ``calls`` in two fresh processes.
 
-    Each call is (name, args) or (name, args, kwargs). Raises StateDiverged when the two objects differ, and names the
-    first command after which they do (or ``__init__``); also when a query changes the object, when commands keep state
-    in the class, and when the object is different after it was saved and restored, as snapshots do it. Raises BadCall
-    for a call that cannot be made: there is no such method, or it takes other arguments.
+    Each call is (name, args) or (name, args, kwargs). Raises StateDiverged if the two objects differ, naming the first
+    command (or ``__init__``) after which they do. It is also raised if a query mutates the object, if commands keep
+    state in class attributes, or if saving and restoring a snapshot changes the object. Raises BadCall if a method does
+    not exist or the arguments do not match its signature.
     """
     marks = marked_methods(machine := plain_class(machine))
     planned = _parse_calls(machine, marks, calls)
@@ -200,20 +200,20 @@ def check_determinism(
     entries = [_entry(number, command) for number, command in commands.items()]
     found = first_difference(dumps_visiting((machine, tuple(args), kwargs or {})), Evidence(b"", entries))
     if found is not None:
-        what, then = f"{machine.__name__}.__init__", "made the object"
+        what, then = f"{machine.__name__}.__init__", "constructed the object"
         if found.step:
             what, then = f"call {found.index} of {len(planned)}, {found.call},", "made the same calls"
         raise StateDiverged(
-            f"{what} is not deterministic: two processes that {then} have different states after it. It may depend "
-            "only on the state and its arguments: pass times, random numbers and ids as arguments, and go through sets "
-            "in sorted order"
+            f"{what} is not deterministic: two processes that {then} have different states after it. It must depend "
+            "only on the state and its arguments. Pass times, random numbers and IDs as arguments, and iterate over "
+            "sets in sorted order"
         )
     class_state, limit = ClassState(machine), sys.getrecursionlimit()
     try:
         outcome = _check_here(ObjectMachine(machine, args, kwargs), planned)
         changed = {name for _, name in class_state.changed()}
         class_state.replace({})
-        if changed:  # a cache may be there, so make the calls without it: answers and state must be the same
+        if changed:  # it may only be a cache, so rerun without it and expect the same results and state
             anew, answers = ObjectMachine(machine, args, kwargs), []
             for number, command in commands.items():
                 answers.append(_apply(anew, number, command))
@@ -221,28 +221,28 @@ def check_determinism(
             if (answers, anew.digest()) != outcome:
                 originals = {name: value for name, value in class_state.originals.items() if name in changed}
                 raise StateDiverged(explain(machine, originals))
-    finally:  # the caller's process stays as it was
+    finally:  # leave the caller's process unchanged
         sys.setrecursionlimit(limit)
         class_state.replace({})
         MOMENT.time = None
 
 
 def _entry(number: int, command: bytes) -> Entry:
-    """Return the entry of a call: its number is the index, and the time in seconds. It needs no session."""
+    """Return a sessionless log entry for a call. ``number`` is both its index and its log time in seconds."""
     return Entry(number, 1, EntryKind.COMMAND, encode_batch(CommandBatch(number * 1000, [encode_due([command])])))
 
 
 def _apply(machine: ObjectMachine, number: int, command: bytes) -> bytes:
-    """Run a command as a node does for its `_entry`, and return the answer."""
+    """Run a command as a node applies its `_entry`, and return the encoded result."""
     MOMENT.time, MOMENT.founded, MOMENT.opened = number * 1000, 0, False
     make_room()
     return machine.apply(pack([command]))
 
 
 def _check_here(machine: ObjectMachine, calls: list[Call]) -> tuple[list[bytes], bytes]:
-    """Check that queries change nothing, and that the object is the same after it was saved and restored.
+    """Check that queries mutate nothing and that the object is unchanged by a snapshot round trip.
 
-    Return the answers to the commands, and a hash of the state.
+    Return the results of the commands and a digest of the state.
     """
     MOMENT.time, answers = 0, []
     for number, call in enumerate(calls, 1):
@@ -251,21 +251,22 @@ def _check_here(machine: ObjectMachine, calls: list[Call]) -> tuple[list[bytes],
             answers.append(_apply(machine, number, encoded))
         elif machine.guard is not None and (found := machine.guard.changed_by([pack([encoded])])):
             raise StateDiverged(
-                f"the query {describe(encoded)} changed the object ({', '.join(found[call.method])}). A query runs on "
-                "one node only, so it must not change anything. Mark it with @rayraft.command, or let it work on a copy"
+                f"the query {describe(encoded)} changed the object ({', '.join(found[call.method])}). A query runs "
+                "on only one node, so it must not change anything. Mark it with @rayraft.command, or make it work "
+                "on a copy"
             )
     before = machine.digest()
     machine.restore(io.BytesIO(saved(machine.save)))
     if machine.digest() != before:
         raise StateDiverged(
-            "the object is different after it was saved and restored, as snapshots do it. Look at what its "
-            "__getstate__ leaves out, and for an attribute that is not equal once it was pickled and unpickled"
+            "the object is different after it was saved to a snapshot and restored. Check what its __getstate__ "
+            "omits, and look for an attribute that changes when it is pickled and unpickled"
         )
     return answers, before
 
 
 def _parse_calls(cls: type, methods: Collection[str], calls: Iterable[Any]) -> list[Call]:
-    """Return ``calls`` with their arguments. One with a mistake must not pass: BadCall shows how to write it."""
+    """Validate and normalize ``calls``. Raise BadCall, showing the correct form, for a malformed call."""
     if isinstance(calls, str) or not isinstance(calls, Iterable):
         raise BadCall(f"calls must be a list such as [{_written('method', ('argument',))}], not {calls!r}")
     return [_parse_call(cls, methods, f"call {number}", call) for number, call in enumerate(calls, 1)]
@@ -287,8 +288,8 @@ def _parse_call(cls: type, methods: Collection[str], which: str, call: Any) -> C
     signature = inspect.signature(getattr(cls, name), follow_wrapped=False)
     try:
         signature.bind(*owner, *args, **keywords)
-    except TypeError as error:  # it would not even begin, so nothing would be checked
-        raise BadCall(f"{which}, {_written(name, args, keywords)}, does not fit {name}{signature}: {error}") from None
+    except TypeError as error:  # the method would never run, so nothing would be checked
+        raise BadCall(f"{which}, {_written(name, args, keywords)}, does not match {name}{signature}: {error}") from None
     return Call(name, args, keywords)
 
 

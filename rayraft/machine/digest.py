@@ -1,4 +1,4 @@
-"""Hash any Python state, whatever the identity and sharing of its objects and the order of its sets."""
+"""Hash any Python state, independent of object identity, shared references and set order."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rayraft.machine.state import cached_names
 
 _SIZE = 16
 _BY_NAME = (type, FunctionType, BuiltinFunctionType)
-_MANY = 10_000  # items or bytes from which a value is hashed in place, not from the copy that pickle would make
+_MANY = 10_000  # items or bytes at which a value is hashed in place instead of from pickle's copy
 
 
 class _Streamed(NamedTuple):
@@ -33,16 +33,17 @@ class _Raw(NamedTuple):
 
 
 class _Substituting(dict[int, int]):
-    """The ``above`` of `_feed`, with the function that says what to hash in place of an object."""
+    """The ``ancestors`` argument of `_feed`, extended with a function that substitutes objects before hashing."""
 
     def __init__(self, stand_in: Callable[[Any], Any]) -> None:
         self.stand_in = stand_in
 
 
 def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None) -> bytes:
-    """Return 16 bytes that are equal for equal states. Dicts count in order: all replicas insert in the same order.
+    """Return 16 bytes that are equal for equal states. Dict order counts, since all replicas insert alike.
 
-    ``stand_in`` gets each object but plain values, containers, classes and functions, and returns what to hash for it.
+    ``stand_in`` is called with every object except plain values, containers, classes and functions, and returns what to
+    hash in its place.
     """
     return with_room(lambda: _digest(value, {} if stand_in is None else _Substituting(stand_in)))
 
@@ -54,7 +55,7 @@ def _digest(value: Any, above: dict[int, int]) -> bytes:
 
 
 def _feed(hasher: Any, value: Any, above: dict[int, int]) -> None:
-    """Hash ``value``. ``above`` maps the id of each object that contains it to its depth: this ends a cycle."""
+    """Hash ``value``. ``ancestors`` maps the ID of each enclosing object to its depth, to detect cycles."""
     kind = type(value)
     if kind is bytes:
         hasher.update(b"b%d:" % len(value))
@@ -64,7 +65,7 @@ def _feed(hasher: Any, value: Any, above: dict[int, int]) -> None:
         hasher.update(b"s%d:" % len(data))
         hasher.update(data)
     elif kind is int:
-        hasher.update(b"i%x;" % value)  # not in decimal, where Python refuses very long ones
+        hasher.update(b"i%x;" % value)  # hexadecimal, because Python limits the length of decimal conversions
     elif kind is float or kind is bool or value is None or kind is complex:
         hasher.update(f"{kind.__name__}:{value!r};".encode())
     elif id(value) in above:
@@ -112,7 +113,7 @@ def _feed_set(hasher: Any, items: Iterable[Any], above: dict[int, int]) -> None:
 
 
 def _feed_object(hasher: Any, value: Any, above: dict[int, int]) -> None:
-    """Hash any other object by its class and by what pickle would store of it."""
+    """Hash any other object by its class and the state that pickle would store."""
     hasher.update(f"o{type(value).__module__}.{type(value).__qualname__}:".encode())
     try:
         reduced = _reduce(value)
@@ -126,7 +127,8 @@ def _feed_object(hasher: Any, value: Any, above: dict[int, int]) -> None:
     state, items, pairs = (*rest[:3], None, None, None)[:3]
     kind: type = type(value)
     if type(state) is dict and (caches := cached_names(kind)) and not caches.isdisjoint(state):
-        state = {name: item for name, item in state.items() if name not in caches}  # queries fill them on one node only
+        # Queries fill caches on only one node.
+        state = {name: item for name, item in state.items() if name not in caches}
     for part in (args, state, _listed(value, items, 3), _listed(value, pairs, 4)):
         _feed(hasher, part, above)
 
@@ -143,7 +145,7 @@ def _reduce(value: Any) -> Any:
 
 
 def _listed(value: Any, items: Iterable[Any] | None, position: int) -> Any:
-    """Return what hashes as the list of ``items``, which are at this position of what ``value`` reduces to."""
+    """Return a value that hashes as ``list(items)``, the element at ``position`` of ``value``'s reduce tuple."""
     if items is None:
         return None
     if isinstance(value, (dict, list, deque)) and len(value) >= _MANY:

@@ -1,4 +1,4 @@
-"""The feed of a group: what commands have announced with `rayraft.emit`, for those who watch."""
+"""A group's change feed: the events that commands publish to watchers with `rayraft.emit`."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ import msgspec
 
 from rayraft.machine.calls import decode_results, encode_results, freeze, unwrap
 
-MAX_EVENTS = 100_000  # that are kept for those who were away; part of the protocol, as `MAX_BYTES`
+MAX_EVENTS = 100_000  # retained for lagging watchers; like `MAX_BYTES`, part of the protocol
 MAX_BYTES = 32 << 20
-MAX_NEWS = 1 << 20  # bytes of values in one answer to a poll; a single event may be larger
+MAX_NEWS = 1 << 20  # bytes of values per poll response; a single event may exceed it
 FROM_NOW = -1
-_BIN_32 = b"\xc6"  # how MessagePack begins a long string of bytes
+_BIN_32 = b"\xc6"  # the MessagePack type byte for a long byte string
 
-# A topic, and the encoded value; without a value, what had this name is gone.
+# A topic and its encoded value. None means that the topic was deleted.
 Event: TypeAlias = tuple[str, bytes | None]
 Numbered: TypeAlias = tuple[int, str, bytes | None]
 
 
 class Poll(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for the events after number ``after``, of one topic or of all that begin with it.
+    """A request for the events after number ``after``, for one topic or for a topic prefix.
 
-    ``home`` is the group that numbered them: after a restore or a recovery the same numbers mean other events.
-    `FROM_NOW` asks for what is there now. Without ``state`` only the position counts then. A ``whole`` one is refused
-    by a group that may lack some of the topics. With ``old`` the answer says what was there before it was gone. With
-    ``pieces`` the client can fetch a large state in pieces (`rayraft.machine.pieces`).
+    ``home`` identifies the group that numbered the events, because numbers are reused after a restore or recovery.
+    `FROM_NOW` requests the current state, or only the current position if ``state`` is False. A ``whole`` poll is
+    rejected by a shard that may own only some of the topics. With ``old``, the response includes the previous values of
+    deleted topics. With ``pieces``, the client can fetch a large state in chunks (`rayraft.machine.pieces`).
     """
 
     home: str
@@ -40,15 +40,15 @@ class Poll(msgspec.Struct, frozen=True, array_like=True):
 
 
 class News(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to a `Poll`: everything up to ``position``.
+    """The response to a `Poll`: all events up to ``position``.
 
-    ``state`` is there in place of events if these are not kept any more, or if the poll asked for it: the encoded
-    result of the object's query ``scan``; empty if it has none.
+    ``state`` replaces the events if they have been discarded or if the poll requested it. It is the encoded result of
+    the object's ``scan`` query, or empty if the class has none.
 
-    ``trust`` is for a process that polls for what is addressed to it: for so many seconds from its question the group
-    certainly does not give it up (`rayraft.replica.liveness`). None comes from nodes of an older version.
+    ``trust`` applies to a process that polls for events addressed to it. The group will not declare the process dead
+    within this many seconds of the poll (`rayraft.replica.liveness`). Nodes of older versions send None.
 
-    ``old`` has the values of what is gone, by the numbers of the events.
+    ``old`` maps the numbers of deletion events to the previous values.
     """
 
     home: str
@@ -65,7 +65,7 @@ decode_news = msgspec.msgpack.Decoder(News).decode
 
 
 def around_state(home: str, position: int, trust: float | None) -> tuple[bytes, bytes]:
-    """Return what precedes the 32-bit size of the ``state`` in encoded `News`, and what follows the state."""
+    """Return the bytes before the 32-bit size of ``state`` in an encoded `PollResponse`, and those after the state."""
     news, split = encode(News(home, position, [], None, trust)), len(encode((home, position, [])))
     return news[:split] + _BIN_32, news[split + 1 :]
 
@@ -79,13 +79,13 @@ def decode_value(data: bytes) -> Any:
 
 
 class Feed:
-    """The newest events. They are a part of the replicated state.
+    """The most recent events. They are part of the replicated state.
 
-    1. Events are numbered 1, 2, 3, … in the order of the log. ``events`` has the newest ones without gaps, and the last
-       of them has the number ``last``.
-    2. `trim` keeps at most ``max_events`` and `MAX_BYTES` of them. It is called between two packets of commands, so
-       that `cut` can take back all events of a command.
-    3. ``old`` has what was there before it was gone, by the numbers of events that are kept and have no value.
+    1. Events are numbered 1, 2, 3, … in log order. ``events`` holds the newest ones without gaps, ending at number
+       ``last``.
+    2. `trim` retains at most ``max_events`` events and `MAX_BYTES`. It runs only between command packets, so `truncate`
+       can always roll back all of a command's events.
+    3. ``old`` holds the previous value for retained deletion events, by event number.
     """
 
     __slots__ = ("bytes", "events", "last", "max_events", "old")
@@ -94,12 +94,12 @@ class Feed:
         self.events: deque[Event] = deque()
         self.last = 0
         self.old: dict[int, bytes] = {}
-        self.bytes = 0  # of the values, the old ones too
+        self.bytes = 0  # the size of all values, including previous values
         self.max_events = MAX_EVENTS
 
     @property
     def first(self) -> int:
-        """The number of the oldest event that is kept."""
+        """The number of the oldest retained event."""
         return self.last - len(self.events) + 1
 
     def add(self, topic: str, data: bytes | None) -> None:
@@ -115,7 +115,7 @@ class Feed:
             self.bytes += len(old)
 
     def cut(self, last: int) -> None:
-        """Take back the events after number ``last``."""
+        """Remove the events after number ``last``."""
         while self.last > last:
             self._forget(self.last, self.events.pop())
             self.last -= 1
@@ -131,7 +131,7 @@ class Feed:
             self.bytes -= len(data)
 
     def since(self, after: int) -> list[Numbered]:
-        """Return the events after number ``after``. This takes as long as there are such events."""
+        """Return the events after number ``after``, in time proportional to their count."""
         newest = zip(range(self.last, after, -1), reversed(self.events), strict=False)
         return [(number, topic, data) for number, (topic, data) in newest][::-1]
 
@@ -143,7 +143,7 @@ class Feed:
         return sum(len(data) for _, data in self.events if data is not None) + sum(map(len, self.old.values()))
 
     def check(self) -> None:
-        assert len(self.events) <= self.last, "1: numbered from 1"
-        assert self.bytes == self._size(), "2: what they take is known"
+        assert len(self.events) <= self.last, "1: events are numbered from 1"
+        assert self.bytes == self._size(), "2: the byte count is accurate"
         ends = {number for number, _, data in self.since(0) if data is None}
-        assert self.old.keys() <= ends, "3: only of what is gone"
+        assert self.old.keys() <= ends, "3: only deletions have previous values"

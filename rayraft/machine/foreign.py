@@ -1,6 +1,6 @@
-"""Objects that only their own system can open, such as the handle of a Ray actor.
+"""Objects that can be unpickled only while an external system is running, such as Ray actor handles.
 
-Nodes keep them closed, so that neither a command nor a snapshot depends on whether that system still runs.
+Nodes keep them pickled, so that neither commands nor snapshots depend on that system.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import cloudpickle
 
 from rayraft.errors import Unreadable
 
-OLD_HANDLE = b"_deserialization_helper"  # in the pickle of an actor's handle as Ray makes it
+OLD_HANDLE = b"_deserialization_helper"  # appears in Ray's own pickle of an actor handle
 
 
 class ForeignClass(NamedTuple):
-    """How to treat the objects of one class."""
+    """How to handle instances of one foreign class."""
 
     what: str
-    instead: str  # what to store in place of it, to find it again
+    instead: str  # advice on what to store instead, in order to look the object up
     key: Callable[[Any], bytes]  # equal for equal objects
     lives: Callable[[Any], bool] = lambda found: True
 
@@ -31,15 +31,15 @@ _kinds: dict[str, ForeignClass] = {}
 
 
 def keep_closed(cls: type, kind: ForeignClass) -> Callable[[Any], tuple[Any, ...]]:
-    """Return how to pickle objects of this class for a group."""
+    """Register ``cls`` as foreign and return the reducer that pickles its instances for a group."""
     _kinds[cls.__name__] = kind
     return lambda found: (Foreign, (cls.__name__, kind.key(found), cloudpickle.dumps(found, 5)))
 
 
 class Foreign:
-    """Stands for such an object. It is equal to all that stand for the same one.
+    """An opaque wrapper for a foreign object. Wrappers of the same object compare equal.
 
-    Stored pickles name it: it stays importable from here.
+    Stored pickles refer to this class, so it must stay importable from here.
     """
 
     __slots__ = ("data", "key", "kind")
@@ -57,19 +57,19 @@ class Foreign:
         return hash(self.key)
 
     def __repr__(self) -> str:
-        return f"<{self._class().what}, kept closed>"
+        return f"<{self._class().what}, still pickled>"
 
     def __getattr__(self, name: str) -> Any:
-        """Let code that has got this in place of the object use it, where that is possible."""
+        """Forward attribute access to the wrapped object, if it can be unpickled."""
         if name.startswith("__"):
             raise AttributeError(name)
         return getattr(self.open(), name)
 
     def _class(self) -> ForeignClass:
-        return _kinds.get(self.kind) or ForeignClass(f"a {self.kind}", "what you need to find it again", bytes)
+        return _kinds.get(self.kind) or ForeignClass(f"a {self.kind}", "a name or ID to look it up by", bytes)
 
     def open(self) -> Any:
-        """Return the object. Raise Unreadable if its system has ended."""
+        """Unpickle the object. Raise Unreadable if its system has shut down."""
         kind, cause = self._class(), None
         try:
             found = pickle.loads(self.data)
@@ -78,12 +78,12 @@ class Foreign:
         except Exception as error:
             cause = error
         raise Unreadable(
-            f"this is {kind.what} of a Ray cluster that has ended or is not the one here: store {kind.instead}"
+            f"this is {kind.what} from a different Ray cluster or one that has shut down. Store {kind.instead}"
         ) from cause
 
 
 def open_if_possible(kind: str, key: bytes, data: bytes) -> Any:
-    """Return the object for a caller, or what stands for it: that says why, as soon as it is used."""
+    """Return the unpickled object, or else its `Foreign` wrapper, which raises Unreadable on first use."""
     closed = Foreign(kind, key, data)
     try:
         return closed.open()
@@ -92,7 +92,7 @@ def open_if_possible(kind: str, key: bytes, data: bytes) -> Any:
 
 
 class _Again:
-    """Pickles as the call that makes an object."""
+    """Pickles as the call ``make(*args)``."""
 
     def __init__(self, make: Any, args: tuple[Any, ...]) -> None:
         self._made = make, args
@@ -102,7 +102,7 @@ class _Again:
 
 
 def old_builtin(name: str) -> Any:
-    """Stand for cloudpickle's function of that name. Handles that older versions have stored stay closed."""
+    """Replace cloudpickle's ``_builtin_type``, so that actor handles stored by older versions stay pickled."""
     return _bound if name == "MethodType" else cloudpickle.cloudpickle._builtin_type(name)
 
 

@@ -1,4 +1,4 @@
-"""Interrupt a query that holds up its node for too long."""
+"""Interrupt a query that blocks its node for too long."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ from types import FrameType
 from typing import Any, TypeVar
 
 Value = TypeVar("Value")
-CHECKS = 4  # per time limit
+CHECKS = 4  # checks per time limit
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
 class Overtime(BaseException):
-    """The time limit has passed. It is no `Exception`, so that the handlers of a query let it through."""
+    """A query exceeded its time limit. This is not an `Exception`, so ordinary handlers do not catch it."""
 
 
 class Interrupter:
-    """Raises `Overtime` in the thread that runs the queries of one object.
+    """Raises `QueryTimeLimitExceeded` in the thread that runs an object's queries.
 
-    1. The exception is raised only inside `call`, so it never breaks off the node's own bookkeeping.
-    2. Once it is due, `call` raises it whatever the query does with it: a query that swallows it returns no result.
-    3. An import is not interrupted, since a half-imported extension cannot be imported again. Native code is
-       interrupted when it returns.
+    1. The exception is raised only inside `call`, so it never interrupts the node's own bookkeeping.
+    2. After the deadline, `call` raises it even if the query catches it, so such a query returns no result.
+    3. Imports are not interrupted, since a half-imported extension cannot be imported again. Native code is interrupted
+       when it returns.
     4. The monitor thread sleeps while there are no queries.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._running: tuple[int, float] | None = None  # the thread, and its deadline
+        self._running: tuple[int, float] | None = None  # (thread ID, deadline)
         self._inside = self._due = False
         self._awake = False
         self._wakes: SimpleQueue[float | None] | None = None
 
     def within(self, seconds: float, work: Callable[..., Value], *args: Any) -> Value:
-        """Run ``work``. Each `call` that it makes raises Overtime once ``seconds`` have passed."""
+        """Run ``work`` with a time limit of ``seconds``, which applies to each `call` inside it."""
         self._running = threading.get_ident(), time.monotonic() + seconds
         try:
             if not self._awake:
@@ -59,9 +59,9 @@ class Interrupter:
         finally:
             self._inside = False
             if self._due:
-                with self._lock:  # the monitor has finished
+                with self._lock:  # wait for the monitor to finish
                     pass
-                for _ in range(100):  # the interpreter delivers a pending exception in a loop
+                for _ in range(100):  # a loop makes the interpreter deliver a pending exception
                     pass
                 raise Overtime
 
@@ -71,7 +71,7 @@ class Interrupter:
             try:
                 args = weakref.ref(self), wakes
                 threading.Thread(target=_monitor, args=args, name="rayraft-queries", daemon=True).start()
-            except RuntimeError:  # no thread can be started: the next query tries again
+            except RuntimeError:  # the thread cannot start; the next query retries
                 return
             self._wakes = wakes
             weakref.finalize(self, wakes.put, None)
@@ -79,9 +79,9 @@ class Interrupter:
         self._wakes.put(interval)
 
     def check(self) -> bool:
-        """Interrupt the query if it is due. Return whether to check again."""
+        """Interrupt the query if its deadline has passed. Return whether to check again."""
         with self._lock:
-            self._awake = False  # first, so that a query that begins now is either seen or wakes the monitor
+            self._awake = False  # first, so a query starting now is either seen or wakes the monitor
             if (running := self._running) is None:
                 return False
             self._awake = True
@@ -102,7 +102,7 @@ def _monitor(owner: weakref.ref[Interrupter], wakes: SimpleQueue[float | None]) 
 
 
 def _imports(frame: FrameType | None) -> bool:
-    """Return whether the query that runs in ``frame`` is importing a module."""
+    """Return whether the query running in ``frame`` is importing a module."""
     while frame is not None and frame.f_code is not Interrupter.within.__code__:
         if frame.f_code.co_filename.startswith("<frozen importlib"):
             return True

@@ -1,4 +1,4 @@
-"""A key-value store, ready to be replicated: ``rayraft.start(rayraft.KeyValue, name="kv", ...)``."""
+"""A built-in key-value store: ``rayraft.start(rayraft.KeyValue, name="kv", ...)``."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from rayraft.machine.sealed import number, same
 if TYPE_CHECKING:
     from rayraft.machine.typed import HandleMembers
 else:
-    HandleMembers = object  # nodes of earlier versions run this text, too
+    HandleMembers = object  # nodes of earlier versions also run this source
 
 _STRINGS = frozenset({str})
 
 
 def _nothing(answers: list[Any]) -> None:
-    """Join the answers of groups to a command that returns nothing."""
+    """Merge the per-shard results of a command that returns None."""
 
 
 def _all_or_none(answers: list[Any]) -> Any:
@@ -37,18 +37,17 @@ def _in_order(
 
 
 class KeyValue(HandleMembers):
-    """Strings to any value that can be pickled. Keys are kept sorted for `scan`.
+    """A map from strings to picklable values. Keys are kept sorted for `scan`.
 
-    A key of a subclass of `str` (of numpy, or of an enumeration) is taken as the plain string.
+    A key whose type is a subclass of `str`, such as a NumPy string or an enum member, is treated as a plain string.
+    Change events and key versions are enabled on first use, because they add overhead to every `put`.
 
-    Nothing is announced, and no versions are kept, before somebody needs that: it would cost each `put` something.
-
-    1. Values that are not plain are `Sealed`: nodes need neither their classes nor their modules. A value that an older
-       version has stored may be a live object.
-    2. Whatever sets a key decides anew when it ends. Only `increment` leaves that as it is.
+    1. Values that are not plain are `Sealed`, so nodes need neither their classes nor their modules. A value stored by
+       an older version may be a live object.
+    2. Every write replaces a key's expiry, except `increment`, which preserves it.
     """
 
-    # For this class alone: methods of one that is derived from it want to see the values.
+    # Not inherited, because the methods of a subclass may need to read the values.
     __rayraft_sealed__ = {  # noqa: RUF012
         "put": {1: False, "value": False},
         "put_many": {0: True, "items": True},
@@ -77,7 +76,7 @@ class KeyValue(HandleMembers):
         data = self._data
         known = len(data)
         data[key] = value
-        if len(data) > known:  # cheaper than to look it up before
+        if len(data) > known:  # cheaper than a separate lookup
             self._keys.add(key)
         if self._notes is not None:
             self._notes.changed(key)
@@ -87,8 +86,8 @@ class KeyValue(HandleMembers):
     def put(self, key: str, value: Any, *, ttl: float | None = None, owned: str | bool = False) -> None:
         """Set ``key`` to ``value``.
 
-        The key ends after ``ttl`` seconds, or with the calling process if ``owned`` is True, unless it is set again
-        before.
+        The key expires after ``ttl`` seconds, or when the calling process exits if ``owned`` is True. Setting the key
+        again replaces its expiry.
         """
         self._set(key, value)
         if self._notes is not None or ttl is not None or owned:
@@ -105,7 +104,7 @@ class KeyValue(HandleMembers):
             self._notes.ends[key] = calls
 
     def _keep(self, key: str) -> None:
-        """Cancel the end of a key."""
+        """Cancel a key's expiry."""
         assert self._notes is not None
         for call in self._notes.ends.pop(key, ()):
             cancel(call)
@@ -115,13 +114,13 @@ class KeyValue(HandleMembers):
 
     @command(keys="items")
     def put_many(self, items: Mapping[str, Any]) -> None:
-        """Set many keys in one step: no one sees some of them without the others."""
+        """Set many keys atomically."""
         data = self._data
         if not _STRINGS.issuperset(map(type, items)):
             items = {_new_key(key): value for key, value in items.items()}
         known = len(data)
         data.update(items)
-        if len(data) > known:  # the new ones are the last
+        if len(data) > known:  # new keys are at the end of the dict
             self._keys.update(islice(reversed(data), len(data) - known))
         if self._notes is not None:
             for key, value in items.items():
@@ -131,7 +130,7 @@ class KeyValue(HandleMembers):
 
     @command(key="key")
     def delete(self, key: str) -> bool:
-        """Remove ``key``; whether it was there."""
+        """Delete ``key`` and return whether it existed."""
         key = _plain(key)
         if key not in self._data:
             return False
@@ -147,10 +146,10 @@ class KeyValue(HandleMembers):
     def compare_and_swap(
         self, key: str, expected: Any, new: Any, *, ttl: float | None = None, owned: str | bool = False
     ) -> bool:
-        """`put` ``new`` if the value of ``key`` equals ``expected`` (None: not there); whether it did.
+        """Set ``key`` to ``new`` if its value equals ``expected`` (None if absent). Return whether it was set.
 
-        Numbers, strings, times and containers of them are compared as Python does it. Objects, arrays and tables are
-        equal when they have the same class and the same content.
+        Numbers, strings, dates, times and containers of them are compared with ``==``. Other objects, arrays and data
+        frames are equal if they have the same class and content. See `put` for ``ttl`` and ``owned``.
         """
         key = _plain(key)
         if not same(self._data.get(key), expected):
@@ -160,16 +159,16 @@ class KeyValue(HandleMembers):
 
     @command(key="key")
     def increment(self, key: str, by: int = 1) -> int:
-        """Add ``by`` to a number (0 when ``key`` is new); the new value. TypeError when it holds no number.
+        """Add ``by`` to a number, starting from 0 for a new key, and return the new value.
 
-        The key ends when it would have ended without this.
+        The key's expiry is unchanged. Raises TypeError if the value is not a number.
         """
         key = _plain(key)
         value = number(self._data.get(key, 0)) + by
         self._set(key, value)
         return value  # type: ignore[no-any-return]
 
-    # --- parts of it, for other groups (`rayraft.machine.parting`) ----------------------------------------------------
+    # --- resharding (`rayraft.machine.parting`) -----------------------------------------------------------------------
 
     def __rayraft_keys__(self) -> Mapping[str, Any]:
         return self._data
@@ -196,7 +195,7 @@ class KeyValue(HandleMembers):
         self.follow()
         assert self._notes is not None
         count, versions, ends = noted
-        self._notes.count = max(count, self._notes.count)  # versions only grow
+        self._notes.count = max(count, self._notes.count)  # versions never decrease
         self._notes.versions.update(versions)
         for key, waits in ends.items():
             self._notes.ends[key] = [
@@ -210,13 +209,13 @@ class KeyValue(HandleMembers):
     @any_time
     @command(merge=_nothing)
     def follow(self) -> None:
-        """Announce all changes from now on, and count the versions of keys. `rayraft.watch` calls this."""
+        """Enable change events and key versions. `rayraft.watch` calls this."""
         if self._notes is None:
             self._notes = Notes()
 
     @command(key="key")
     def version(self, key: str) -> int:
-        """Return a number that grows with each change of ``key``; 0 if it is not there. For `put_if`."""
+        """Return the version of ``key`` for `put_if`. It increases with each change, and is 0 if the key is absent."""
         self.follow()
         return self._version(_plain(key))
 
@@ -228,7 +227,7 @@ class KeyValue(HandleMembers):
     def put_if(
         self, key: str, value: Any, version: int, *, ttl: float | None = None, owned: str | bool = False
     ) -> bool:
-        """`put` ``value`` if ``key`` still has this `version` (0: it is not there); whether it did."""
+        """Like `put`, but only if ``key`` is still at ``version`` (0 if absent). Return whether it was set."""
         if self.version(key) != version:
             return False
         self.put(key, value, ttl=ttl, owned=owned)
@@ -236,14 +235,14 @@ class KeyValue(HandleMembers):
 
     @query(keys="keys", merge=_all_or_none)
     def read(self, keys: list[str]) -> dict[str, tuple[Any, int]] | None:
-        """The values and versions of those keys that exist; None if versions are not counted yet (`follow`)."""
+        """Return the value and version of each existing key, or None if versions are not enabled (`follow`)."""
         if self._notes is None:
             return None
         return {key: (self._data[key], self._version(key)) for key in keys if key in self._data}
 
     @query(keys=("read",), prefix="scanned")
     def unchanged(self, read: dict[str, int], scanned: dict[str, list[str]]) -> bool:
-        """Whether all keys have the versions in ``read``, and each prefix in ``scanned`` has the same keys."""
+        """Return whether all keys have the versions in ``read``, and each prefix in ``scanned`` has the same keys."""
         if self._notes is None or any(self._version(key) != version for key, version in read.items()):
             return False
         return all([key for key, _ in self.scan(prefix)] == keys for prefix, keys in scanned.items())
@@ -257,9 +256,10 @@ class KeyValue(HandleMembers):
         gone: list[str],
         ends: dict[str, tuple[float | None, str | bool] | None] | None = None,
     ) -> bool:
-        """Change several keys if what a `rayraft.transaction` has read is unchanged; whether it did.
+        """Apply a `rayraft.transaction`'s writes if its reads are unchanged. Return whether it committed.
 
-        ``ends`` has the ``ttl`` and ``owned`` of keys in ``put``, or None for one that ends when it would have ended.
+        ``gone`` lists the keys to delete. ``ends`` maps keys in ``put`` to their ``ttl`` and ``owned``, or to None to
+        preserve the current expiry.
         """
         if not self.unchanged(read, scanned):
             return False
@@ -282,12 +282,12 @@ class KeyValue(HandleMembers):
 
     @query(keys="keys")
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        """The given keys that exist, with their values, all read at one moment."""
+        """Return the given keys that exist, with their values, read atomically."""
         if isinstance(keys, str):
             raise TypeError(f"get_many takes a list of keys, not the string {keys!r:.100}: use get for one key")
         data = self._data
         found = {key: data[key] for key in keys if key in data}
-        if type(next(iter(found), "")) is not str:  # cheaper than to look at each of them
+        if type(next(iter(found), "")) is not str:  # cheaper than checking every key
             found = {_plain(key): value for key, value in found.items()}
         return found
 
@@ -297,10 +297,9 @@ class KeyValue(HandleMembers):
 
     @query(prefix="prefix", merge=_in_order)
     def scan(self, prefix: str = "", limit: int | None = None, start: str | None = None) -> list[tuple[str, Any]]:
-        """The items whose key starts with ``prefix``, in order of key; at most ``limit`` of them.
+        """Return up to ``limit`` items whose keys start with ``prefix``, in key order.
 
-        With ``start`` only those behind that key, which is left out itself. `rayraft.iterate` uses this to go through
-        many items page by page.
+        With ``start``, return only the items strictly after that key. `rayraft.iterate` uses this for pagination.
         """
         if limit is not None and limit < 0:
             raise ValueError(f"limit must not be negative: {limit}")
@@ -317,10 +316,10 @@ class KeyValue(HandleMembers):
     def scan_range(
         self, start: str = "", end: str | None = None, limit: int | None = None, reverse: bool = False
     ) -> list[tuple[str, Any]]:
-        """The items with ``start <= key < end``, in order of key; at most ``limit`` of them.
+        """Return up to ``limit`` items with ``start <= key < end``, in key order.
 
-        Without ``end`` the range includes the last key. With ``reverse`` the order is descending, so that ``limit``
-        selects the last items of the range.
+        Without ``end`` the range includes the last key. With ``reverse`` the order is descending, so ``limit`` selects
+        the last items of the range.
         """
         if limit is not None and limit < 0:
             raise ValueError(f"limit must not be negative: {limit}")
@@ -329,19 +328,19 @@ class KeyValue(HandleMembers):
 
     @query(merge=sum)
     def count(self) -> int:
-        """How many keys there are."""
+        """Return the number of keys."""
         return len(self._data)
 
 
 class Notes:
-    """What is known of keys beside their values. A key without a version has not changed since they are counted: 1."""
+    """Key metadata: versions and expiry timers. A key unchanged since versions were enabled has version 1."""
 
     def __init__(
         self, count: int = 1, versions: dict[str, int] | None = None, ends: dict[str, list[int]] | None = None
     ) -> None:
         self.count = count
         self.versions = versions or {}
-        self.ends = ends or {}  # the calls that are ordered to delete a key
+        self.ends = ends or {}  # the timers that will delete each key
 
     def changed(self, key: str) -> None:
         self.count += 1
@@ -349,7 +348,7 @@ class Notes:
 
 
 def _plain(key: Any) -> Any:
-    """The string itself of an object whose class is derived from `str`: that may hash, compare and pickle otherwise."""
+    """Convert a `str` subclass to a plain string, because a subclass may hash, compare or pickle differently."""
     return str.__str__(key) if isinstance(key, str) else key
 
 

@@ -1,4 +1,4 @@
-"""The marks of the methods that a handle offers: `command` and `query`."""
+"""The `command` and `query` decorators, which mark the methods that a handle exposes."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ if TYPE_CHECKING:
     from rayraft.machine.typed import MarkDecorator, MarkedMethod, Parameters, Returned
 
 Method = TypeVar("Method", bound=Callable[..., Any])
-# Names that handles and batches have themselves: a method of the class could not be called by them.
+# Attributes of handles and batches, which would shadow user methods of the same name.
 RESERVED_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
 _NOT_PLAIN = (staticmethod, classmethod, property)
 _NOT_AT_ONCE = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
 
 
 class Mark:
-    """What the decorators note on a method.
+    """The metadata that the decorators attach to a method.
 
-    Nodes store it with the class. So ``route`` is set only where there is one: older versions do not know it.
+    Nodes store it with the class. Older versions have no ``route`` slot, so it is set only when there is a route.
     """
 
     __slots__ = ("atomic", "is_command", "route")
@@ -38,12 +38,12 @@ class Mark:
 
 
 def route_of(mark: Mark) -> Route | None:
-    """Return where the calls of a method go if the object is spread over several groups; None: it cannot be."""
+    """Return how a method's calls are routed in a sharded object, or None if it has no route."""
     return getattr(mark, "route", None)
 
 
 def any_time(method: Method) -> Method:
-    """Let a command for every group reach it also while keys move between them: it does no harm twice, or too late."""
+    """Allow a broadcast command during resharding. It must be harmless to apply twice or late."""
     mark = getattr(method, MARK)
     mark.route = replace(mark.route, any_time=True)
     return method
@@ -69,27 +69,26 @@ def command(
     prefix: str | None = None,
     merge: Merge | None = None,
 ) -> Any:
-    """Mark a method that changes the object. Each call is ordered, stored by a majority and applied once on every node.
+    """Mark a method that changes the object. Each call is logged on a majority and applied once on every node.
 
-    The method must be deterministic: it may depend on nothing but the object and its arguments. No clock, no random
-    numbers, no order of a set, nothing from outside.
+    The method must be deterministic: it may depend only on the object and its arguments, not on the clock, random
+    numbers, set order or anything external.
 
-    If it raises, the caller gets the exception, with a note that says where it was raised (from Python 3.11 on). What
-    the method had changed by then stays. With ``atomic=True`` it is undone, at the price of a copy of the whole object
-    before each call: for small objects.
+    If the method raises, the caller gets the exception, with the remote traceback as a note on Python 3.11 and later.
+    Changes made before the exception remain. ``atomic=True`` rolls them back by copying the whole object before each
+    call, so use it only for small objects.
 
-    The other arguments are for objects that are spread over several groups, ``rayraft.start(..., shards=8)``:
+    The other arguments route the calls of a sharded object, ``rayraft.start(..., shards=8)``.
 
     Args:
-        method: The method, where ``@rayraft.command`` stands without brackets.
-        atomic: Undo what the method has changed if it raises.
-        key: The argument whose value decides which group gets the call.
-        keys: The argument that has many keys, as a dictionary or a list: the call is split. Or several arguments, whose
-            keys must all be in one group.
-        prefix: The argument that says how the keys begin that the call is about.
-        merge: Makes one answer of a list of those of several groups, as `sum` does: what the method would return for
-            all keys together. It also gets those arguments of the call that it has parameters for. Without a key the
-            call goes to every group.
+        method: The method, when ``@rayraft.command`` is used without parentheses.
+        atomic: Roll back the method's changes if it raises.
+        key: The name of the argument whose value selects the shard.
+        keys: The name of a dict or list argument with many keys; the call is split across shards. Alternatively, the
+            names of several such arguments, whose keys must all be in one shard.
+        prefix: The name of the argument that holds a key prefix.
+        merge: A function, such as `sum`, that combines a list of per-shard results into the result for all keys. It
+            also receives any call arguments that it has parameters for. Without a key, the call goes to every shard.
     """
     mark = _marker(True, atomic, key, keys, prefix, merge)
     return mark if method is None else mark(method)
@@ -113,9 +112,9 @@ def query(
     prefix: str | None = None,
     merge: Merge | None = None,
 ) -> Any:
-    """Mark a method that only reads. It sees the newest state and takes no entry of the log. It must change nothing.
+    """Mark a read-only method. It sees the latest state, adds no log entry and must not change the object.
 
-    The arguments are those of `command`.
+    The routing arguments are the same as for `command`.
     """
     mark = _marker(False, False, key, keys, prefix, merge)
     return mark if method is None else mark(method)
@@ -124,7 +123,7 @@ def query(
 def _marker(is_command: bool, atomic: bool, *routing: Any) -> Callable[[Method], Method]:
     def mark(method: Method) -> Method:
         if isinstance(method, _NOT_PLAIN):
-            raise BadConfiguration(_must_be_plain(getattr(method, "__name__", "what is marked")))
+            raise BadConfiguration(_must_be_plain(getattr(method, "__name__", "the decorated object")))
         setattr(method, MARK, Mark(is_command, atomic, Route.of(method, *routing) if callable(method) else None))
         return method
 
@@ -132,22 +131,22 @@ def _marker(is_command: bool, atomic: bool, *routing: Any) -> Callable[[Method],
 
 
 def marked_methods(cls: type) -> dict[str, Mark]:
-    """Return the marked methods of a class by name. An override keeps the mark of what it overrides, or has its own.
+    """Return a class's marked methods by name. An override inherits its base's mark unless it has its own.
 
-    Raises BadConfiguration if there is no command, or a marked method cannot be called through a handle.
+    Raises BadConfiguration if the class has no command, or a marked method cannot be called through a handle.
     """
     check_state_is_visible(cls := plain_class(cls))
     found: dict[str, Mark] = {}
     for name in dir(cls):
         mark, function = _mark_of(cls, name), inspect.getattr_static(cls, name, None)
-        if mark is None or function is None:  # None: the subclass takes the method away
+        if mark is None or function is None:  # a subclass removes a method by setting it to None
             continue
         if name in RESERVED_NAMES or name.startswith("_"):
-            raise BadConfiguration(f"{cls.__name__}.{name} cannot be a command or query: handles use that name")
+            raise BadConfiguration(f"{cls.__name__}.{name} cannot be a command or query: handles reserve that name")
         if isinstance(function, _NOT_PLAIN if mark.is_command else property):
             raise BadConfiguration(_must_be_plain(f"{cls.__name__}.{name}"))
         if any(is_other(function) for is_other in _NOT_AT_ONCE):
-            raise BadConfiguration(f"{cls.__name__}.{name} must be a plain method: it cannot wait or be consumed later")
+            raise BadConfiguration(f"{cls.__name__}.{name} must be a plain method, not a coroutine or generator")
         found[name] = mark
     if not any(mark.is_command for mark in found.values()):
         raise BadConfiguration(f"{cls.__name__} has no method marked with @rayraft.command")
@@ -155,7 +154,7 @@ def marked_methods(cls: type) -> dict[str, Mark]:
 
 
 def _mark_of(cls: type, name: str) -> Mark | None:
-    """Return the mark of the nearest class that has one."""
+    """Return the first mark for ``name`` in the method resolution order."""
     for base in cls.__mro__:
         member = vars(base).get(name)
         function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)

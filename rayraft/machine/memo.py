@@ -17,9 +17,9 @@ class CompactMemo:
     __slots__ = ("_missed", "_objects", "_slot", "_table")
 
     def __init__(self) -> None:
-        self._objects: list[Any] = [None]  # position 0 marks an empty slot
+        self._objects: list[Any] = [None]  # position 0 denotes an empty slot
         self._table = array("I", [0]) * 1024
-        self._missed = self._slot = 0  # the last id that was not found, and its slot: it is usually added next
+        self._missed = self._slot = 0  # the last missed ID and its slot; it is usually added next
 
     def __len__(self) -> int:
         return len(self._objects) - 1

@@ -1,4 +1,4 @@
-"""What the methods of a user's class can use on a node: the log's time, later calls, a feed, and tokens."""
+"""The apply context: log time, timers, the change feed and fencing tokens for a user's methods."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from rayraft.machine.timers import AtEnd, Timer
 
 
 class Moment:
-    """The command or query that this process runs now; a node runs one at a time."""
+    """The context of the command or query that is running. A node runs one at a time."""
 
     __slots__ = ("founded", "opened", "services", "time")
 
     def __init__(self) -> None:
-        self.time: int | None = None  # of the log, in ms; None outside of a node
-        self.founded = 0  # the time of day in s at which the group was founded, restored or recovered; 0: not known
-        self.services: Services | None = None  # only while a command runs
-        self.opened = False  # the leader could open the command's arguments
+        self.time: int | None = None  # log time in ms; None outside a node
+        self.founded = 0  # Unix time in s of the group's bootstrap, restore or recovery; 0 if unknown
+        self.services: Services | None = None  # set only while a command runs
+        self.opened = False  # the leader was able to unpickle the command's arguments
 
     @contextmanager
     def of_founding(self) -> Iterator[None]:
-        """The moment in which ``__init__`` runs: before the log, so that every node makes the same object."""
+        """Run ``__init__`` at log time 0, so that every node constructs the same object."""
         before, self.time = self.time, 0
         try:
             yield
@@ -42,29 +42,30 @@ _UNKNOWN: Any = object()
 
 
 def now() -> float:
-    """Return the time in seconds, in a command or query: the same on every node, also if a command is applied again.
+    """Return the log time in seconds. In a command it is the same on every node and on every replay.
 
-    It begins with the time of day at which the group was founded, and goes on by the clocks of its nodes, also while
-    they elect a leader. It stands still while all nodes are down, so by and by it falls behind the time of day. To note
-    when something happened, pass `time.time()` as an argument instead. In a query it is the time of the last command,
-    in ``__init__`` it is 0. Outside of a group, as in a test of the plain class, it is `time.time()`.
+    Log time starts at the Unix time when the group was bootstrapped and advances with the nodes' clocks, including
+    during elections. It pauses while all nodes are down, so it gradually falls behind the wall clock. To record when
+    something happened, pass `time.time()` as an argument instead. A query sees the time of the last command, and
+    ``__init__`` sees 0. Outside a group, such as in a test of the plain class, this returns `time.time()`.
     """
     return time.time() if MOMENT.time is None else MOMENT.time / 1000
 
 
 def after(seconds: float, method: Callable[..., Any], *args: Any, **kwargs: Any) -> int:
-    """Have a method of the object called once, in so many seconds. Return a number for `cancel`.
+    """Schedule one call of a method after a delay in seconds. Return a timer ID for `cancel`.
 
-    This is for commands. ``method`` is given as ``self.name`` and needs no mark. It is called on every node alike, also
-    if the leader changes or all nodes are restarted meanwhile. It comes by the time of `now`, never too early. While
-    all nodes are down that time stands still, and a restart of all sets it back by up to 10 s. What the method raises
-    goes to the logs of the nodes. Outside of a group, as in a test of the plain class, nothing is called.
+    Call this from a command. Pass ``method`` as ``self.name``; it needs no decorator. The call runs on every node and
+    survives leader changes and a restart of all nodes. The delay is measured in log time (see `now`), and the timer
+    never fires early. Log time pauses while all nodes are down, and restarting all of them sets it back by up to 10 s.
+    Exceptions from the method are logged on the nodes. Outside a group, such as in a test of the plain class, the
+    method is never called.
 
-    Raises BadCall in a query, or if the call cannot be stored.
+    Raises BadCall in a query, or if the call cannot be serialized.
     """
     _check_method(method, "after(seconds, method, ...)")
     if not (isinstance(seconds, Real) and 0 <= float(seconds) < 1e9):
-        raise BadCall(f"after(seconds, ...) takes a number of seconds from 0 on, not {seconds!r}")
+        raise BadCall(f"after(seconds, ...) takes a non-negative number of seconds, not {seconds!r}")
     services = _services("after")
     if services is None:
         return 0
@@ -73,50 +74,53 @@ def after(seconds: float, method: Callable[..., Any], *args: Any, **kwargs: Any)
 
 
 def after_end(process: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> int:
-    """Have a method of the object called once, when a process has ended. Return a number for `cancel`.
+    """Schedule one call of a method for when a process exits. Return a timer ID for `cancel`.
 
-    ``process`` is what `this_process` has returned there: the program passes it to the command. Whether it is killed or
-    ends by itself, the call comes within milliseconds. If its machine is cut off, the call comes when the process is
-    certain to have ended. Everything else is as with `after`.
+    ``process`` is the value of `this_process` in that process, which the client passes to the command. Whether the
+    process is killed or exits normally, the call follows within milliseconds. If its machine becomes unreachable, the
+    call waits until the process is guaranteed to have exited. In all other respects this behaves like `after`.
     """
-    _check_method(method, "after_end(process, method, ...)")
+    _check_method(method, "on_process_exit(process, method, ...)")
     if not isinstance(process, str):
-        raise BadCall(f"after_end(process, ...) takes what rayraft.this_process() returns there, not {process!r}")
-    services = _services("after_end")
+        raise BadCall(f"on_process_exit(process, ...) takes the value of rayraft.this_process(), not {process!r}")
+    services = _services("on_process_exit")
     if services is None:
         return 0
     return services.timers.add(AtEnd(process, method.__name__, encode_call(method.__name__, args, kwargs)))
 
 
-def cancel(number: int) -> bool:
-    """Cancel a call that `after` or `after_end` has ordered; ``number`` is what that returned.
+on_process_exit = after_end  # the documented name; pickles and stored source use the original
 
-    Return whether the call was still to come.
+
+def cancel(number: int) -> bool:
+    """Cancel a call scheduled by `after` or `on_process_exit`, given the timer ID that it returned.
+
+    Return whether the call was still pending.
     """
     services = _services("cancel")
     return services is not None and services.timers.pop(number) is not None
 
 
 def ordered(number: int) -> float | str | None:
-    """Return in how many seconds a call is due that `after` has ordered, or which process it waits for."""
+    """Return the seconds until a scheduled call is due, or the process whose exit triggers it."""
     services = _services("ordered")
     later = None if services is None else services.timers.waiting.get(number)
     return max(0, later.due - (MOMENT.time or 0)) / 1000 if isinstance(later, Timer) else later and later.process
 
 
 def emit(topic: str, *value: Any, old: Any = _UNKNOWN) -> None:
-    """Tell those who watch ``topic`` that it has a new value. Without a value: that it is gone; ``old`` is what it was.
+    """Publish a new value of ``topic`` to watchers. Omit the value to publish a deletion.
 
-    This is for commands. `rayraft.watch` brings every such change in the order of the log. If the class has a query
-    ``scan(prefix)`` that returns pairs of a topic and its value, a watch begins with what is there. Outside of a group,
-    as in a test of the plain class, nobody is told.
+    Call this from a command. For a deletion, ``old`` is the previous value. `rayraft.watch` delivers every change in
+    log order. If the class has a ``scan(prefix)`` query that returns (topic, value) pairs, a watch starts with the
+    current values. Outside a group, such as in a test of the plain class, this does nothing.
 
-    Raises BadCall in a query, if ``topic`` is no string, or if both ``value`` and ``old`` are given.
+    Raises BadCall in a query, if ``topic`` is not a string, or if both ``value`` and ``old`` are given.
     """
     if not isinstance(topic, str) or len(value) > 1:
         raise BadCall(f"emit(topic, value) takes a string and at most one value, not {(topic, *value)!r}")
     if value and old is not _UNKNOWN:
-        raise BadCall(f"emit takes old= only of a topic that is gone: emit({topic!r}, old=...), without a new value")
+        raise BadCall(f"emit takes old= only for a deletion: call emit({topic!r}, old=...) without a new value")
     services = _services("emit")
     if services is None:
         return
@@ -127,10 +131,11 @@ def emit(topic: str, *value: Any, old: Any = _UNKNOWN) -> None:
 
 
 def new_token() -> int:
-    """Return a number above all that were returned before: for one who gets a lock, to show that nobody got it later.
+    """Return a fencing token: a number greater than every token returned before.
 
-    This is for commands. The numbers also grow when the group is restored from a backup or recovered from a part of its
-    disks. Outside of a group, as in a test of the plain class, it is the time in nanoseconds.
+    Call this from a command, typically when granting a lock. Tokens keep increasing after the group is restored from a
+    backup or recovered from a subset of its disks. Outside a group, such as in a test of the plain class, this returns
+    the time in nanoseconds.
     """
     services = _services("new_token")
     return time.time_ns() if services is None else services.token(MOMENT.founded)
@@ -138,13 +143,15 @@ def new_token() -> int:
 
 def _check_method(method: Callable[..., Any], call: str) -> None:
     if not inspect.ismethod(method):
-        raise BadCall(f"{call} takes a method of the object, as in self.expire, not {method!r}")
+        raise BadCall(f"{call} takes a bound method of the object, such as self.expire, not {method!r}")
 
 
 def _services(function: str) -> Services | None:
-    """Return the services of this node, or None outside of a node. Raise BadCall unless a command runs."""
+    """Return this node's services, or None outside a node. Raise BadCall unless a command is running."""
     if MOMENT.time is None:
         return None
     if MOMENT.services is None:
-        raise BadCall(f"rayraft.{function} changes the object, so it is for commands, not for queries or __init__")
+        raise BadCall(
+            f"rayraft.{function} changes replicated state, so call it from a command, not from a query or __init__"
+        )
     return MOMENT.services

@@ -1,7 +1,7 @@
-"""The commands by which keys go from one group to another (`rayraft.spread.resharding` gives them, in order).
+"""The internal commands that move keys between shards. `rayraft.spread.resharding` issues them in order.
 
-Who gives them may die at any point, and somebody else then begins with the same move again: each command can be
-repeated.
+Every command is idempotent, because the process that drives a move may crash at any point and another then restarts the
+same move.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from rayraft.machine.services import Services
 from rayraft.machine.shards import Index, Shard
 from rayraft.machine.table import decode_table
 
-SHARD: Final = "__rayraft_shard__"  # notes which part of a spread object a group has
-TABLE: Final = "__rayraft_table__"  # as a command: replaces the table; as a query: returns it
-SORT: Final = "__rayraft_sort__"  # prepares a group for moves
-LEAVE: Final = "__rayraft_leave__"  # takes keys out of a group
-FORGET: Final = "__rayraft_forget__"  # ends the moves of a group
-JOIN: Final = "__rayraft_join__"  # gives them to another one
+SHARD: Final = "__rayraft_shard__"  # assigns a shard number to a group
+TABLE: Final = "__rayraft_table__"  # as a command, replaces the routing table; as a query, returns it
+SORT: Final = "__rayraft_sort__"  # indexes a shard's keys in preparation for moves
+LEAVE: Final = "__rayraft_leave__"  # exports keys from the source shard
+FORGET: Final = "__rayraft_forget__"  # discards a shard's data for completed moves
+JOIN: Final = "__rayraft_join__"  # imports keys into the target shard
 
 
 def commands(services: Services, obj: Any, names: Mapping[Name, type]) -> dict[str, Callable[..., Any]]:
-    """Return these commands for an object. ``names`` has the classes that came with its class."""
+    """Return the shard commands bound to an object. ``names`` holds the classes shipped with its class."""
     return {
         SHARD: partial(found, services),
         TABLE: partial(swap_table, services),
@@ -42,14 +42,14 @@ def commands(services: Services, obj: Any, names: Mapping[Name, type]) -> dict[s
 
 
 def found(services: Services, number: int, of: int, empty: bool = False) -> dict[str, int]:
-    """Note that this group has part ``number`` of an object, unless it has one already. Return which it has."""
+    """Make this group shard ``number`` unless it already has a number. Return its assignment."""
     shard = services.shard
     shard.found(number, of, empty=empty)
     return {"number": shard.number, "of": shard.of, "last": shard.last}
 
 
 def swap_table(services: Services, version: int, table: bytes) -> bytes:
-    """Store a table if that with the number ``version`` is stored now; 0: none. Return the one that is stored then."""
+    """Compare and swap the routing table by ``version`` (0 if none is stored). Return the stored table."""
     shard = services.shard
     if version == (decode_table(shard.table).version if shard.table else 0):
         shard.table = table
@@ -57,7 +57,7 @@ def swap_table(services: Services, version: int, table: bytes) -> bytes:
 
 
 def sort(services: Services, obj: Any, count: int) -> bool:
-    """Sort so many more keys by their slots, for moves to come. Return whether there are others."""
+    """Index up to ``count`` more keys by slot, for upcoming moves. Return whether any keys remain."""
     shard = services.shard
     if shard.index is None:
         check_parts(type(obj))
@@ -67,7 +67,7 @@ def sort(services: Services, obj: Any, count: int) -> bool:
 
 
 def forget(services: Services, move: int) -> None:
-    """Forget what was kept for moves, up to the one with this number, which has ended."""
+    """Discard the data kept for completed moves, up to and including number ``move``."""
     shard = services.shard
     shard.index = None
     if shard.exported is not None and shard.exported.move <= move:
@@ -75,15 +75,15 @@ def forget(services: Services, move: int) -> None:
 
 
 def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> bytes:
-    """Take the keys of these slots out of the object, and return what it had of them (`is_part`).
+    """Remove the keys in ``slots`` from the object and return their pickled data (`is_exported_data`).
 
-    If they cannot go, return why, as text. Then they stay, and so does this answer: whoever repeats the move gets the
-    same.
+    If the keys cannot be moved, they stay and the reason is returned as text. The result is stored, so a retry of the
+    move gets the same one.
     """
     shard = services.shard
     if not shard.begin(move):
         if shard.exported is None or shard.exported.move != move:
-            raise BadCall(f"move {move} is over")
+            raise BadCall(f"move {move} has already completed")
         return shard.exported.part
     if services.timers.waiting and not hasattr(obj, "__rayraft_leave__"):
         reason = "has ordered calls with rayraft.after, which cannot go with its keys: wait until they were made"
@@ -109,14 +109,14 @@ def _refuse(shard: Shard, move: int, reason: str) -> bytes:
 
 
 def is_part(answer: bytes) -> bool:
-    """Return whether `export_slots` has returned a part, not a reason."""
+    """Return whether `export_slots` returned data rather than an error message."""
     return answer.startswith(pickle.PROTO)
 
 
 def import_slots(
     services: Services, obj: Any, names: Mapping[Name, type], move: int, slots: list[int], packed: bytes
 ) -> None:
-    """Add to the object what `export_slots` has returned."""
+    """Add the data from `export_slots` to the object."""
     shard = services.shard
     if shard.begin(move):
         keys, part, fences = loads(packed, names)

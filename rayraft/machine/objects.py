@@ -1,4 +1,4 @@
-"""Run an object of a user's plain class as a state machine."""
+"""Run an instance of a user's plain class as a state machine."""
 
 from __future__ import annotations
 
@@ -58,22 +58,22 @@ from rayraft.machine.shards import EVERY, LATE, refuse
 from rayraft.machine.state import object_state, with_state
 
 log = logging.getLogger("rayraft")
-# Commands of rayraft's own; no user's command begins with an underscore.
+# Internal commands. User commands cannot start with an underscore.
 UPGRADE = "__rayraft_upgrade__"  # replaces the class
-LATER = "__rayraft_later__"  # makes a call that is due
-REFUSED = "__rayraft_refused__"  # stands for a call whose arguments the leader could not open
-MAX_TRACEBACKS = 16  # errors of one packet that say where they were raised
+LATER = "__rayraft_later__"  # runs a scheduled call that is due
+REFUSED = "__rayraft_refused__"  # replaces a call whose arguments the leader could not unpickle
+MAX_TRACEBACKS = 16  # errors per packet that include a traceback
 _NOT_UPGRADED = Upgraded(0, b"")
 
 
 class ObjectMachine:
-    """The state machine: it holds one object of a user's class and calls its marked methods.
+    """The state machine: holds one instance of a user's class and calls its marked methods.
 
-    1. The class is part of the state: a command in the log replaces it, and snapshots say which one they belong to.
-    2. What a command does depends on the log and the state alone. An upgrade that fails, fails on every replica and
-       changes nothing. If only this node lacks something, such as a module, `apply` or `restore` raises
-       ClassNotLoadable, and the node must end: its state would differ from the others'.
-    3. What commands keep in the services (later calls, the feed, …) is part of the state, too.
+    1. The class is part of the state. A logged command replaces it, and each snapshot records its class.
+    2. A command's effect depends only on the log and the state. A failed upgrade fails on every replica and changes
+       nothing. If only this node lacks something, such as a module, `apply` or `restore` raises ClassNotLoadable, and
+       the node must stop because its state would diverge.
+    3. The state of the services (timers, the change feed and so on) is replicated too.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class ObjectMachine:
     ) -> None:
         self._founding = LoadedClass(cls, OwnNames() if names is None else names)
         self._class_states: dict[type, ClassState] = {}
-        self.tracebacks: dict[int, str] = {}  # of the last packet's calls, by number; not stored, for they may differ
+        self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
         self._commands: dict[str, Callable[..., Any]] = {}
         self._queries: dict[str, Callable[..., Any]] = {}
         self.guard: QueryGuard | None = None
@@ -102,38 +102,38 @@ class ObjectMachine:
 
     @property
     def version(self) -> int:
-        """The number of upgrades that led to the present class."""
+        """The number of upgrades that led to the current class."""
         return self._upgraded.version
 
     @property
     def upgraded_class(self) -> bytes:
-        """The packed class of the last upgrade; empty if there was none."""
+        """The packed class from the last upgrade, or empty if there was none."""
         return self._upgraded.packed
 
     @property
     def methods(self) -> dict[str, bool]:
-        """The marked methods by name, and whether each is a command."""
+        """A map from the name of each marked method to whether it is a command."""
         return {name: mark.is_command for name, mark in self._marks.items()}
 
     @property
     def sealed(self) -> SealedArguments:
-        """What callers seal, because the methods never look inside. A derived class says so for itself."""
+        """The arguments that clients seal because the methods never read them. Subclasses do not inherit this."""
         found: SealedArguments = vars(self.cls).get("__rayraft_sealed__", {})
         return found
 
     def _adopt(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
         self._marks = marked_methods(loaded.cls)
-        # Where the calls of each method go, if the object is spread over groups.
+        # The route of each method, for a sharded object.
         self.routes = {name: route for name, mark in self._marks.items() if (route := route_of(mark)) is not None}
         self._key_positions = {name: route.key_position for name, route in self.routes.items() if route.key}
-        ours = loaded.cls.__module__.startswith("rayraft.")  # the queries of rayraft's own classes change nothing
+        ours = loaded.cls.__module__.startswith("rayraft.")  # rayraft's own queries never mutate the object
         self._class_state = self._class_states.setdefault(loaded.cls, ClassState(loaded.cls, empty=ours))
         self.guard = None if ours else QueryGuard(loaded, self._queries, self._replace, self.interrupter)
         self._loaded = loaded
         self._upgraded = upgraded
 
     def _bind(self) -> None:
-        """Change both dictionaries in place: a packet that is running must see the object after a rollback."""
+        """Rebind both method tables in place, so that a running packet sees the new object after a rollback."""
         self._commands.clear()
         self._queries.clear()
         for name, mark in self._marks.items():
@@ -152,7 +152,7 @@ class ObjectMachine:
             self.guard.bind(self._object)
 
     def _atomic(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Run a command, and roll it back when it raises."""
+        """Run a command, and roll it back if it raises."""
         before, checkpoint = dumps(object_state(self._object)), self.services.checkpoint()
         try:
             return getattr(self._object, name)(*args, **kwargs)
@@ -162,7 +162,9 @@ class ObjectMachine:
             raise
 
     def apply(self, packet: bytes) -> bytes:
-        """Run a packet of commands and return the encoded results, errors too. Raise msgspec.DecodeError."""
+        """Run a packet of commands and return the encoded results and errors. Raise msgspec.DecodeError if
+        malformed.
+        """
         if self.guard is not None:
             self.guard.forget()
         MOMENT.services = services = self.services
@@ -181,13 +183,13 @@ class ObjectMachine:
         return encode_results(results) + encode_tracebacks(self.tracebacks)
 
     def results_of(self, packet: bytes, keep: Callable[[Any], Any] = Unfrozen) -> list[Any]:
-        """Run a packet of queries. ``keep`` gets each result that is not plain. Raise Overtime (`interrupter`)."""
+        """Run a packet of queries, passing each non-plain result to ``keep``. May raise `QueryTimeLimitExceeded`."""
         if self.guard is None:
             return self.interrupter.call(self._run, self._queries, self.calls_in(packet), keep)
         return self.guard.answer(lambda packet: self._run(self._queries, self.calls_in(packet), keep), packet)
 
     def calls_in(self, packet: bytes) -> list[Any]:
-        """Return the calls of a packet. Raises Elsewhere if another group has the keys of one of them."""
+        """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys."""
         try:
             calls = decode_calls(packet)
         except (UnicodeDecodeError, RecursionError) as error:
@@ -198,21 +200,21 @@ class ObjectMachine:
         return calls
 
     def _open(self, item: Any) -> Call:
-        """Return a call with its arguments. Raise ClassNotLoadable if only this node cannot open them."""
+        """Unpickle a call. Raise ClassNotLoadable if this node fails where the leader succeeded."""
         try:
             return open_call(item, self._loaded.names)
-        except (BadCall, ClassNotLoadable):  # it is the same on every node
+        except (BadCall, ClassNotLoadable):  # these do not depend on the node
             raise
         except Exception as error:
             if MOMENT.services is None or not MOMENT.opened:
                 raise
-            raise lacks(f"the arguments of a command for {self.cls.__name__} cannot be opened", error) from error
+            raise lacks(f"the arguments of a command for {self.cls.__name__} cannot be unpickled", error) from error
 
     def only_opened(self, packet: bytes) -> bytes:
-        """Return a packet for the log: a refusal stands for each call whose arguments cannot be opened here."""
+        """Return the packet to log, with a rejection in place of each call that this node cannot unpickle."""
         try:
             calls = unpack(packet)
-        except msgspec.DecodeError:  # `apply` tells its caller
+        except msgspec.DecodeError:  # `apply` reports this to the caller
             return packet
         refused = False
         for number, call in enumerate(calls):
@@ -226,7 +228,7 @@ class ObjectMachine:
         return pack(calls) if refused else packet
 
     def call_due(self, number: int) -> bytes:
-        """Return the call for the log that makes the waiting call ``number``, or says why it cannot be opened here."""
+        """Return the command that fires timer ``number``, including the error if its call cannot be unpickled."""
         try:
             open_call(decode_item(self.services.timers.waiting[number].call), self._loaded.names)
         except BaseException as error:  # unpickling may raise anything
@@ -236,7 +238,7 @@ class ObjectMachine:
     def _run(self, methods: dict[str, Callable[..., Any]], calls: list[Any], keep: Callable[[Any], Any]) -> list[Any]:
         results: list[Any] = []
         tracebacks = self.tracebacks = {}
-        for call in calls:  # the innermost loop of every node: do nothing here that can be done once per packet
+        for call in calls:  # the hot loop: keep per-packet work out of it
             try:
                 if type(call) is list and call and call[0] in methods:
                     result = methods[call.pop(0)](*call)
@@ -248,7 +250,7 @@ class ObjectMachine:
                 results.append(result if type(result) in PLAIN else keep(result))
             except (ClassNotLoadable, Overtime):
                 raise
-            except BaseException as error:  # a user's method may raise anything: it is for the caller
+            except BaseException as error:  # a user's method may raise anything, and the caller receives it
                 if len(tracebacks) < MAX_TRACEBACKS and (where := where_raised(error)):
                     tracebacks[len(results)] = where
                 results.append(Raised.of(error))
@@ -259,13 +261,13 @@ class ObjectMachine:
         if self.version:
             kinds = {True: "a command", False: "a query"}
             known = ", ".join(f"{method} ({kinds[mark.is_command]})" for method, mark in sorted(self._marks.items()))
-            text += f". The class was upgraded and has now: {known}. Connect again for a handle that knows them"
+            text += f". The class was upgraded and now has: {known}. Reconnect to get a handle with these methods"
         return text
 
-    # --- calls of rayraft's own ---------------------------------------------------------------------------------------
+    # --- internal commands --------------------------------------------------------------------------------------------
 
     def _call_later(self, number: int, refused: str = "") -> None:
-        """Run the command that makes the call with this number, unless it was cancelled."""
+        """Run the scheduled call ``number`` unless it was canceled."""
         later = self.services.timers.pop(number)
         if later is None:
             return
@@ -276,40 +278,40 @@ class ObjectMachine:
             getattr(self._object, name)(*args, **kwargs)
         except ClassNotLoadable:
             raise
-        except BaseException as error:  # nobody waits for it
-            text = "a call of %s.%s that rayraft.after had ordered raised %s: %s"
+        except BaseException as error:  # there is no caller to receive it
+            text = "the call of %s.%s scheduled by rayraft.after raised %s: %s"
             log.warning(text, self.cls.__name__, later.method, type(error).__name__, error)
 
     def _ask_here(self, last: int, call: bytes) -> Any:
-        """Answer a query for all groups, or for this one alone, where no keys have ever moved."""
+        """Run a broadcast or shard-local query on a shard that has never moved keys."""
         name, args, kwargs = self._open(decode_item(call))
         if name not in self._queries:
             raise BadCall(self._no_such(name))
         return self._queries[name](*args, **kwargs)
 
     def _call_fenced(self, fence: str, token: int, call: bytes) -> Any:
-        """Run a command for its caller, unless somebody with a newer token has come before."""
+        """Run a command unless the group has seen a newer token for ``fence``."""
         name, args, kwargs = self._open(decode_item(call))
         if name not in self._marks or name not in self._commands:
             raise BadCall(self._no_such(name))
         self.services.pass_fence(fence, token)
         return self._commands[name](*args, **kwargs)
 
-    # --- the class ----------------------------------------------------------------------------------------------------
+    # --- upgrades -----------------------------------------------------------------------------------------------------
 
     def _upgrade(self, replaces: int, packed: bytes) -> int:
-        """Run the command that replaces the object by one of the class in ``packed``. Return the new version."""
+        """Migrate the object to the class in ``packed`` and return the new version."""
         if replaces != self.version:
             raise UpgradeFailed(
-                f"somebody else has upgraded the class meanwhile: it is version {self.version}, not {replaces}. "
-                "Nothing was changed. Upgrade again if that is still right"
+                f"another client upgraded the class concurrently: it is at version {self.version}, not {replaces}. "
+                "Nothing was changed. Retry the upgrade if it is still needed"
             )
         loaded = self._load(packed)
         ordered = {timer.method for timer in self.services.timers.waiting.values()}
         if missing := sorted(name for name in ordered if not hasattr(loaded.cls, name)):
             raise UpgradeFailed(
-                f"rayraft.after has ordered calls of {', '.join(missing)} to come, and the new class has "
-                "no such method. Nothing was changed. Keep the method until they were made"
+                f"rayraft.after has scheduled calls of {', '.join(missing)}, but the new class has no such method. "
+                "Nothing was changed. Keep the method until these calls have run"
             )
         new = migrate(self.cls, self.pickled_state(), loaded)
         of_the_class = self._class_state.changed()
@@ -323,14 +325,16 @@ class ObjectMachine:
         try:
             return dumps(object_state(self._object))
         except Exception as error:
-            raise UpgradeFailed(f"the state cannot be serialised, so it cannot be migrated: {error}") from error
+            raise UpgradeFailed(f"the state cannot be serialized, so it cannot be migrated: {error}") from error
 
     def rehearse(self, state: bytes, packed: bytes) -> None:
-        """Check that an upgrade would work here. Raise UpgradeFailed or ClassNotLoadable. Safe in any thread."""
+        """Dry-run an upgrade on this node. Raise UpgradeFailed or ClassNotLoadable. Safe to call from any thread."""
         migrate(self.cls, state, self._load(packed))
 
     def left_behind(self, packed: bytes) -> list[str]:
-        """Return the classes of stored objects that come from the old code and not from the class in ``packed``."""
+        """Return the classes of stored objects whose modules were shipped with the old class but not with
+        ``packed``.
+        """
         old, new = sources_with(self.cls), unpack_sources(unpack_class(packed).sources)
         names, stored = self._load(packed).names, classes_in(self.pickled_state())
         return sorted(".".join(name) for name in stored if name[0] in old.keys() - new.keys() and not names.get(name))
@@ -342,22 +346,22 @@ class ObjectMachine:
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def save(self, stream: BinaryIO) -> None:
-        """Write the whole state. This may run in a forked copy of the process."""
+        """Write the whole state. This may run in a forked child."""
         if self.version:
             cloudpickle.dump(self._upgraded, stream)
         try:
             state, of_the_class = object_state(self._object), self._class_state.changed()
             saved = WithClassState(of_the_class, state) if of_the_class else state
             dump(self.services.wrap(saved), stream)
-        except (OSError, RayraftError, MemoryError):  # the disk or the memory is the reason, not the state
+        except (OSError, RayraftError, MemoryError):  # caused by the disk or memory, not by the state
             raise
         except Exception as error:
-            if is_too_deep(error) and not has_room():  # the caller tries again where there is (`with_room`)
+            if is_too_deep(error) and not has_room():  # the caller retries in `with_deep_stack`
                 raise
             raise TypeError(why_not_saved(self._object, error)) from error
 
     def check_saves(self) -> None:
-        """Raise BadConfiguration when the state cannot be pickled, because no snapshot could ever be saved."""
+        """Raise BadConfiguration if the state cannot be pickled, because no snapshot could ever be saved."""
         try:
             with open(os.devnull, "wb") as sink:
                 with_room(lambda: dump(object_state(self._object), sink))
@@ -365,7 +369,7 @@ class ObjectMachine:
             raise BadConfiguration(why_not_saved(self._object, error)) from error
 
     def discard_state(self) -> None:
-        """Drop the object, so that it and its successor are never in memory together. `restore` must follow."""
+        """Drop the object, so that the old and new states are never both in memory. `restore` must follow."""
         self._replace(None)
 
     def restore(self, stream: BinaryIO) -> None:
@@ -376,7 +380,7 @@ class ObjectMachine:
                 self._adopt(self._load(upgraded.packed) if upgraded.version else self._founding, upgraded)
             self._restore(load(stream, self._loaded.names) if upgraded.version else first)
         except (ImportError, AttributeError, MemoryError) as error:
-            raise lacks(f"the stored state of {self.cls.__name__} cannot be opened", error) from error
+            raise lacks(f"the stored state of {self.cls.__name__} cannot be unpickled", error) from error
 
     def _restore(self, saved: Any) -> None:
         saved = self.services.unwrap(saved)
@@ -385,12 +389,12 @@ class ObjectMachine:
         self._replace(state)
 
     def _replace(self, state: Any) -> None:
-        """Make a new object: the old one would keep attributes that ``state`` does not have."""
+        """Build a new object, because the old one would keep attributes that ``state`` lacks."""
         self._object = with_state(self.cls, state)
         self._bind()
 
     def digest(self) -> bytes:
-        """Return a hash of the state. Its form stays: logs contain such hashes."""
+        """Return a hash of the state. Do not change the format: logs contain these digests."""
         state = object_state(self._object)
         used = self.services.summary()
         return digest_of((*self._upgraded, *used, state) if self.version or used else state)
@@ -400,6 +404,6 @@ def _why_refused(error: BaseException) -> str:
     if isinstance(error, BadCall):
         return str(error)
     return (
-        f"an argument cannot be opened on the nodes ({type(error).__name__}: {error}): install on their machines what "
-        "it needs, or pass plain values. The call has changed nothing"
+        f"an argument cannot be unpickled on the nodes ({type(error).__name__}: {error}). Install its dependencies "
+        "on their machines, or pass plain values. The call had no effect"
     )

@@ -1,4 +1,4 @@
-"""Results of queries that are too large to encode between two commands: detect them, and stream them to a file."""
+"""Detect query results that are too large to encode between two commands, and stream them to a file."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from rayraft.machine.calls import Pickled, Raised, ResultPickler, encode_traceba
 from rayraft.machine.interrupter import Overtime
 from rayraft.machine.sealed import Sealed
 
-# What a node encodes at once for one packet of queries. The largest value that a call can store fits.
+# The most that a node encodes inline for one query packet. The largest value that a call can store fits.
 INLINE_BYTES = 32 << 20
 INLINE_ITEMS = 500_000
 INLINE_SECONDS = 0.05  # of pickling, which is far slower for many small objects than for one large value
-UNTIMED_BYTES = 1 << 20  # are pickled however long it takes, so that a busy machine defers no small result
-MAX_REPLY = 1000 << 20  # fits into one frame, which is how older clients receive it
+UNTIMED_BYTES = 1 << 20  # exempt from the time limit, so a busy machine never defers a small result
+MAX_REPLY = 1000 << 20  # fits in one frame, which is how older clients receive it
 ADVICE = (
-    "Ask for less at a time: rayraft.iterate(kv, prefix) pages through a KeyValue, and a query of your own class can "
-    "take a limit and the key to start after"
+    "Request less data per call: rayraft.iterate(kv, prefix) pages through a KeyValue, and your own query can take "
+    "a limit and a key to start after"
 )
 _SIZE = struct.Struct("<Q")
 
 
 class Unfrozen(NamedTuple):
-    """A result as its query returned it. It may be a part of the object, so it is valid until the next command."""
+    """An uncopied query result. It may alias the object's state, so it is valid only until the next command."""
 
     value: Any
 
 
 class Oversized(Exception):
-    """The results of a packet exceed the `Budget`. They can be passed to `write_results`."""
+    """The results of a packet exceed the `InlineBudget`. Pass them to `write_results` instead."""
 
     def __init__(self, results: list[Any]) -> None:
         super().__init__()
@@ -44,11 +44,11 @@ class Oversized(Exception):
 
 
 class _Full(Exception):
-    """A stream takes no more."""
+    """A `_CappedStream` reached its size limit or deadline."""
 
 
 class Budget:
-    """Freezes the results of one packet for as long as that is cheap."""
+    """Freezes the results of one packet until the size or time budget is exhausted."""
 
     __slots__ = ("_deadline", "_items", "_spent")
 
@@ -57,7 +57,7 @@ class Budget:
         self._deadline = 0.0
 
     def freeze(self, result: Any) -> Any:
-        """Do as `rayraft.machine.calls.freeze`, or return `Unfrozen` if the budget is used up."""
+        """Like `rayraft.machine.calls.freeze`, but return `Unfrozen` once the budget is exhausted."""
         kind = type(result)
         if kind is Sealed:
             self._spent += len(result.data)
@@ -82,13 +82,13 @@ class Budget:
         return Unfrozen(result)
 
     def check(self, results: list[Any]) -> None:
-        """Raise Oversized unless the results, with the plain ones among them, are within the budget."""
+        """Raise Oversized if the results, including the plain ones, exceed the budget."""
         if self._spent + sum(map(length_hint, results)) > INLINE_BYTES:
             raise Oversized(results)
 
 
 class _Capped:
-    """Passes writes on until the stream has ``size`` bytes, or the ``deadline`` has passed."""
+    """Forwards writes until the stream holds ``size`` bytes or the ``deadline`` passes."""
 
     __slots__ = ("_deadline", "_size", "_stream")
 
@@ -105,9 +105,10 @@ class _Capped:
 
 
 def write_results(results: list[Any], tracebacks: Mapping[int, str], stream: BinaryIO) -> None:
-    """Write what `decode_results` reads, without holding it in memory.
+    """Stream results in the format that `decode_results` reads, without buffering them in memory.
 
-    A result that cannot be pickled, or would take the reply beyond `MAX_REPLY`, becomes an error for its caller alone.
+    A result that cannot be pickled, or would push the reply past `MAX_REPLY_BYTES`, becomes an error for that call
+    only.
     """
     stream.write(pickle.PROTO + bytes((PROTOCOL,)) + pickle.EMPTY_LIST)
     for result in results:
@@ -116,7 +117,7 @@ def write_results(results: list[Any], tracebacks: Mapping[int, str], stream: Bin
             _write_result(result, stream)
         except (OSError, MemoryError, Overtime):
             raise
-        except BaseException as error:  # pickling runs methods of the result, and they may raise anything
+        except BaseException as error:  # pickling runs the result's own methods, which may raise anything
             stream.seek(start)
             stream.truncate()
             too_large = QueryAborted(f"the reply is larger than the limit of {MAX_REPLY >> 20:,} MiB. {ADVICE}")

@@ -1,4 +1,4 @@
-"""Take a part of an object out, by its keys, and put it into another object of the same class."""
+"""Split an object by key: extract the data for some keys and insert it into another instance of the class."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _ATTRIBUTES = "__rayraft_by_key__"
 
 
 def by_key(*attributes: str) -> Callable[[Class], Class]:
-    """Say which attributes of a class are dictionaries by key, or sets of keys.
+    """Declare which attributes of a class are dicts or sets partitioned by key.
 
     ```python
     @rayraft.by_key("money")
@@ -21,11 +21,11 @@ def by_key(*attributes: str) -> Callable[[Class], Class]:
             self.money = {}
     ```
 
-    `rayraft.start(..., shards=4)` spreads an object over groups by its keys. With this mark the keys can go to other
-    groups later: see ``handle.cluster.reshard``.
+    `rayraft.start(..., shards=4)` shards an object by key. This decorator lets the keys move between shards later. See
+    ``handle.cluster.reshard``.
     """
     if not attributes or not all(isinstance(name, str) for name in attributes):
-        raise BadConfiguration(f'by_key takes names of attributes, as in @rayraft.by_key("money"), not {attributes!r}')
+        raise BadConfiguration(f'by_key takes attribute names, as in @rayraft.by_key("money"), not {attributes!r}')
 
     def mark(cls: Class) -> Class:
         setattr(cls, _ATTRIBUTES, attributes)
@@ -35,16 +35,16 @@ def by_key(*attributes: str) -> Callable[[Class], Class]:
 
 
 def check_parts(cls: type) -> None:
-    """Raise BadConfiguration if parts of such an object cannot go to other groups."""
+    """Raise BadConfiguration if the keys of ``cls`` cannot move between shards."""
     if not hasattr(cls, _ATTRIBUTES) and not hasattr(cls, "__rayraft_leave__"):
         raise BadConfiguration(
-            f"no part of a {cls.__name__} can go to another group: say which of its attributes are dictionaries by "
-            'key, as in @rayraft.by_key("items") above the class, and upgrade the object to that'
+            f"{cls.__name__} cannot be resharded. Declare which attributes are partitioned by key, for example with "
+            '@rayraft.by_key("items") on the class, and upgrade the object'
         )
 
 
 def keys_of(obj: Any) -> Collection[Any]:
-    """Return all keys of which the object has something."""
+    """Return all keys for which the object holds data."""
     if hasattr(obj, "__rayraft_keys__"):
         found: Collection[Any] = obj.__rayraft_keys__()
         return found
@@ -52,7 +52,7 @@ def keys_of(obj: Any) -> Collection[Any]:
 
 
 def present(obj: Any, keys: Iterable[Any]) -> dict[Any, None]:
-    """Return those keys of which the object has something."""
+    """Return those of ``keys`` for which the object holds data."""
     if hasattr(obj, "__rayraft_keys__"):
         held = obj.__rayraft_keys__()
         return {key: None for key in keys if key in held}
@@ -61,7 +61,7 @@ def present(obj: Any, keys: Iterable[Any]) -> dict[Any, None]:
 
 
 def extract_keys(obj: Any, keys: Iterable[Any]) -> Any:
-    """Remove what the object has of these keys, and return it for `insert_keys`."""
+    """Remove the object's data for ``keys`` and return it for `insert_keys`."""
     if hasattr(obj, "__rayraft_leave__"):
         return obj.__rayraft_leave__(keys)
     part: dict[str, Any] = {}
@@ -76,7 +76,7 @@ def extract_keys(obj: Any, keys: Iterable[Any]) -> Any:
 
 
 def insert_keys(obj: Any, part: Any) -> None:
-    """Add what `extract_keys` has returned."""
+    """Add the data from `extract_keys` to the object."""
     if hasattr(obj, "__rayraft_join__"):
         obj.__rayraft_join__(part)
         return
@@ -88,5 +88,5 @@ def _names(obj: Any) -> tuple[str, ...]:
     names: tuple[str, ...] = getattr(type(obj), _ATTRIBUTES, ())
     for name in names:
         if not isinstance(getattr(obj, name, None), (dict, set)):
-            raise BadCall(f"{type(obj).__name__}.{name} is neither a dictionary nor a set, as by_key says")
+            raise BadCall(f"{type(obj).__name__}.{name} is listed in by_key but is neither a dict nor a set")
     return names

@@ -1,8 +1,8 @@
-"""The protocol for a reply that is fetched in pieces.
+"""The protocol for fetching a large reply in chunks, called pieces.
 
-A node that defers a query answers with an empty `Piece`. The client then fetches one piece after another from that
-node, until it has the body of an OK reply. An empty piece means that the query is still running. Any other answer to a
-fetch is the reply itself; BUSY means that the node does not know the ticket.
+A node that defers a query replies with an empty `Piece`. The client then fetches consecutive pieces from that node
+until it has the body of an OK reply. An empty piece means that the query is still running. Any other response to a
+fetch is the final reply, and BUSY means that the node does not know the ticket.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from typing import NamedTuple
 
 from rayraft.machine.requests import Status
 
-_NO_QUERY = b"\xff"  # begins a fetch, which travels as queries do; these begin with their `Consistency`
+_NO_QUERY = b"\xff"  # starts a fetch, which is sent like a query; real queries start with their `Consistency`
 PIECE_BYTES = 4 << 20
-HOLD_SECONDS = 1.0  # for which a node holds a fetch while the query is running
+HOLD_SECONDS = 1.0  # how long a node holds a fetch while the query is running
 
 _FETCH = struct.Struct("<cQQ")
 _PIECE = struct.Struct("<BQQQ")
-# Older nodes accept no further field in the header of queries. So the flags replace the lowest bytes of ``max_age``,
-# where they change it by less than a millionth.
+# Older nodes accept no extra field in the query header, so the flags overwrite the low bytes of ``max_age``. This
+# changes it by less than one part per million.
 _MARK, _FLAGS, _RESENT = b"\xa7\x5e\xc1", 4, 1
 
 
 class Piece(NamedTuple):
     ticket: int
-    total: int  # bytes of the whole body; 0 while that is not known
+    total: int  # bytes in the whole body; 0 while unknown
     offset: int
     data: bytes
 
@@ -57,7 +57,7 @@ def decode_fetch(data: bytes) -> tuple[int, int]:
 
 
 def with_flags(queries: bytes, *, resent: bool = False) -> bytes:
-    """Mark encoded queries as those of a client that fetches pieces. ``resent``: a node has failed to answer them."""
+    """Flag encoded queries as accepting a chunked reply. ``resent`` means that a node failed to answer them."""
     return b"".join((queries[:1], _MARK, b"\1" if resent else b"\0", queries[_FLAGS + 1 :]))
 
 

@@ -1,6 +1,6 @@
-"""One of the two processes of `rayraft.machine.determinism`: applies the same log again.
+"""The child process that replays the log for `rayraft.machine.determinism`.
 
-The second process has another clock, other random numbers and other addresses than the first.
+Two of them run. The second has a different clock, random seed and memory layout.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import pack, unpack
 
-_SHIFT = 1_000_003.7  # seconds by which the second process is ahead
+_SHIFT = 1_000_003.7  # how far the second process's clock is ahead
 
 
 class SteppingMachine(ObjectMachine):
-    """Runs one command at a time, and notes the state after each `stride`-th one from ``low`` to ``high``."""
+    """Runs one command at a time and records the state every ``stride`` commands from ``low`` to ``high``."""
 
     def __init__(self, founding: tuple[Any, ...], low: int, high: int, stride: int) -> None:
         super().__init__(*founding)
         self._low, self._high, self._stride = low, high, stride
-        self._last = (0, b"")  # the entry and the command that made the present state
+        self._last = (0, b"")  # the entry index and command that produced the current state
         self.step = 0
         self.index = 0
         self.states: list[ReplayedState] = []
@@ -53,7 +53,7 @@ class SteppingMachine(ObjectMachine):
 def replay(work: ReplayWork, *, disturb: bool) -> list[ReplayedState]:
     founding = load_founding(work.founding)
     if disturb:
-        random.seed()  # this undoes a seed that the user's module has set
+        random.seed()  # override any seed that the user's module has set
     stepping = SteppingMachine(founding, *work.span)
     machine = ReplicatedMachine(stepping)
     if work.evidence.snapshot:
@@ -73,7 +73,7 @@ def replay(work: ReplayWork, *, disturb: bool) -> list[ReplayedState]:
 
 
 def become_different() -> None:
-    """Change the clock and the addresses of this process. Call it before any of the user's code is loaded."""
+    """Shift this process's clock and memory addresses. Call this before loading any user code."""
     clock, clock_ns = time.time, time.time_ns
     time.time = lambda: clock() + _SHIFT
     time.time_ns = lambda: clock_ns() + int(_SHIFT * 1e9)
@@ -83,7 +83,7 @@ def become_different() -> None:
 if __name__ == "__main__":
     with os.fdopen(os.dup(1), "wb") as answer:
         os.nice(5)
-        os.dup2(2, 1)  # what commands print must not get into the answer
+        os.dup2(2, 1)  # keep output from commands out of the result
         is_second = sys.argv[1] == "1"
         if is_second:
             become_different()

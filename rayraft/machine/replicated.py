@@ -1,4 +1,4 @@
-"""Apply the log to a state machine and to the sessions of its clients."""
+"""Apply the log to a state machine and its client sessions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from rayraft.machine.shards import Elsewhere, for_every
 from rayraft.raft.types import Entry, EntryKind
 
 _OK = reply(Status.OK)
-_COMMAND = EntryKind.COMMAND  # looking up a member of an enum class costs a call in Python 3.11
+_COMMAND = EntryKind.COMMAND  # an enum member lookup costs a call in Python 3.11
 _LENGTH = struct.Struct("<Q")
 
 
@@ -46,11 +46,11 @@ class ReplicatedMachine:
     def __init__(self, machine: ObjectMachine, sessions: SessionTable | None = None) -> None:
         self.machine, self.services = machine, machine.services
         self.sessions = SessionTable() if sessions is None else sessions
-        self.upgrading = False  # the newest request for the log replaces the class
+        self.upgrading = False  # a class upgrade has been proposed
 
     @property
     def time(self) -> int:
-        """The newest time in the log (ms), the same on every replica."""
+        """The latest log time in ms, which is the same on every replica."""
         return self.sessions.time
 
     def apply(self, entry: Entry) -> list[tuple[RequestKey, bytes]]:
@@ -83,15 +83,16 @@ class ReplicatedMachine:
             tracebacks = self.machine.tracebacks
         except Elsewhere:
             return header[:2], self.sessions.end_with(header.session)
-        except msgspec.DecodeError as error:  # it is in the log: raising would end every node, at every restart
-            answer = reply(Status.FAILED, f"a malformed request: {error}".encode())
+        # The entry is committed, so raising would crash every node on every restart.
+        except msgspec.DecodeError as error:
+            answer = reply(Status.FAILED, f"malformed request: {error}".encode())
         self.sessions.record(header, answer)
         return header[:2], answer + encode_tracebacks(tracebacks) if tracebacks else answer
 
     def only_opened(self, request: bytes) -> bytes:
-        """Return a request for the log. What this node cannot open is refused there, so that all nodes do the same.
+        """Return the request to log. Calls that this node cannot unpickle become rejections, so all nodes agree.
 
-        Only a request with `PICKLED` in it needs this.
+        Only requests that contain `PICKLE_PREFIX` need this.
         """
         self.upgrading = self.upgrading or UPGRADE.encode() in request
         return with_packet(request, self.machine.only_opened(request_packet(request)))
@@ -109,9 +110,9 @@ class ReplicatedMachine:
         self.machine.restore(stream)
 
     def scan_packet(self, prefix: str, *, exact: bool) -> bytes:
-        """Return a packet with a call of the object's query ``scan``, or nothing if it has none.
+        """Return a packet that calls the object's ``scan`` query, or empty bytes if it has none.
 
-        With ``exact`` only the key ``prefix`` itself is needed. In a `KeyValue` it is the first one.
+        With ``exact``, only the key equal to ``prefix`` is needed. In a `KeyValue` that key comes first.
         """
         if self.machine.methods.get("scan", True):
             return b""
@@ -120,9 +121,9 @@ class ReplicatedMachine:
 
     @property
     def guard(self) -> QueryGuard | None:
-        """What keeps queries from changing the object; None where they are known not to."""
+        """The guard against mutating queries, or None if the class's queries are known to be read-only."""
         return self.machine.guard
 
     def digest(self) -> bytes:
-        """Return a hash of the state and of the sessions, because both are replicated."""
+        """Return a hash of the state and the sessions, both of which are replicated."""
         return hashlib.blake2b(self.sessions.digest() + self.machine.digest(), digest_size=16).digest()

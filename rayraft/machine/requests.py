@@ -1,6 +1,6 @@
-"""Encode what clients and nodes exchange: requests, batches of them in a log entry, and replies.
+"""The wire format between clients and nodes: requests, the batches in log entries, and replies.
 
-A client encodes a request once. The leader and the log carry it unopened; only `apply` looks inside.
+A client encodes a request once. The leader and the log treat it as opaque bytes, and only `apply` decodes it.
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 NEW_SESSION = 0
-LAST = 0  # the number of the request that ends its session
-TIMERS = (1 << 64) - 1  # stands for a session in the request by which a leader has calls made that are due
-_UNIQUE = 1 << 63  # is set in the nonce of an opening: see `session_id`
+LAST = 0  # the request number that closes a session
+TIMERS = (1 << 64) - 1  # the pseudo-session in which a leader logs due timers
+_UNIQUE = 1 << 63  # set in the nonce of a request that opens a session; see `session_id`
 _POSITION_BITS = 20
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
 _HEADER = struct.Struct("<QQQ")
 _QUERY_HEADER = struct.Struct("<Bd")
 _HINT = struct.Struct("<QQ")
-_PACKET = struct.Struct(">BI")  # how MessagePack begins a list
+_PACKET = struct.Struct(">BI")  # a MessagePack list header
 _LIST = 0xDD
-_new_tuple: Any = tuple.__new__  # makes a named tuple without a call of Python
+_new_tuple: Any = tuple.__new__  # builds a named tuple without a Python-level call
 _encoder = msgspec.msgpack.Encoder()
 _packet_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
 class RequestHeader(NamedTuple):
-    """Says who sent a request. Within a session requests are numbered 1, 2, 3, …, and applied in that order, once each.
+    """Identifies a request. A session's requests are numbered 1, 2, 3, … and applied exactly once, in order.
 
-    The client has all its replies up to number ``answered``, so they need not be kept any longer.
+    The client has received all replies up to number ``answered``, so the group can discard them.
 
-    In session `NEW_SESSION` the request opens a session. Its number is a random nonce, and ``answered`` is how long the
-    session lives unused, in milliseconds of the log's time (0: one hour). Number `LAST` ends a session.
+    A request in session `NEW_SESSION` opens a session. Its number is a random nonce, and ``answered`` is the session's
+    idle TTL in milliseconds of log time (0 means one hour). The number `CLOSE_SESSION` closes a session.
     """
 
     session: int
@@ -49,12 +49,12 @@ class RequestHeader(NamedTuple):
 
 
 def pack(calls: Sequence[bytes]) -> bytes:
-    """Return a packet of calls: a list whose items are encoded already (`rayraft.machine.calls`)."""
+    """Return a packet: a list of already encoded calls (`rayraft.machine.calls`)."""
     return b"".join((_PACKET.pack(_LIST, len(calls)), *calls))
 
 
 def unpack(packet: bytes) -> list[bytes]:
-    """Undo `pack`. The state machine decodes a packet in one go instead (`rayraft.machine.calls.decode_calls`)."""
+    """Invert `pack`. The state machine uses `rayraft.machine.calls.decode_calls` instead, which takes one pass."""
     return [bytes(call) for call in _packet_decoder.decode(packet)]
 
 
@@ -64,26 +64,26 @@ def encode_request(session: int, number: int, answered: int, commands: Sequence[
 
 
 def encode_opening(nonce: int, ttl_ms: int) -> bytes:
-    """Encode a request that opens a session. ``nonce`` is a random number of 63 bits."""
+    """Encode a request that opens a session. ``nonce`` is a random 63-bit number."""
     return _HEADER.pack(NEW_SESSION, nonce | _UNIQUE, ttl_ms)
 
 
 def encode_due(calls: Sequence[bytes]) -> bytes:
-    """Encode a leader's own request: calls that are due (`rayraft.machine.timers`)."""
+    """Encode the leader's own request to run due timers (`rayraft.machine.timers`)."""
     return _HEADER.pack(TIMERS, 0, 0) + pack(calls)
 
 
 def encode_ending(session: int) -> bytes:
-    """Encode a request that ends a session: the client asks for none of its replies again."""
+    """Encode a request that closes a session and releases its cached replies."""
     return _HEADER.pack(session, LAST, 0) + pack(())
 
 
 def session_id(nonce: int, index: int, position: int) -> int:
-    """Return the id of the session that a request with this nonce opens, at ``position`` in the entry at ``index``.
+    """Return the ID of the session opened by the request at ``position`` in the entry at ``index``.
 
-    The id is another one each time the opening is applied, and in each group. If it were made of index and position
-    alone, every new group would use the same ids. A client that still has a session of an older group of that name
-    would then be taken for a client of the new one. (A nonce without the mark `_UNIQUE` is from an old log.)
+    The ID differs each time the request is applied, and between groups. An ID built from index and position alone would
+    repeat in every new group, so a client with a session in an earlier group of the same name could be mistaken for a
+    client of the new one. A nonce without `_UNIQUE_BIT` comes from a log of an older version.
     """
     unique_here = index << _POSITION_BITS | position
     return nonce ^ unique_here if nonce & _UNIQUE else unique_here
@@ -99,7 +99,7 @@ request_packet: Callable[[bytes], bytes] = itemgetter(slice(_HEADER.size, None))
 
 
 def with_packet(request: bytes, packet: bytes) -> bytes:
-    """Return the request with another packet of commands."""
+    """Return the request with its packet of commands replaced."""
     return request[: _HEADER.size] + packet
 
 
@@ -108,18 +108,18 @@ def request_commands(request: bytes) -> list[bytes]:
 
 
 class Consistency(enum.IntEnum):
-    """Says how new the state must be that a query reads."""
+    """How fresh the state that a query reads must be."""
 
-    LINEARIZABLE = 0  # the leader's state, after a quorum has confirmed that it leads
-    LEASE = 1  # the leader's state, trusting its clock while its lease holds; otherwise as above
-    FOLLOWER = 2  # linearizable too, but the state of the node that is asked: the leader only gives an index
-    STALE = 3  # the state of the node that is asked, if it is known to be no older than the caller allows
+    LINEARIZABLE = 0  # the leader's state, after a quorum confirms its leadership
+    LEASE = 1  # the leader's state while its lease is valid; otherwise as above
+    FOLLOWER = 2  # also linearizable, but served by the queried node at the leader's read index
+    STALE = 3  # the queried node's state, if it is within the caller's staleness bound
 
 
 class QueryHeader(NamedTuple):
-    """Says how to answer a query. ``max_age`` is how old the state may be, in seconds; for STALE only.
+    """How to serve a query. ``max_age`` is the staleness bound in seconds, for STALE only.
 
-    A linearizable read may have `OF_SCREEN` there, which versions that do not know it ignore.
+    A linearizable read may set it to `MONITORING_READ`, which older versions ignore.
     """
 
     consistency: Consistency
@@ -127,17 +127,17 @@ class QueryHeader(NamedTuple):
 
 
 def encode_queries(packet: bytes, consistency: Consistency = Consistency.LINEARIZABLE, max_age: float = 0.0) -> bytes:
-    """Encode a packet of queries (`pack`) with how consistent their answers must be."""
+    """Encode a packet of queries (`pack`) with its consistency level."""
     return _QUERY_HEADER.pack(consistency, max_age) + packet
 
 
 def consistency_of(data: bytes) -> int | None:
-    """Return the `Consistency` of encoded queries without decoding the rest; None if the bytes are no queries."""
+    """Return the `Consistency` of encoded queries without decoding the rest, or None if ``data`` is too short."""
     return data[0] if len(data) >= _QUERY_HEADER.size else None
 
 
 def query_header(data: bytes) -> QueryHeader:
-    """Decode the header of queries. Raise ValueError if the bytes are no queries."""
+    """Decode a query header. Raise ValueError if it is malformed."""
     try:
         consistency, max_age = _QUERY_HEADER.unpack_from(data)
     except struct.error as error:
@@ -149,21 +149,21 @@ def query_packet(data: bytes) -> bytes:
     return data[_QUERY_HEADER.size :]
 
 
-OF_SCREEN: Final = -1.0  # asked only to be shown, again and again, so it is not counted among the object's reads
+OF_SCREEN: Final = -1.0  # flags the polling of a status display, which is not counted as a read
 _OF_SCREEN = _QUERY_HEADER.pack(Consistency.LINEARIZABLE, OF_SCREEN)
 
 
 def is_of_screen(data: bytes) -> bool:
-    """Return whether encoded queries come from a program that shows how the object is."""
+    """Return whether encoded queries come from a status display."""
     return data.startswith(_OF_SCREEN)
 
 
 class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
-    """The data of one COMMAND entry: the time of the log in milliseconds, and the requests in order.
+    """The data of one COMMAND entry: the log time in milliseconds, and the requests in order.
 
-    ``founded`` is the time of day in seconds at which the leader's group was founded, restored or recovered. With
-    ``opened`` the leader has opened all calls before it logged them: a node that cannot open one lacks something.
-    Versions that do not know these fields ignore them, and leave them out.
+    ``founded`` is the Unix time in seconds at which the leader's group was bootstrapped, restored or recovered.
+    ``opened`` means that the leader unpickled every call before logging it, so a node that fails to do so is missing a
+    dependency. Older versions ignore and omit these two fields.
     """
 
     time: int
@@ -181,14 +181,14 @@ class Status(enum.IntEnum):
 
     OK = 0  # the encoded results follow
     SESSION_EXPIRED = 1
-    OUT_OF_ORDER = 2  # an earlier number of the session was not applied yet: send again
-    NOT_LEADER = 3  # a hint follows (`decode_hint`); a command may have been logged or not
-    BUSY = 4  # nothing was done: send again later
-    FAILED = 5  # the node cannot serve; a message in UTF-8 follows
-    REFUSED = 6  # the order cannot be carried out; the reason in UTF-8 follows
-    TOO_STALE = 7  # this node's state may be older than the query allows: ask another one
-    ELSEWHERE = 8  # another group has the keys; nothing was done, and nothing after it in its session will be
-    PIECE = 9  # the reply is fetched in pieces (`rayraft.machine.pieces`); only for clients that can do so
+    OUT_OF_ORDER = 2  # an earlier request in the session is not applied yet; resend
+    NOT_LEADER = 3  # a hint follows (`decode_hint`); a command may or may not have been logged
+    BUSY = 4  # nothing was done; retry later
+    FAILED = 5  # the node cannot serve; a UTF-8 message follows
+    REFUSED = 6  # the admin request was rejected; a UTF-8 reason follows
+    TOO_STALE = 7  # this node's state may be too stale for the query; try another node
+    ELSEWHERE = 8  # another shard owns the keys; this and all later requests in the session are rejected
+    PIECE = 9  # the reply is chunked (`rayraft.machine.pieces`); only for clients that support it
 
 
 def reply(status: Status, body: bytes = b"") -> bytes:
@@ -200,6 +200,6 @@ def not_leader(leader: int, term: int) -> bytes:
 
 
 def decode_hint(body: bytes) -> tuple[int, int]:
-    """Return (leader, term) from a NOT_LEADER reply; leader 0 is unknown."""
+    """Return (leader, term) from a NOT_LEADER reply. Leader 0 means unknown."""
     leader, term = _HINT.unpack(body)
     return leader, term

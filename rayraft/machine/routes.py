@@ -1,4 +1,4 @@
-"""Which groups a call goes to, where an object is spread over several: decided by the keys among its arguments."""
+"""Route the calls of a sharded object to shards, based on the keys in their arguments."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from rayraft.errors import BadCall, BadConfiguration
 from rayraft.versions import between_versions
 
 Merge: TypeAlias = Callable[..., Any]
-SLOTS: Final = 1 << 14  # parts into which keys are hashed; a group has a range of them
+SLOTS: Final = 1 << 14  # hash slots; each shard owns a range of them
 MAX_SHARDS: Final = 1024
 _MISSING: Final = object()
 
 
 def slot_of(key: Any) -> int:
-    """Return the slot of a key: a string, bytes or a whole number. It is the same in every process and version.
+    """Return the hash slot of a string, bytes or integer key. It is stable across processes and versions.
 
-    If a string has a part in braces, as ``{ann}/name``, only that part counts. So keys with the same part stay
-    together. Keys that are equal in a dictionary have the same slot.
+    If a string contains a tag in braces, as in ``{ann}/name``, only the tag is hashed, so keys with the same tag stay
+    together. Keys that are equal in a dict have the same slot.
     """
-    if type(key) is str and "{" not in key:  # most keys
+    if type(key) is str and "{" not in key:  # the common case
         return crc32(key.encode("utf-8", "surrogatepass")) % SLOTS
     if isinstance(key, str):
         text = str.__str__(key)
@@ -34,57 +34,57 @@ def slot_of(key: Any) -> int:
     try:
         number = int(key) if isinstance(key, float) and key.is_integer() else operator.index(key)
     except TypeError:
-        raise BadCall(f"a key must be a string, bytes or a whole number, not {key!r}") from None
+        raise BadCall(f"a key must be a string, bytes or an integer, not {key!r}") from None
     return crc32(b"i%d" % number) % SLOTS
 
 
 def at_slots(keys: Collection[Any], values: Sequence[int]) -> set[int]:
-    """Return what ``values`` has at the slots of these keys. It is quick if all are strings without braces."""
+    """Return the items of ``values`` at the slots of ``keys``. Strings without braces take a fast path."""
     try:
         if "{" not in "".join(keys):
             return {values[crc32(key.encode()) % SLOTS] for key in keys}
-    except (TypeError, UnicodeEncodeError):  # some are no strings, or have half a character
+    except (TypeError, UnicodeEncodeError):  # a key is not a string or contains a lone surrogate
         pass
     return {values[slot_of(key)] for key in keys}
 
 
 def tag_of(text: str) -> str:
-    """Return what stands in the first pair of braces, if anything does."""
+    """Return the hash tag: the text in the first pair of braces, if any."""
     tag, closed, _ = text.partition("{")[2].partition("}")
     return tag if closed else ""
 
 
 def shard_of_slot(slot: int, shards: int) -> int:
-    """Return which one of ``shards`` groups has the keys of a slot, as long as none was moved."""
+    """Return the shard that initially owns a slot, before any resharding."""
     return slot * shards // SLOTS
 
 
 def shard_of(key: Any, shards: int) -> int:
-    """Return which one of ``shards`` groups has a key, as long as none was moved."""
+    """Return the shard that initially owns a key, before any resharding."""
     return shard_of_slot(slot_of(key), shards)
 
 
 @between_versions
 @dataclass(frozen=True, slots=True)
 class Route:
-    """Where the calls of a method go.
+    """How a method's calls are routed to shards.
 
     | marked with | the call goes to |
     | --- | --- |
-    | ``key="who"`` | the group of the key in this argument |
-    | ``keys="items"`` | each group that has some of the keys in this argument, with its part of them |
-    | ``keys=("read", "written")`` | the group of all these keys, if they have the same one |
-    | ``prefix="begin"`` | the group of keys that begin so, if the prefix has a whole ``{tag}``; else every group |
-    | ``merge=sum`` alone | every group |
+    | ``key="who"`` | the shard that owns the key in this argument |
+    | ``keys="items"`` | each shard that owns some of the keys in this argument, with its subset |
+    | ``keys=("read", "written")`` | the single shard that must own all these keys |
+    | ``prefix="begin"`` | the shard of the prefix's ``{tag}`` if it has a complete one, otherwise every shard |
+    | ``merge=sum`` alone | every shard |
     """
 
-    parameters: tuple[str, ...]  # of the method
+    parameters: tuple[str, ...]  # the method's parameter names
     key: str = ""
     keys: tuple[str, ...] = ()
     split: bool = False
     prefix: str = ""
-    merge: Merge | None = None  # makes one answer of those of several groups
-    any_time: bool = False  # a call for every group may reach one in which keys have just arrived
+    merge: Merge | None = None  # combines the per-shard results
+    any_time: bool = False  # a broadcast call may run on a shard that has just received keys
 
     @classmethod
     def of(
@@ -95,17 +95,17 @@ class Route:
         prefix: str | None,
         merge: Merge | None,
     ) -> Route | None:
-        """Return the route that the arguments of `rayraft.command` or `rayraft.query` describe, if they do.
+        """Return the route described by the arguments of `rayraft.command` or `rayraft.query`, or None.
 
-        Raises BadConfiguration.
+        Raises BadConfiguration if the arguments are invalid.
         """
         name, many = method.__name__, (keys,) if isinstance(keys, str) else tuple(keys or ())
         if key is None and not many and prefix is None and merge is None:
             return None
         if key is not None and (many or prefix is not None):
-            raise BadConfiguration(f"{name}: key= stands alone, without keys= and prefix=")
+            raise BadConfiguration(f"{name}: key= cannot be combined with keys= or prefix=")
         if merge is not None and not callable(merge):
-            raise BadConfiguration(f"{name}: merge must be a function that takes a list of answers, not {merge!r}")
+            raise BadConfiguration(f"{name}: merge must be a function that takes a list of results, not {merge!r}")
         parameters = dict(list(inspect.signature(method).parameters.items())[1:])
         known = tuple(parameters)
         for argument in (key, *many, prefix):
@@ -113,26 +113,24 @@ class Route:
                 raise BadConfiguration(f"{name} has no argument {argument!r} (it has: {', '.join(known) or 'none'})")
         for argument in (key, *many):
             if argument is not None and parameters[argument].default is not inspect.Parameter.empty:
-                raise BadConfiguration(
-                    f"{name}: {argument} decides which group gets a call, so it has no default value"
-                )
+                raise BadConfiguration(f"{name}: {argument} selects the shard, so it cannot have a default value")
         return cls(known, key or "", many, isinstance(keys, str), prefix or "", merge)
 
     def given(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], default: Any) -> Any:
-        """Return an argument of a call."""
+        """Return the value of the argument ``name`` in a call."""
         position = self.parameters.index(name)
         return args[position] if position < len(args) else kwargs.get(name, default)
 
     @property
     def key_position(self) -> int:
-        """The position of the key in an encoded call, behind the name of the method; 0 if several keys may decide."""
+        """The key's index in an encoded call, where the method name is index 0. It is 0 without a single key."""
         return self.parameters.index(self.key) + 1 if self.key else 0
 
     def all_keys(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[Any] | None:
-        """Return the keys that a call is about; None: it is for every group. A prefix with a tag counts as a key."""
+        """Return a call's keys, or None if it goes to every shard. A prefix with a tag counts as a key."""
         if self.key:
             key = self.given(self.key, args, kwargs, _MISSING)
-            return [key] if key is not _MISSING else []  # the group says what is missing
+            return [key] if key is not _MISSING else []  # the shard reports the missing argument
         if not self.keys and not self.prefix:
             return None
         found: list[Any] = []
@@ -150,14 +148,14 @@ class Route:
         return found
 
     def shards(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], owners: Sequence[int]) -> set[int]:
-        """Return which groups have what a call is about. ``owners`` is the group of each slot."""
+        """Return the shards that a call involves. ``owners`` maps each slot to its shard."""
         keys = self.all_keys(args, kwargs)
         return set(owners) if keys is None else at_slots(keys, owners)
 
     def parts(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any], owners: Sequence[int]
     ) -> dict[int, tuple[tuple[Any, ...], dict[str, Any]]]:
-        """Cut a call whose argument has many keys. Return the arguments for each group that has some of them."""
+        """Split a multi-key call, and return the arguments for each shard that owns some of the keys."""
         [name] = self.keys
         given, position = self.given(name, args, kwargs, ()), self.parameters.index(name)
         cut: dict[int, Any] = {}
@@ -173,9 +171,9 @@ class Route:
         return {shard: (args, {**kwargs, name: part}) for shard, part in cut.items()}
 
     def joined(self, method: str, answers: list[Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-        """Make one answer of those of several groups.
+        """Combine per-shard results into one.
 
-        ``merge`` gets a list of them, and by name those arguments of the call that it asks for.
+        ``merge`` receives the list of results, plus any call arguments that it has parameters for.
         """
         if self.merge is None:
             return united(method, answers)
@@ -187,7 +185,7 @@ class Route:
 
 
 def united(method: str, answers: list[Any]) -> Any:
-    """Join dictionaries or lists; nothing stays nothing."""
+    """Merge dicts or concatenate lists. If every result is None, return None."""
     if all(answer is None for answer in answers):
         return None
     if all(isinstance(answer, dict) for answer in answers):
@@ -195,4 +193,6 @@ def united(method: str, answers: list[Any]) -> Any:
     if all(isinstance(answer, list) for answer in answers):
         return [item for answer in answers for item in answer]
     kinds = ", ".join(sorted({type(answer).__name__ for answer in answers}))
-    raise BadCall(f"the groups have answered {method} with {kinds}: mark it with merge=, a function that joins them")
+    raise BadCall(
+        f"the shards returned {kinds} from {method}. Pass merge= to its decorator, with a function that combines them"
+    )

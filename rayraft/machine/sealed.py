@@ -1,6 +1,6 @@
-"""Values that stay bytes from one caller to the next: nodes keep them, and never need what is inside.
+"""Sealed values: pickles that nodes store and return as opaque bytes.
 
-So a value needs no class, module or Ray cluster on a node, and what a command does cannot depend on these.
+Nodes need no class, module or Ray cluster to hold a sealed value, so commands cannot depend on these.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from rayraft.errors import ClassNotLoadable
 from rayraft.machine.code.former import Name
 from rayraft.machine.digest import digest_of
 
-# Of Python itself, so that each node has them: they compare and count as they do for the caller.
+# Standard library types, which every node has. They compare and add exactly as they do on the client.
 _KNOWN = {
     "builtins": {"bytearray", "complex", "frozenset", "range", "set", "slice"},
     "collections": {"Counter", "OrderedDict", "defaultdict", "deque"},
@@ -27,13 +27,13 @@ _KNOWN = {
     "fractions": {"Fraction"},
     "uuid": {"UUID"},
 }
-# How `struct` calls the numbers of numpy.
+# The `struct` format of each NumPy scalar type.
 _NUMBERS = {"i1": "b", "i2": "h", "i4": "i", "i8": "q", "u1": "B", "u2": "H", "u4": "I", "u8": "Q"}
 _NUMBERS |= {"f2": "e", "f4": "f", "f8": "d", "b1": "?"}
 
 
 class Sealed:
-    """A pickled value. Stored pickles and the text of stored classes name it: it stays importable from here."""
+    """A pickled value. Stored pickles and stored source refer to this class, so it must stay importable here."""
 
     __slots__ = ("data",)
 
@@ -44,11 +44,11 @@ class Sealed:
         return Sealed, (self.data,)
 
     def __repr__(self) -> str:
-        return f"<a value of {len(self.data)} bytes that only callers open>"
+        return f"<a sealed value of {len(self.data)} bytes>"
 
 
 class PickleOutline:
-    """An object as its pickle describes it, made without its class. Two are equal if class and content are."""
+    """An object rebuilt from its pickle without its class. Two are equal if their class names and contents are."""
 
     of: Name = ("", "")
 
@@ -57,7 +57,7 @@ class PickleOutline:
         made._parts = [args, kwargs, None, [], []]
         return made
 
-    _parts: list[Any]  # arguments, named ones, state, items, pairs
+    _parts: list[Any]  # args, kwargs, state, list items, dict items
 
     def __setstate__(self, state: Any) -> None:
         self._parts[2] = state
@@ -85,7 +85,7 @@ class PickleOutline:
 
 
 def _number(kind: Any, data: bytes) -> Any:
-    """Return the number in a scalar of numpy as Python's own."""
+    """Convert a pickled NumPy scalar to a Python number."""
     code, order = kind._parts[0][0], kind._parts[2][1]
     if code not in _NUMBERS:
         return _stub("numpy", "scalar")(kind, data)
@@ -94,11 +94,11 @@ def _number(kind: Any, data: bytes) -> Any:
 
 @lru_cache(10_000)
 def _stub(module: str, name: str) -> type[PickleOutline]:
-    """Return what stands for a class, always the same one: a value may be a class itself."""
+    """Return the stub for a class. It is cached because a value may itself be a class."""
     return type(name.rpartition(".")[2], (PickleOutline,), {"of": (module, name)})
 
 
-# What cloudpickle writes for classes of scripts: their name is enough.
+# The functions with which cloudpickle rebuilds by-value classes. Only the class name matters here.
 _MAKERS: dict[str, Callable[..., Any]] = {
     "_make_skeleton_class": lambda kind, name, bases, attributes, *rest: _stub(attributes.get("__module__", ""), name),
     "_make_skeleton_enum": lambda bases, name, qualname, members, module, *rest: _stub(module, qualname),
@@ -107,7 +107,7 @@ _MAKERS: dict[str, Callable[..., Any]] = {
 
 
 class _Outliner(pickle.Unpickler):
-    """Imports nothing but what every Python has, so that the result is the same on all nodes."""
+    """Imports only standard library types, so that the result is the same on every node."""
 
     def __init__(self, data: bytes) -> None:
         super().__init__(io.BytesIO(data))
@@ -123,7 +123,7 @@ class _Outliner(pickle.Unpickler):
 
 
 class _NumberUnpickler(_Outliner):
-    """Opens numbers and arrays, to count with them."""
+    """Also unpickles NumPy scalars and arrays, for arithmetic."""
 
     def find_class(self, module: str, name: str) -> Any:
         if module.partition(".")[0] != "numpy":
@@ -131,19 +131,21 @@ class _NumberUnpickler(_Outliner):
         try:
             return pickle.Unpickler.find_class(self, module, name)
         except ImportError as error:
-            raise ClassNotLoadable(f"a command counts with arrays, and this node lacks numpy ({error})") from error
+            raise ClassNotLoadable(
+                f"a command does arithmetic on arrays, but this node cannot import numpy ({error})"
+            ) from error
 
 
 def number(value: Any) -> Any:
-    """Return a value to count with: a number, a time, or an array of numpy."""
+    """Unseal a value for arithmetic: a number, a date or time, or a NumPy array."""
     return _NumberUnpickler(value.data).load() if type(value) is Sealed else value
 
 
 def same(held: Any, expected: Any) -> bool:
     """Return whether two values are equal. Never raises.
 
-    Python's own are compared as Python does it. Other objects are equal if they are of the same class and have the same
-    content, also arrays and tables, for which ``==`` gives no single answer.
+    Standard types are compared with ``==``. Other objects are equal if they have the same class and content. This
+    includes arrays and data frames, for which ``==`` is elementwise.
     """
     if type(held) is Sealed and type(expected) is Sealed and held.data == expected.data:
         return True
@@ -151,7 +153,7 @@ def same(held: Any, expected: Any) -> bool:
         held, expected = _comparable(held), _comparable(expected)
     try:
         differ = held != expected
-        if isinstance(differ, bool) or getattr(differ, "shape", None) == ():  # numpy has a bool of its own
+        if isinstance(differ, bool) or getattr(differ, "shape", None) == ():  # NumPy has its own bool type
             return not differ
     except Exception:
         pass
@@ -162,11 +164,11 @@ def same(held: Any, expected: Any) -> bool:
 
 
 def _comparable(value: Any) -> Any:
-    """Return what is in a value, as far as every node can know it: objects of other classes as `PickleOutline`.
+    """Return a value in a form that every node can build, with `PickleOutline` for nonstandard objects.
 
-    A value that a version without `Sealed` has stored is a live object.
+    Values stored by a version without `Sealed` are live objects.
     """
     try:
         return _Outliner(value.data if type(value) is Sealed else cloudpickle.dumps(value, 5)).load()
-    except Exception:  # equal to nothing but the same bytes
+    except Exception:  # equal only to identical bytes
         return value

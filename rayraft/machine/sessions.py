@@ -1,6 +1,6 @@
-"""Apply each request exactly once: keep the replies that a client may ask for again (thesis §6.3).
+"""Apply each request exactly once, by caching the replies that a client may retry for (thesis §6.3).
 
-The table is part of the replicated state: every replica has the same one at the same index, and snapshots include it.
+The session table is replicated state: it is the same on every replica at a given index, and snapshots include it.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ import msgspec
 
 from rayraft.machine.requests import RequestHeader, Status, reply
 
-DEFAULT_TTL_MS = 3_600_000  # if a client names none; part of the protocol, never a setting of one replica
+DEFAULT_TTL_MS = 3_600_000  # part of the protocol, so it must never be a per-replica setting
 
 
 class Session(msgspec.Struct, array_like=True):
-    applied: int = 0  # the highest number applied; numbers are applied without gaps
+    applied: int = 0  # the highest applied request number; there are no gaps
     replies: dict[int, bytes] = msgspec.field(default_factory=dict)
-    used: int = 0  # the log's time when it was opened, or when its last request was applied
+    used: int = 0  # the log time of its creation or its last applied request
     ttl: int = DEFAULT_TTL_MS
-    confirmed: int = -1  # the client has all replies up to this number; -1 in a table of an older version
-    over: bool = False  # a request was refused because its keys are in another group: later ones are, too
+    confirmed: int = -1  # the client has all replies up to this number; -1 if saved by an older version
+    over: bool = False  # a request went to the wrong shard, so all later ones are rejected too
 
     @property
     def deadline(self) -> int:
-        """The last moment of the log's time at which the session lives."""
+        """The last log time at which the session is alive."""
         return self.used + self.ttl
 
 
@@ -38,15 +38,16 @@ class Dump(msgspec.Struct, array_like=True):
 class SessionTable:
     """The open sessions, least recently used first.
 
-    1. A request is applied only if its number follows the last one applied in its session: once, and in order.
-    2. The replies above the number that the client has confirmed are kept, so that a retry gets its first answer. If
-       all replies together exceed ``max_reply_bytes``, the least recently used sessions lose theirs, but never the last
-       one used.
-    3. At most ``max_sessions`` exist; the least recently used one is dropped first. The order of use comes from the log
-       alone, never from a local clock, so every replica drops the same one.
-    4. A session that is unused for longer than its time to live is dropped. The time in ms (``time``) and the time to
-       live come from the log alone as well. ``_alarms`` has an alarm for each session, never later than its deadline,
-       so that no batch has to look at all sessions.
+    1. A request is applied only if its number follows the last one applied in its session, so exactly once and in
+       order.
+    2. Replies that the client has not confirmed are cached, so a retry gets the original reply. If the cache exceeds
+       ``max_reply_bytes``, the least recently used sessions lose their replies, but the most recently used one never
+       does.
+    3. There are at most ``max_sessions`` sessions, and the least recently used is evicted first. Recency comes from the
+       log, never from a local clock, so every replica evicts the same session.
+    4. A session that is idle for longer than its TTL expires. Both the time in ms (``time``) and the TTL also come from
+       the log. ``_expiry_heap`` has one entry per session, no later than its deadline, so no batch has to scan all
+       sessions.
     """
 
     __slots__ = ("_alarms", "_kept", "_kept_bytes", "_max_reply_bytes", "_max_sessions", "_sessions", "time")
@@ -54,7 +55,7 @@ class SessionTable:
     def __init__(self, max_sessions: int = 10_000, max_reply_bytes: int = 64 << 20) -> None:
         self._max_sessions = max_sessions
         self._max_reply_bytes = max_reply_bytes
-        self._kept: dict[int, int] = {}  # session -> bytes of its replies, if it has any; least recently used first
+        self._kept: dict[int, int] = {}  # session -> size of its cached replies, if any; least recently used first
         self._kept_bytes = 0
         self._sessions: dict[int, Session] = {}
         self._alarms: list[tuple[int, int]] = []  # a heap of (time, session)
@@ -64,41 +65,41 @@ class SessionTable:
         return len(self._sessions)
 
     def advance(self, time: int) -> None:
-        """Move the log's time forward, never back, and drop the sessions that were unused for too long."""
+        """Advance log time, which never moves backward, and expire idle sessions."""
         self.time = max(self.time, time)
         while self._alarms and self._alarms[0][0] < self.time:
             session = self._alarms[0][1]
             known = self._sessions.get(session)
-            if known is not None and known.deadline >= self.time:  # used since its alarm was set
+            if known is not None and known.deadline >= self.time:  # used since its heap entry was added
                 heapreplace(self._alarms, (known.deadline, session))
                 continue
             heappop(self._alarms)
             self.close(session)
 
     def open(self, session: int, ttl: int = 0) -> None:
-        """Open a session under an id that was never used (`session_id`).
+        """Open a session with a new ID (`session_id`).
 
-        It lives for ``ttl`` ms of the log's time after its last use; 0 stands for `DEFAULT_TTL_MS`.
+        It expires ``ttl`` ms of log time after its last use. 0 means `DEFAULT_TTL_MS`.
         """
         opened = self._sessions[session] = Session(used=self.time, ttl=ttl or DEFAULT_TTL_MS, confirmed=0)
         heappush(self._alarms, (opened.deadline, session))
         while len(self._sessions) > self._max_sessions:
             self.close(next(iter(self._sessions)))
-        if len(self._alarms) > 2 * self._max_sessions:  # most belong to sessions that are closed
+        if len(self._alarms) > 2 * self._max_sessions:  # most entries belong to closed sessions
             self._set_alarms()
 
     def close(self, session: int) -> bool:
-        """Drop a session, and return whether there was one. Its alarm stays and does nothing."""
+        """Remove a session and return whether it existed. Its stale heap entry is harmless."""
         self._kept_bytes -= self._kept.pop(session, 0)
         return self._sessions.pop(session, None) is not None
 
     def applied(self, session: int) -> int | None:
-        """Return the highest applied number of a session, or None when the session is not known."""
+        """Return a session's highest applied request number, or None if the session is unknown."""
         known = self._sessions.get(session)
         return None if known is None else known.applied
 
     def answer(self, header: RequestHeader) -> bytes | None:
-        """Return the reply when the request must not be applied, or None when it is the next one of its session."""
+        """Return the reply if the request must not be applied, or None if it is next in its session."""
         known = self._sessions.get(header.session)
         if known is None:
             return reply(Status.SESSION_EXPIRED)
@@ -108,26 +109,26 @@ class SessionTable:
             return None
         if header.number > known.applied:
             return reply(Status.OUT_OF_ORDER)
-        # Without a kept reply: the client has confirmed it, so nobody waits for this late copy, or there was no room.
+        # The reply is missing if it was evicted, or if the client confirmed it and this is a late duplicate.
         return known.replies.get(header.number) or reply(Status.SESSION_EXPIRED)
 
     def end_with(self, session: int) -> bytes:
-        """Refuse a request whose keys are in another group, and all later ones of its session. Return the reply.
+        """Reject a request for another shard's keys, and all later requests in its session. Return the reply.
 
-        Its client sends them again, to whoever has the keys. If this group took a later one before that, calls with the
-        same key could be carried out in another order than they were made.
+        The client resends them to the owning shard. If this shard applied a later request first, calls on the same key
+        could be reordered.
         """
         self._sessions[session].over = True
         return reply(Status.ELSEWHERE)
 
     def record(self, header: RequestHeader, answer: bytes) -> None:
-        """Note that the request was applied with this answer, and drop the replies that the client has confirmed."""
+        """Cache the reply to an applied request, and drop the replies that the client has confirmed."""
         session = self._sessions.pop(header.session)
-        self._sessions[header.session] = session  # the most recently used is last
+        self._sessions[header.session] = session  # move it to the most recently used end
         session.applied, session.used = header.number, self.time
         session.confirmed = max(session.confirmed, header.answered)
         replies, size = session.replies, len(answer)
-        while replies and (first := next(iter(replies))) <= header.answered:  # they are in the order of their numbers
+        while replies and (first := next(iter(replies))) <= header.answered:  # replies are in request order
             size -= len(replies.pop(first))
         replies[header.number] = answer
         self._kept[header.session] = self._kept.pop(header.session, 0) + size
@@ -136,7 +137,7 @@ class SessionTable:
             self._shed()
 
     def _shed(self) -> None:
-        """Drop replies of the sessions used least recently, because all take too many bytes."""
+        """Evict the replies of the least recently used sessions until the cache fits its limit."""
         while self._kept_bytes > self._max_reply_bytes and len(self._kept) > 1:
             oldest = next(iter(self._kept))
             self._kept_bytes -= self._kept.pop(oldest)
@@ -161,10 +162,10 @@ class SessionTable:
         heapify(self._alarms)
 
     def digest(self) -> bytes:
-        """Return a hash of what is equal on all replicas: which replies a client may ask for, not their bytes.
+        """Return a hash of what is equal on all replicas: which replies a client may retry for, not their bytes.
 
-        Equal results may be pickled differently, and to different sizes. Do not change this form: logs contain digests,
-        and a node that replays an older log would take its own state for wrong.
+        Equal results may pickle to different bytes and sizes. Do not change this format: logs contain digests, and a
+        node replaying an older log would conclude that it has diverged.
         """
         known = [
             (session, state.applied, list(range(state.confirmed + 1, state.applied + 1)), state.used, state.ttl)
@@ -173,23 +174,23 @@ class SessionTable:
         return hashlib.blake2b(msgspec.msgpack.encode((self.time, known)), digest_size=16).digest()
 
     def check(self) -> None:
-        assert len(self._sessions) <= self._max_sessions, "3: bounded"
+        assert len(self._sessions) <= self._max_sessions, "3: the number of sessions is bounded"
         alarms = {session: time for time, session in self._alarms}
         kept = {number: _size(session) for number, session in self._sessions.items() if session.replies}
-        assert list(kept.items()) == list(self._kept.items()), "2: what is kept is known, in order of use"
-        assert sum(kept.values()) == self._kept_bytes, "2: and how much it is"
-        assert self._kept_bytes <= self._max_reply_bytes or len(kept) == 1, "2: bounded"
-        assert len(alarms) == len(self._alarms) <= 2 * self._max_sessions + 1, "4: one alarm each, bounded"
+        assert list(kept.items()) == list(self._kept.items()), "2: reply sizes are tracked in order of use"
+        assert sum(kept.values()) == self._kept_bytes, "2: the total reply size is accurate"
+        assert self._kept_bytes <= self._max_reply_bytes or len(kept) == 1, "2: the reply cache is bounded"
+        assert len(alarms) == len(self._alarms) <= 2 * self._max_sessions + 1, "4: one heap entry per session"
         for number, session in self._sessions.items():
-            assert session.used <= self.time <= session.deadline, "4: none lives longer"
-            assert alarms[number] <= session.deadline, "4: its alarm does not come too late"
-            assert 0 <= session.confirmed <= session.applied, "2: what was answered is confirmed"
+            assert session.used <= self.time <= session.deadline, "4: no session outlives its TTL"
+            assert alarms[number] <= session.deadline, "4: no heap entry is later than its deadline"
+            assert 0 <= session.confirmed <= session.applied, "2: only applied requests are confirmed"
             numbers: list[Any] = sorted(session.replies)
-            assert not numbers or numbers[0] == session.confirmed + 1, "2: what is not confirmed is kept, or nothing"
-            assert not numbers or numbers[-1] == session.applied, "2: the last reply is kept"
-            assert numbers == list(range(session.applied - len(numbers) + 1, session.applied + 1)), "2: without gaps"
+            assert not numbers or numbers[0] == session.confirmed + 1, "2: all unconfirmed replies or none are cached"
+            assert not numbers or numbers[-1] == session.applied, "2: the last reply is cached"
+            assert numbers == list(range(session.applied - len(numbers) + 1, session.applied + 1)), "2: no gaps"
 
 
 def _size(session: Session) -> int:
-    """Return the bytes of the replies that a session keeps."""
+    """Return the total size of a session's cached replies."""
     return sum(map(len, session.replies.values()))

@@ -1,4 +1,4 @@
-"""What one group knows of the object that it shares with others: which keys it has, and which part has left it."""
+"""One shard's view of a sharded object: the slots that it owns and the data that it last exported."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ from rayraft.machine.code.former import Name
 from rayraft.machine.feed import Poll
 from rayraft.machine.routes import SLOTS, Route, at_slots, shard_of_slot, slot_of, tag_of
 
-EVERY: Final = "__rayraft_every__"  # marks a call that goes to all groups: [EVERY, number of the last move, call]
-ONLY_HERE: Final = -1  # in place of that number: the call is about what this group has, whatever that is
-LATE: Final = "__rayraft_late__"  # stands for such a call if keys have come or gone since
+EVERY: Final = "__rayraft_every__"  # wraps a call to all shards: [BROADCAST, last move number, call]
+ONLY_HERE: Final = -1  # as the move number: run the call on whichever keys this shard owns
+LATE: Final = "__rayraft_late__"  # replaces a broadcast call if keys have moved since it was routed
 
 
 class Elsewhere(Exception):
-    """A packet has a call for keys that are not in this group. Nothing was done."""
+    """A packet has a call for keys that this shard does not own. Nothing was applied.
+
+    Replies contain pickles of this exception, so it must keep its name and module.
+    """
 
 
 def refuse() -> None:
@@ -27,40 +30,40 @@ def refuse() -> None:
 
 
 def for_every(call: bytes, last: int) -> bytes:
-    """Mark an encoded call for all groups. One carries it out if ``last`` is the last move in which it took part."""
+    """Wrap an encoded call for all shards. A shard runs it only if ``last`` is the last move that involved it."""
     return msgspec.msgpack.encode((EVERY, last, call)) if last else call
 
 
 class Exported(NamedTuple):
-    """A part that has left the object."""
+    """The data that a move removed from this shard."""
 
     move: int
     part: bytes
 
 
 class Shard:
-    """Which keys this group has of an object that is spread over several.
+    """The keys that this group owns in a sharded object.
 
-    1. Each slot of keys is in one group at any time, or on its way between two.
-    2. Before its first move a group has the slots that its number gives it, and ``owned`` is None.
-    3. Moves are numbered, and one ends before the next begins. A group takes part in each once: a repeated order
-       changes nothing. The part that has left stays here until the next one leaves, for whoever has to repeat the move.
-    4. A packet is carried out or refused as a whole.
+    1. At any time, each slot belongs to one shard or is in transit between two.
+    2. Before its first move, a shard owns the slots implied by its number, and ``owned`` is None.
+    3. Moves are numbered and never overlap. A shard takes part in each move once, so repeated commands change nothing.
+       Exported data is kept until the next export, in case the move is retried.
+    4. A packet is applied or rejected as a whole.
     """
 
     __slots__ = ("exported", "index", "last", "number", "of", "owned", "table")
 
     def __init__(self, stored: Mapping[str, Any] = {}) -> None:
         self.number: int = stored.get("number", 0)
-        self.of: int = stored.get("of", 0)  # how many groups there were when it was founded; 0: it is the only one
-        self.last: int = stored.get("last", 0)  # the last move in which it took part
+        self.of: int = stored.get("of", 0)  # the shard count at bootstrap; 0 if the object is not sharded
+        self.last: int = stored.get("last", 0)  # the last move that involved this shard
         self.owned = bytearray(stored["owned"]) if "owned" in stored else None
         self.exported = Exported(*stored["left"]) if "left" in stored else None
-        self.table: bytes = stored.get("table", b"")  # in the first group: who has what (`rayraft.machine.table`)
+        self.table: bytes = stored.get("table", b"")  # the routing table (`rayraft.machine.table`); first shard only
         self.index: Index | None = None
 
     def stored(self) -> dict[str, Any]:
-        """Return this for a snapshot."""
+        """Return the state to store in a snapshot."""
         found: dict[str, Any] = self.summary()
         if self.exported is not None:
             found["left"] = tuple(self.exported)
@@ -69,14 +72,14 @@ class Shard:
         return found
 
     def summary(self) -> dict[str, Any]:
-        """Return what is equal on all nodes: the same part may be pickled differently."""
+        """Return the state that is equal on all nodes. Exported data is omitted because its pickles may differ."""
         if not self.of:
             return {}
         found: dict[str, Any] = {"number": self.number, "of": self.of}
         return found if self.owned is None else {**found, "last": self.last, "owned": bytes(self.owned)}
 
     def found(self, number: int, of: int, *, empty: bool = False) -> None:
-        """Note which part this group has, unless it has one already. An ``empty`` one waits for its first keys."""
+        """Set the shard number unless it is already set. An ``empty`` shard starts without slots."""
         if not self.of:
             self.number, self.of = number, of
             self.owned = bytearray(SLOTS) if empty else None
@@ -84,16 +87,16 @@ class Shard:
     # --- moves --------------------------------------------------------------------------------------------------------
 
     def begin(self, move: int) -> bool:
-        """Return whether to take part in a move now. False: it was done already."""
+        """Start a move. Return False if this shard has already taken part in it."""
         if not self.of:
-            raise BadCall("this group is not a part of a spread object")
+            raise BadCall("this group is not a shard of a sharded object")
         if move <= self.last:
             return False
         self.know_slots()
         return True
 
     def know_slots(self) -> None:
-        """Look at the keys of all calls from now on."""
+        """Start checking the keys of every call against the owned slots."""
         if self.owned is None:
             self.owned = bytearray(shard_of_slot(slot, self.of) == self.number for slot in range(SLOTS))
 
@@ -110,7 +113,7 @@ class Shard:
         self.last = move
 
     def has_topics_of(self, poll: Poll) -> bool:
-        """Return whether changes of a key, or of all keys that begin so, are announced here."""
+        """Return whether this shard publishes the changes for the poll's key or prefix."""
         if poll.topic.startswith("@"):
             return True
         if poll.exact or tag_of(poll.topic):
@@ -127,14 +130,14 @@ class Shard:
         names: Mapping[Name, type],
         held: Container[Any],
     ) -> None:
-        """Check that a packet is for this group, and take the marks off calls for all groups. Raises Elsewhere.
+        """Raise `Elsewhere` unless this shard owns all keys in a packet. Unwrap broadcast calls in place.
 
-        ``positions`` is the `Route.key_position` of each method that has one. ``held`` has only keys that this group
-        has, perhaps not all.
+        ``positions`` maps each single-key method to its `Route.key_position`. ``held`` is a subset of the keys that
+        this shard owns.
         """
         try:
             keys = [call[positions[call[0]]] for call in calls]
-        except (IndexError, KeyError, TypeError):  # one has several keys or none, or was pickled
+        except (IndexError, KeyError, TypeError):  # a call is pickled or does not have exactly one key
             keys = []
             for number, call in enumerate(calls):
                 method = call[0] if type(call) is list and len(call) > 1 else ""
@@ -146,13 +149,13 @@ class Shard:
                     keys += self._open_for_keys(calls, number, routes, names)
         assert self.owned is not None
         try:
-            if self.index is None and all(map(held.__contains__, keys)):  # a third of the time of looking at slots
+            if self.index is None and all(map(held.__contains__, keys)):  # three times faster than hashing to slots
                 return
-        except TypeError:  # the method refuses such a key
+        except TypeError:  # the method will reject such a key
             pass
         try:
             found = at_slots(keys, self.owned)
-        except BadCall:  # the method refuses such a key
+        except BadCall:  # the method will reject such a key
             keys = [key for key in keys if isinstance(key, (str, bytes, int))]
             found = at_slots(keys, self.owned)
         if False in found:
@@ -164,26 +167,26 @@ class Shard:
     def _open_for_keys(
         self, calls: list[Any], number: int, routes: Mapping[str, Route], names: Mapping[Name, type]
     ) -> list[Any]:
-        """Return the keys of a call that was pickled, or may have several. It stays open in ``calls``."""
+        """Return the keys of a pickled or multi-key call, and leave the decoded call in ``calls``."""
         try:
             call = calls[number] = open_call(calls[number], names)
             if call.method == FENCED:
                 call = open_call(decode_item(call.args[2]), names)
-        except Exception:  # running it raises this again, for its caller
+        except Exception:  # running the call raises this again for the caller
             return []
         if (route := routes.get(call.method)) is None:
             return []
         keys = route.all_keys(call.args, call.kwargs)
-        if keys is None and self.last and not route.any_time:  # its sender does not know of the moves
+        if keys is None and self.last and not route.any_time:  # the client is unaware of the moves
             raise Elsewhere
         return keys or []
 
 
 class Index:
-    """The keys of a group by their slots. It is made in steps, while the group serves.
+    """A shard's keys by slot. The index is built incrementally while the shard serves.
 
-    1. It has every key of the object, and perhaps some that are gone.
-    2. It is no part of the state: a node that has none makes one when it needs it.
+    1. It contains every key of the object, and possibly some deleted keys.
+    2. It is not part of the state. A node builds it on demand.
     """
 
     def __init__(self, keys: Iterable[Any]) -> None:
@@ -194,17 +197,17 @@ class Index:
         self._slots.setdefault(slot, {})[key] = None
 
     def join(self, keys: Iterable[Any]) -> None:
-        """Take in keys that have come from another group."""
+        """Queue keys imported from another shard for indexing."""
         self._unsorted += keys
 
     def sort(self, count: int) -> bool:
-        """Take in so many more keys. Return whether there are others."""
+        """Index up to ``count`` more keys. Return whether any remain."""
         for key in self._unsorted[-count:]:
             self.add(slot_of(key), key)
         del self._unsorted[-count:]
         return bool(self._unsorted)
 
     def pop_slots(self, slots: Iterable[int]) -> list[Any]:
-        """Remove the keys of these slots and return them."""
+        """Remove and return the keys in ``slots``."""
         self.sort(len(self._unsorted) or 1)
         return [key for slot in slots for key in self._slots.pop(slot, ())]

@@ -1,4 +1,4 @@
-"""Get and set the state of an object without its class, as pickle does. Snapshots, digests and upgrades use this."""
+"""Get and set an object's state separately from its class, for snapshots, digests and upgrades."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rayraft.machine.marks import marked_methods
 
 
 def with_state(cls: type, state: Any) -> Any:
-    """Make an object with the state that `object_state` returned, as pickle does."""
+    """Build an object from the result of `object_state`, as pickle does."""
     obj: Any = object.__new__(cls)
     if state is not None and hasattr(obj, "__setstate__"):
         obj.__setstate__(state)
@@ -29,7 +29,7 @@ def with_state(cls: type, state: Any) -> Any:
 
 
 def object_state(obj: Any) -> Any:
-    """Return what pickle would store (``__getstate__``, ``__dict__``, slots), without the class and mere caches."""
+    """Return the state that pickle would store (``__getstate__``, ``__dict__``, slots), minus query-only caches."""
     cls: type = type(obj)
     caches = mere_caches(cls)
     if caches and not caches.isdisjoint(vars(obj)):
@@ -39,7 +39,7 @@ def object_state(obj: Any) -> Any:
 
 
 def _without(obj: Any, names: frozenset[str]) -> Any:
-    """Return a shallow copy without these attributes. The state itself may have any form (``__getstate__``)."""
+    """Return a shallow copy without ``names``. The state itself cannot be filtered, as it may have any form."""
     copy: Any = object.__new__(type(obj))
     vars(copy).update({name: value for name, value in vars(obj).items() if name not in names})
     for name in copyreg._slotnames(type(obj)):  # type: ignore[attr-defined]
@@ -49,18 +49,18 @@ def _without(obj: Any, names: frozenset[str]) -> Any:
 
 
 def _parts_of(state: Any) -> tuple[Any, Any]:
-    """Return the attributes and the slots in what `object_state` returned."""
+    """Split a result of `object_state` into its attributes and its slots."""
     return state if isinstance(state, tuple) and len(state) == 2 else (state, None)
 
 
 def attributes_in(state: Any) -> dict[str, Any] | None:
-    """Return all attributes in what `object_state` returned; None if a ``__getstate__`` gave it another form."""
+    """Return all attributes in a result of `object_state`, or None if ``__getstate__`` gave it another form."""
     parts = [part or {} for part in _parts_of(state)]
     return {**parts[0], **parts[1]} if all(isinstance(part, dict) for part in parts) else None
 
 
 def keeps_its_state_itself(cls: type) -> bool:
-    given = getattr(object, "__getstate__", None)  # every class inherits it from Python 3.11 on
+    given = getattr(object, "__getstate__", None)  # every class inherits it since Python 3.11
     return hasattr(cls, "__setstate__") or getattr(cls, "__getstate__", None) is not given
 
 
@@ -69,35 +69,35 @@ def keeps_its_state_itself(cls: type) -> bool:
 
 @lru_cache(maxsize=1024)
 def cached_names(cls: type) -> frozenset[str]:
-    """Return the attributes in which a class keeps the values of its cached properties."""
+    """Return the attribute names of a class's cached properties."""
     names = {name for base in cls.__mro__ for name, member in vars(base).items() if isinstance(member, cached_property)}
     return frozenset(name for name in names if isinstance(inspect.getattr_static(cls, name), cached_property))
 
 
 @lru_cache(maxsize=1024)
 def mere_caches(cls: type) -> frozenset[str]:
-    """Return the cached properties that no command reads, as far as the code of the class shows.
+    """Return the cached properties that no command reads, according to the class's bytecode.
 
-    They are no part of the state: queries fill them on one node only, and they can be computed again. A cached property
-    that a command reads may hold data that cannot (`self.orders[number] = order`, where ``orders`` is a cached property
-    that begins as an empty dictionary), so it is kept like any other attribute.
+    They are not part of the state: queries fill them on only one node, and they can be recomputed. A cached property
+    that a command reads is kept like any other attribute, because it may hold data that cannot be recomputed. An
+    example is `self.orders[number] = order`, where ``orders`` is a cached property that starts as an empty dict.
     """
     names = cached_names(cls)
     return names - _read_by_commands(cls) if names else names
 
 
 def _read_by_commands(cls: type) -> set[str]:
-    """Return the names that anything but a query may read: commands, ``__init__`` and its like, and what they call."""
+    """Return the attribute names that commands, special methods and the functions they call may read."""
     try:
         commands = {name for name, mark in marked_methods(cls).items() if mark.is_command}
-    except BadConfiguration:  # not a class that a group can run
+    except BadConfiguration:  # not a replicable class
         return set(dir(cls))
     read: set[str] = set()
     new = commands | {name for name in dir(cls) if name.startswith("__")}
     while new:
         read |= new
         functions = [function for name in new for function in functions_for(cls, name)]
-        for function in functions:  # grows as it is read
+        for function in functions:  # grows during iteration
             called = [each for each in used_globals(function).values() if isinstance(each, FunctionType)]
             functions += [each for each in called if each.__module__ == function.__module__ and each not in functions]
         new = {name for function in functions for name in _read_by(function, cls)} - read
@@ -105,10 +105,10 @@ def _read_by_commands(cls: type) -> set[str]:
 
 
 def _read_by(function: FunctionType, cls: type) -> Iterator[str]:
-    """Yield the attributes that a function reads; setting or deleting one is not reading it."""
+    """Yield the attributes that a function reads. Setting or deleting an attribute does not count."""
     for code in codes_in(function.__code__):
         for instruction in dis.get_instructions(code):
             if instruction.opname.startswith(("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER")):
                 yield str(instruction.argval)
-        if "getattr" in code.co_names or "attrgetter" in code.co_names:  # it may read any
+        if "getattr" in code.co_names or "attrgetter" in code.co_names:  # it could read any attribute
             yield from cached_names(cls)

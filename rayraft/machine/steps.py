@@ -1,4 +1,4 @@
-"""How long the steps of a request took: what a leader tells a client that has asked for it, before the answer."""
+"""Latency spans of a traced request, which the leader prepends to its reply."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ _SIZE = struct.Struct("<H")
 
 @between_versions
 class FollowerSteps(msgspec.Struct, frozen=True, array_like=True):
-    """What the follower that completed the majority did meanwhile, in seconds."""
+    """The spans on the follower that completed the quorum, in seconds."""
 
-    link: float  # there and back, with the waking up of both processes
-    turn: float  # it takes the entry
+    link: float  # the round trip, including waking both processes
+    turn: float  # processing the entry
     write: float
     sync: float
 
 
 @between_versions
 class LeaderSteps(msgspec.Struct, frozen=True, array_like=True):
-    """The steps in the leader, one after another, in seconds."""
+    """The consecutive spans on the leader, in seconds."""
 
-    turn: float = 0.0  # from when the request has arrived until its entry has left for the followers
+    turn: float = 0.0  # from the request's arrival until its entry is sent to the followers
     write: float = 0.0
     sync: float = 0.0
-    followers: float = 0.0  # after its own sync, until a majority has the entry
+    followers: float = 0.0  # from the leader's own sync until a majority has the entry
     apply: float = 0.0
-    follower: FollowerSteps | None = None  # None in a group of one
+    follower: FollowerSteps | None = None  # None in a single-node group
 
     @property
     def total(self) -> float:
@@ -43,7 +43,7 @@ class LeaderSteps(msgspec.Struct, frozen=True, array_like=True):
 
 
 def average(steps: Sequence[LeaderSteps]) -> LeaderSteps:
-    """Return the mean of each step. ``steps`` must not be empty."""
+    """Return the mean of each span. ``steps`` must not be empty."""
     turn, write, sync, waiting, apply = (_mean(name, steps) for name in OF_LEADER)
     followers = [one.follower for one in steps if one.follower is not None]
     follower = FollowerSteps(*(_mean(name, followers) for name in OF_FOLLOWER)) if followers else None
@@ -60,7 +60,7 @@ def put_before(steps: LeaderSteps, answer: bytes) -> bytes:
 
 
 def cut_off(answer: bytes) -> tuple[LeaderSteps, bytes]:
-    """Undo `put_before`."""
+    """Invert `prepend_spans`."""
     (size,) = _SIZE.unpack_from(answer)
     end = _SIZE.size + size
     return msgspec.msgpack.decode(answer[_SIZE.size : end], type=LeaderSteps), answer[end:]

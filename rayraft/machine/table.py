@@ -1,4 +1,4 @@
-"""Which group has which keys of an object that is spread over several, and which move comes next to even that out."""
+"""The routing table of a sharded object: which shard owns each slot, and the next move to balance them."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import msgspec
 
 from rayraft.machine.routes import SLOTS, shard_of_slot
 
-MOVING = -1  # in place of a group: the keys are on their way between two
+MOVING = -1  # the owner of a slot that is in transit between shards
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True):
-    """Keys that go from one group to another, by their slots."""
+    """A transfer of slots from one shard to another."""
 
     number: int
     source: int
@@ -26,43 +26,43 @@ class Move(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Table(msgspec.Struct, frozen=True, array_like=True):
-    """The first group stores this. Everybody who calls the object can ask for it.
+    """The routing table. The first shard stores it, and any client can fetch it.
 
-    1. ``version`` grows with each change, and a change counts only if it was made to the newest version.
-    2. One move ends before the next begins.
+    1. ``version`` increases with each change, and a change is accepted only if it is based on the latest version.
+    2. Moves never overlap.
     """
 
     version: int
-    groups: int  # how many there are to be
-    owners: bytes  # the group of each slot, in two bytes
-    joined: list[int]  # for each group there is: the last move in which it took part
-    last: int = 0  # the last move that has ended
-    move: Move | None = None  # the one under way
+    groups: int  # the target number of shards
+    owners: bytes  # the shard of each slot, two bytes per slot
+    joined: list[int]  # for each existing shard, the last move that involved it
+    last: int = 0  # the last completed move
+    move: Move | None = None  # the move in progress
 
     @classmethod
     def first(cls, groups: int) -> Table:
-        """Return the table of an object in which no key was moved."""
+        """Return the initial table, before any keys have moved."""
         owners = array("H", [shard_of_slot(slot, groups) for slot in range(SLOTS)])
         return cls(0, groups, owners.tobytes(), [0] * groups)
 
     @property
     def settled(self) -> bool:
-        """Return whether there are as many groups as there are to be, and each has its share."""
+        """Whether the shard count matches the target and the slots are balanced."""
         return self.move is None and not self.to_move() and len(self.joined) == self.groups
 
     def owner_of_slots(self) -> list[int]:
-        """Return the group of each slot, or `MOVING`."""
+        """Return the shard of each slot, or `MOVING`."""
         found = array("H", self.owners).tolist()
         for slot in self.move.slots if self.move is not None else ():
             found[slot] = MOVING
         return found
 
     def to_move(self) -> int:
-        """Return how many slots still have to go to another group."""
+        """Return the number of slots that still have to move."""
         return sum(max(0, count) for count in self._surplus().values())
 
     def next_move(self, most: int) -> Move | None:
-        """Return the move of up to ``most`` slots that evens out the groups; None if they are even."""
+        """Return the next move of up to ``max_slots`` slots, or None if the shards are balanced."""
         owners, over = array("H", self.owners), self._surplus()
         source, target = max(over, key=over.__getitem__), min(over, key=over.__getitem__)
         count = min(over[source], -over[target], most)
@@ -72,7 +72,7 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         return Move(self.last + 1, source, target, list(slots))
 
     def _surplus(self) -> dict[int, int]:
-        """Return how many slots each group has beyond its share. The largest ones keep what cannot be divided."""
+        """Return each shard's slot count minus its fair share. The largest shards keep the remainder."""
         counts = Counter(dict.fromkeys(range(max(self.groups, len(self.joined))), 0))
         counts.update(array("H", self.owners))
         share, more = divmod(SLOTS, self.groups)
@@ -86,18 +86,18 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(self, version=self.version + 1, **changes)
 
     def resized(self, groups: int) -> Table:
-        """Return the table for another number of groups. New ones are to be started, and then `with_groups`."""
+        """Return the table with a new target shard count. Start any new shards, then call `with_shards`."""
         return self._next(groups=groups)
 
     def with_groups(self, last_moves: Sequence[int]) -> Table:
-        """Return the table with new groups. They have no keys now, but may have had some before their last moves."""
+        """Return the table with new shards. They own no keys now, but may have taken part in earlier moves."""
         return self._next(joined=[*self.joined, *last_moves])
 
     def begun(self, move: Move) -> Table:
         return self._next(move=move)
 
     def ended(self) -> Table:
-        """Return the table after the move that is under way."""
+        """Return the table after the current move completes."""
         move = self.move
         assert move is not None
         owners, joined = array("H", self.owners), list(self.joined)
@@ -107,7 +107,7 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         return self._next(owners=owners.tobytes(), joined=joined, last=move.number, move=None)
 
     def cancelled(self) -> Table:
-        """Return the table after a move for which the source has refused to give the keys."""
+        """Return the table after the source shard rejects the current move."""
         move = self.move
         assert move is not None
         joined = list(self.joined)
@@ -115,12 +115,12 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
         return self._next(joined=joined, last=move.number, move=None)
 
     def without_the_empty(self) -> Table:
-        """Return the table without the last groups, which have given away all they had."""
+        """Return the table without the trailing shards that have been drained."""
         return self._next(joined=self.joined[: self.groups])
 
 
 def encode_table(table: Table) -> bytes:
-    """Neighbouring slots mostly have the same owner, so this takes a hundredth of the bytes."""
+    """Encode and compress a table. Adjacent slots mostly share an owner, so it shrinks about 100-fold."""
     return zlib.compress(msgspec.msgpack.encode(table), 1)
 
 

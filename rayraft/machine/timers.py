@@ -1,4 +1,4 @@
-"""Calls of the object's methods that are made later: at a time of the log, or when a process has ended."""
+"""Scheduled calls of the object's methods, triggered by log time or by the exit of a process."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from collections.abc import Collection
 from heapq import heapify, heappop, heappush
 from typing import Any, NamedTuple, TypeAlias
 
-MAX_DUE = 1_000  # calls in one entry of the log: it must be applied quickly
+MAX_DUE = 1_000  # calls per log entry, so that the entry applies quickly
 
 
 class Timer(NamedTuple):
-    due: int  # in ms of the log's time
+    due: int  # log time in ms
     method: str
-    call: bytes  # `rayraft.machine.calls.encode_call`: the arguments as they were
+    call: bytes  # from `rayraft.machine.calls.encode_call`, with the arguments as they were when scheduled
 
 
 class AtEnd(NamedTuple):
-    process: str  # the call is made when this process has ended (`rayraft.client.identity`)
+    process: str  # the call runs when this process exits (`rayraft.client.identity`)
     method: str
     call: bytes
 
@@ -25,7 +25,7 @@ Later: TypeAlias = Timer | AtEnd
 
 
 class WithTimers(NamedTuple):
-    """Stands for the state in a snapshot if calls were ever ordered: ``timers`` has those that are still to come."""
+    """Wraps the state in a snapshot if any call was ever scheduled. ``timers`` holds the pending calls."""
 
     last: int
     timers: dict[int, Later]
@@ -33,11 +33,11 @@ class WithTimers(NamedTuple):
 
 
 class Timers:
-    """The calls that are still to come. They are a part of the replicated state.
+    """The pending scheduled calls. They are part of the replicated state.
 
-    1. Numbers are never used twice.
-    2. ``_order`` has each call that is due by time, and perhaps some that were cancelled; at most half of it are such.
-    3. ``ends`` has the numbers of the calls that wait for a process, by process.
+    1. Timer numbers are never reused.
+    2. ``_heap`` contains every timed call, and possibly canceled ones, which make up at most half of it.
+    3. ``by_process`` maps each process to the numbers of the calls that wait for its exit.
     """
 
     __slots__ = ("_order", "ends", "last", "orders", "waiting")
@@ -47,7 +47,7 @@ class Timers:
         self.waiting: dict[int, Later] = {}
         self._order: list[tuple[int, int]] = []  # a heap of (due, number)
         self.ends: dict[str, dict[int, None]] = {}
-        self.orders = 0  # grows whenever ``ends`` does; not a part of the state
+        self.orders = 0  # incremented whenever ``by_process`` grows; not part of the state
 
     def add(self, later: Later) -> int:
         self.last += 1
@@ -78,16 +78,16 @@ class Timers:
         return order[0][0] if order else None
 
     def due(self, time: int) -> list[int]:
-        """Return the numbers of the calls that are due at ``time``, in order, but not too many at once."""
+        """Return the numbers of up to `MAX_DUE_CALLS` calls that are due at ``time``, in order."""
         found: list[tuple[int, int]] = []
         while len(found) < MAX_DUE and (due := self.next_due) is not None and due <= time:
             found.append(heappop(self._order))
-        for item in found:  # they stay until the log says that they were made
+        for item in found:  # they stay pending until their log entry is applied
             heappush(self._order, item)
         return [number for _, number in found]
 
     def due_at_end(self, ended: Collection[str]) -> list[int]:
-        """Return the numbers of the calls that wait for one of these processes, but not too many at once."""
+        """Return the numbers of up to `MAX_DUE_CALLS` calls that wait for one of these processes."""
         found: list[int] = []
         for process in ended:
             if (calls := self.ends.get(process)) is not None:
@@ -110,14 +110,16 @@ class Timers:
         heapify(self._order)
 
     def summary(self) -> list[tuple[int, int | str, str]]:
-        """Return what is equal on all nodes. The same arguments may be pickled differently."""
+        """Return the state that is equal on all nodes. Arguments are omitted because their pickles may differ."""
         return [(number, later[0], later.method) for number, later in sorted(self.waiting.items())]
 
     def check(self) -> None:
         timers = {(later.due, number) for number, later in self.waiting.items() if type(later) is Timer}
-        assert not self.waiting or max(self.waiting) <= self.last, "1: never used twice"
-        assert timers <= set(self._order), "2: each is there"
-        assert len(self._order) <= 2 * len(self.waiting) + 100, "2: few that were cancelled"
+        assert not self.waiting or max(self.waiting) <= self.last, "1: numbers are never reused"
+        assert timers <= set(self._order), "2: every timed call is in the heap"
+        assert len(self._order) <= 2 * len(self.waiting) + 100, "2: canceled calls are bounded"
         ends = {(later.process, number) for number, later in self.waiting.items() if type(later) is AtEnd}
-        assert ends == {(process, number) for process, calls in self.ends.items() for number in calls}, "3: by process"
-        assert all(self.ends.values()), "3: no process without a call"
+        assert ends == {(process, number) for process, calls in self.ends.items() for number in calls}, (
+            "3: the process index is accurate"
+        )
+        assert all(self.ends.values()), "3: every indexed process has a call"

@@ -1,3 +1,3 @@
-"""Stored pickles find names here that live elsewhere now (`rayraft.versions.pickled_as`)."""
+"""Re-exports that keep stored pickles loadable (`rayraft.versions.pickled_as`)."""
 
 from rayraft.machine.code.travelling import make_cached as make_cached

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
         def remote(self, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result[Returned]: ...
 
     class MarkedMethod(Protocol[Parameters, Returned]):
-        """A function under ``@command`` or ``@query``. ``Parameters`` are those after ``self``."""
+        """A function decorated with ``@command`` or ``@query``. ``Parameters`` excludes ``self``."""
 
         __name__: str
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
         def __get__(self, instance: Any, owner: Any = None, /) -> Any: ...
 
     class MarkDecorator(Protocol):
-        """What ``command(...)`` and ``query(...)`` return."""
+        """The decorator that ``command(...)`` and ``query(...)`` return."""
 
         def __call__(
             self, method: Callable[Concatenate[Any, Parameters], Returned], /
@@ -66,14 +66,14 @@ if TYPE_CHECKING:
             trace: bool | Callable[[Trace], Any] | None = None,
             in_parts: bool | None = None,
         ) -> Self:
-            """Return a handle with other settings: see `Handle.options`. ``in_parts`` is for a sharded object."""
+            """Return a handle with different options. See `Handle.options`. ``in_parts`` applies to sharded objects."""
 
 else:
     HandleMembers = object
 
 
 class Replicated(HandleMembers):
-    """An optional base for your class, which tells type checkers that its handle is also a `Handle`.
+    """An optional base class that tells type checkers that your object's handle is also a `Handle`.
 
     With it, ``jobs.cluster``, ``jobs.options(...)``, ``jobs.batch()`` and ``with jobs:`` are typed. It adds nothing at
     run time.

@@ -1,4 +1,4 @@
-"""What may be given as the class of a group."""
+"""Validate and unwrap the class that a user passes for a group."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ from typing import Any
 
 from rayraft.errors import BadConfiguration
 
-MARK = "__rayraft__"  # the attribute of a command or query
+MARK = "__rayraft__"  # the attribute that the decorators set on a command or query
 _BUILTINS = (dict, list, set, frozenset, tuple, str, bytes, bytearray, int, float)
 _RAY_WRAPPERS = frozenset({"ActorClass", "ActorOptionWrapper", "ActorHandle"})
 
 
 def plain_class(given: Any) -> type:
-    """Return the class that the user wrote, also from under ``@ray.remote``. Raises BadConfiguration."""
+    """Return the user's class, unwrapping ``@ray.remote``. Raises BadConfiguration if ``given`` is not a class."""
     if inspect.isclass(given):
         return given
     if not _is_ray_wrapper(given):
-        raise BadConfiguration(f"a class is needed, not {given!r}: pass the class itself, not an object of it")
+        raise BadConfiguration(f"expected a class, not {given!r}. Pass the class itself, not an instance")
     if inspect.isclass(original := getattr(type(given), "__ray_actor_class__", None)):
         return original
     raise BadConfiguration(
-        f"the class cannot be taken from this {type(given).__name__} of @ray.remote: pass the class without calling "
+        f"cannot get the class from this {type(given).__name__} of @ray.remote. Pass the class without calling "
         ".options() or .remote() on it, or remove @ray.remote. rayraft creates the actors itself"
     )
 
 
 def without_ray_remote(value: Any) -> Any:
-    """Return the class if the value is a replicated class under ``@ray.remote``; otherwise the value.
+    """Unwrap a replicated class decorated with ``@ray.remote``. Return any other value unchanged.
 
-    Methods that name their own class find Ray's wrapper under that name. On the nodes they get the class.
+    A method that refers to its own class by name gets Ray's wrapper. On the nodes it gets the class instead.
     """
     original = None if isinstance(value, type) else getattr(type(value), "__ray_actor_class__", None)
     if not isinstance(original, type) or not _is_ray_wrapper(value):
@@ -43,7 +43,7 @@ def _is_ray_wrapper(value: Any) -> bool:
 
 
 def check_state_is_visible(cls: type) -> None:
-    """Raise BadConfiguration if objects of the class have state that a snapshot would miss."""
+    """Raise BadConfiguration if instances of the class have state that a snapshot would miss."""
     if builtin := next((base.__name__ for base in _BUILTINS if issubclass(cls, base)), None):
         raise BadConfiguration(
             f"{cls.__name__} is a subclass of {builtin}, and snapshots save only an object's attributes, so the "

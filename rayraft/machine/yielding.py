@@ -1,4 +1,4 @@
-"""Read a large pickle without holding the interpreter lock for long: other threads of the program run meanwhile."""
+"""Read a large pickle without holding the GIL for long, so that the application's other threads keep running."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import io
 import pickle
 from typing import Any
 
-STEP = 4 << 20  # bytes that one call of native code handles
+STEP = 4 << 20  # bytes per native call
 
 
 class _YieldingStream(io.BytesIO):
-    """The unpickler calls these methods for each frame, and Python may switch threads in them."""
+    """The unpickler calls these methods for each frame, which lets Python switch threads."""
 
     def read(self, size: int | None = -1, /) -> bytes:
         return super().read(size)

@@ -96,9 +96,9 @@ def test_flat_results_travel_without_a_pickle_and_older_ones_are_still_understoo
 
 
 def test_an_argument_that_can_not_travel_is_named_before_anything_is_sent() -> None:
-    with pytest.raises(BadCall, match=r"argument 2 \(a lock\) of put\(\) cannot be serialised"):
+    with pytest.raises(BadCall, match=r"argument 2 \(a lock\) of put\(\) cannot be serialized"):
         encode_call("put", ("key", threading.Lock()), {})
-    with pytest.raises(BadCall, match=r"argument value \(a lock\) of put\(\) cannot be serialised"):
+    with pytest.raises(BadCall, match=r"argument value \(a lock\) of put\(\) cannot be serialized"):
         encode_call("put", ("key",), {"value": threading.Lock()})
 
 

@@ -110,7 +110,7 @@ def test_classes_and_functions_travel_by_value_as_with_cloudpickle() -> None:
 def test_without_room_the_depth_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = chain()
     monkeypatch.setattr(depth, "STACKS", ())
-    words = r"the attribute 'first' of Chain has objects inside of each other, 20,00\d deep"
+    words = r"the attribute 'first' of Chain has objects nested 20,00\d deep"
     with pytest.raises(BadConfiguration, match=words):
         machine.check_saves()
 

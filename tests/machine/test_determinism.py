@@ -144,13 +144,15 @@ class Born(Gallery):
 
 def test_an_object_that_is_made_differently_is_not_blamed_on_a_call() -> None:
     calls: list[Any] = [("keep", (number,)) for number in range(100)]
-    with pytest.raises(StateDiverged, match=r"^Born.__init__ is not deterministic: two processes that made the object"):
+    with pytest.raises(
+        StateDiverged, match=r"^Born.__init__ is not deterministic: two processes that constructed the object"
+    ):
         check_determinism(Born, calls)
 
 
 def test_a_node_that_looks_for_the_command_is_told_that_it_is_none() -> None:
     found = first_difference(cloudpickle.dumps((Born, (), {})), Evidence(b"", log_of([("keep", (1,))])))
-    assert str(found) == "__init__ is not deterministic: run twice it makes two states"
+    assert str(found) == "__init__ is not deterministic: running it twice produces different states"
 
 
 def test_a_deterministic_object_passes_whatever_it_is_made_of() -> None:
@@ -201,8 +203,8 @@ def test_what_is_no_command_or_query_is_refused() -> None:
         ([("keep", {1})], r'\("keep", \(\{1\},\)\)$'),
         ([(Gallery.keep, (1,))], "with a string: 'keep'"),
         ([(Gallery().keep, (1,))], "with a string: 'keep'"),
-        ([("keep", ())], r"call 1, \(.keep., \(\)\), does not fit keep\(.*missing a required argument: 'value'"),
-        ([("keep", (), {"sides": 1})], "does not fit"),
+        ([("keep", ())], r"call 1, \(.keep., \(\)\), does not match keep\(.*missing a required argument: 'value'"),
+        ([("keep", (), {"sides": 1})], "does not match"),
         ("keep", "calls must be a list"),
         (("keep", ("a",)), r'\("keep", \(\)\)$'),
         ([(7, ())], "no command or query 7: use "),

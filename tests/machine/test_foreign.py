@@ -76,7 +76,7 @@ def test_what_it_is_kept_with_outlives_the_system() -> None:
     machine = restored(Journal, saved(machine))
     [found] = call(machine, "all")
     assert found["port"] == 8000
-    with pytest.raises(Unreadable, match="store its name"):
+    with pytest.raises(Unreadable, match="Store its name"):
         found["remote"].ask()
 
 
@@ -93,7 +93,7 @@ def test_a_command_can_find_the_one_that_it_has_got() -> None:
 
 
 def test_a_reference_is_refused_deep_inside_an_argument() -> None:
-    with pytest.raises(BadCall, match=r"argument 1 \(a dict\) of note\(\) cannot be kept: .* store the value"):
+    with pytest.raises(BadCall, match=r"argument 1 \(a dict\) of note\(\) cannot be stored: .* store the value"):
         encode_call("note", ({"deep": [Reference()]},), {})
 
 

@@ -69,17 +69,17 @@ def test_a_class_that_uses_them_is_deterministic() -> None:
 
 def test_nothing_is_ordered_before_the_group_is_founded() -> None:
     assert ObjectMachine(Lease)._object.begun == 0
-    with pytest.raises(BadCall, match="not for queries or __init__"):
+    with pytest.raises(BadCall, match="not from a query or __init__"):
         ObjectMachine(OrdersTooEarly)
 
 
 @pytest.mark.parametrize(
     ("seconds", "method", "problem"),
     [
-        (-1, Lease().end, "from 0 on"),
-        (float("nan"), Lease().end, "from 0 on"),
-        ("soon", Lease().end, "from 0 on"),
-        (1, print, "a method of the object"),
+        (-1, Lease().end, "non-negative number"),
+        (float("nan"), Lease().end, "non-negative number"),
+        ("soon", Lease().end, "non-negative number"),
+        (1, print, "a bound method of the object"),
     ],
 )
 def test_a_slip_is_explained(seconds: float, method: object, problem: str) -> None:
@@ -92,6 +92,6 @@ def test_an_upgrade_keeps_the_methods_that_are_still_to_be_called(monkeypatch: p
     machine = ObjectMachine(Lease)
     machine.apply(pack([encode_call("take", ("ann",), {})]))
     [result] = decode_results(machine.apply(pack([encode_call(UPGRADE, (0, pack_class(WithoutEnd)), {})])))
-    with pytest.raises(UpgradeFailed, match="calls of end to come"):
+    with pytest.raises(UpgradeFailed, match="scheduled calls of end,"):
         unwrap(result)
     assert machine.cls is Lease

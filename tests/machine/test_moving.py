@@ -82,7 +82,7 @@ def test_a_part_is_kept_until_its_move_is_over() -> None:
     old = restored(KeyValue, saved(old))
     assert run(old, LEAVE, 4, slots) == part
     run(old, FORGET, 4)
-    with pytest.raises(BadCall, match="move 4 is over"):
+    with pytest.raises(BadCall, match="move 4 has already completed"):
         run(old, LEAVE, 4, slots)
 
 
@@ -152,9 +152,9 @@ def test_a_class_is_told_what_to_add() -> None:
         @rayraft.command(key="name")
         def add(self, name: str) -> None: ...
 
-    with pytest.raises(BadConfiguration, match=r'no part of a Plain can go .*@rayraft.by_key\("items"\)'):
+    with pytest.raises(BadConfiguration, match=r'Plain cannot be resharded.*@rayraft.by_key\("items"\)'):
         run(group(0, Plain), SORT, 10)
-    with pytest.raises(BadConfiguration, match="by_key takes names of attributes"):
+    with pytest.raises(BadConfiguration, match="by_key takes attribute names"):
         rayraft.by_key()
 
 

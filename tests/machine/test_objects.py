@@ -173,7 +173,7 @@ def test_a_class_without_a_command_or_an_object_in_its_place_is_refused() -> Non
         def look(self) -> None: ...
 
     assert "no method marked with @rayraft.command" in refusal_of(Mute)
-    assert "pass the class itself" in refusal_of(Ledger())
+    assert "Pass the class itself" in refusal_of(Ledger())
 
 
 @pytest.mark.parametrize("base", [dict, list, set, str, int, bytes, deque])
@@ -203,7 +203,7 @@ def test_a_method_that_waits_or_yields_is_refused() -> None:
 
 @pytest.mark.parametrize("name", [*sorted(RESERVED_NAMES), "_private", "__call__"])
 def test_names_that_a_handle_uses_itself_are_refused(name: str) -> None:
-    assert "handles use that name" in refusal_of(type("Taken", (), {name: command(lambda self: None)}))
+    assert "handles reserve that name" in refusal_of(type("Taken", (), {name: command(lambda self: None)}))
 
 
 def test_every_public_name_of_handles_and_batches_is_reserved() -> None:

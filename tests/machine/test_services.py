@@ -158,11 +158,11 @@ def test_what_was_there_before_is_in_snapshots() -> None:
 
 def test_slips_are_explained() -> None:
     machine = ObjectMachine(Desk)
-    with pytest.raises(BadCall, match="for commands, not for queries"):
+    with pytest.raises(BadCall, match="from a command, not from a query"):
         ask(machine, "emit_in_a_query")
     with pytest.raises(BadCall, match="a string and at most one value"):
         rayraft.emit("a", 1, 2)
-    with pytest.raises(BadCall, match="old= only of a topic that is gone"):
+    with pytest.raises(BadCall, match="old= only for a deletion"):
         rayraft.emit("a", 1, old=2)
     with pytest.raises(BadCall, match=r"this_process\(\)"):
         rayraft.after_end(7, Desk().stand_up)  # type: ignore[arg-type]

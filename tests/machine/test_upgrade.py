@@ -180,7 +180,7 @@ def test_what_the_new_class_has_not_is_refused_by_name_and_the_hint() -> None:
     machine = full()
     upgrade(machine, Wallet)
     with pytest.raises(
-        BadCall, match=r"no command or query 'count'.* has now: count \(a query\), put \(a command\). Connect again"
+        BadCall, match=r"no command or query 'count'.* now has: count \(a query\), put \(a command\). Reconnect"
     ):
         run(machine, "count")
 
@@ -219,7 +219,7 @@ def test_an_upgrade_that_fails_changes_nothing(cls: type, reason: str) -> None:
 def test_of_two_upgrades_at_once_one_wins() -> None:
     machine = full()
     upgrade(machine, Wallet)
-    with pytest.raises(UpgradeFailed, match="it is version 1, not 0"):
+    with pytest.raises(UpgradeFailed, match="it is at version 1, not 0"):
         run(machine, UPGRADE, 0, pack_class(Sack))
 
 

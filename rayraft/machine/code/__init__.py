@@ -1,1 +1,1 @@
-"""How the class of an object travels to the nodes, is kept there, and is compared with what it was."""
+"""Ship a user's class to the nodes, store it there, and detect when its code has changed."""

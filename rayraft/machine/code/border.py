@@ -1,9 +1,9 @@
-"""Unpickle what callers and nodes send each other, although each process has its own copy of some classes.
+"""Unpickle messages between clients and nodes, mapping by-value classes to the receiver's own classes.
 
-A class that travels by value (of a script, a notebook or an upgrade) is made anew in each process that loads it, and
-equal objects of two such copies are not equal. So each side uses the classes that it has already wherever a pickle
-brings one of the same name. For a node these came with the group's class; for a caller they are in its modules and its
-script.
+A class that is shipped by value (from a script, a notebook or an upgrade) is recreated in each process that loads it,
+and instances of two such copies never compare equal. So wherever a pickle contains a class, each side substitutes its
+existing class of the same name. A node's classes were shipped with the group's class. A client's classes are in its
+modules and its script.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from rayraft.machine.code.modules import MAIN, Overlay
 from rayraft.machine.foreign import OLD_HANDLE, old_builtin, open_if_possible
 from rayraft.machine.yielding import contains, unpickle
 
-_MADE = b"_make_skeleton_"  # in every pickle that has a class by value
+_MADE = b"_make_skeleton_"  # appears in every pickle that contains a class by value
 _CLOSED = ("rayraft.machine.foreign", "Foreign")
 _FOREIGN = _CLOSED[0].encode()
 _PICKLER = "cloudpickle.cloudpickle"
 _MAX_KNOWN = 1000
-# Replaces `loads_result` in code that came by value with its own copies of the user's classes: workflows and steps.
+# Overrides `loads_result` in workflows and steps, which are shipped by value with their own copies of user classes.
 OWN_LOADS: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
-_defined: WeakValueDictionary[str, type] = WeakValueDictionary()  # by its definition, the class that stands for all
-_noted: WeakSet[type] = WeakSet()  # the classes that were ever in there
+_defined: WeakValueDictionary[str, type] = WeakValueDictionary()  # definition -> its canonical class
+_noted: WeakSet[type] = WeakSet()  # every class that has ever been canonical
 
 
 def full_name(cls: type) -> str:
@@ -41,7 +41,7 @@ def full_name(cls: type) -> str:
 
 
 class OwnNames(dict[Name, type]):
-    """The classes that came by value with the group's class, and those of the modules that are kept with it."""
+    """The classes shipped with the group's class, by value or in its stored modules."""
 
     def __init__(self, made: Mapping[Name, type] = {}, overlay: Overlay | None = None) -> None:
         super().__init__(made)
@@ -60,7 +60,7 @@ class OwnNames(dict[Name, type]):
 
 
 def load(stream: BinaryIO, names: Mapping[Name, type]) -> Any:
-    """Unpickle, using the class in ``names`` wherever the pickle has one of that module and name."""
+    """Unpickle, substituting the class in ``names`` for any class with the same module and name."""
     unpickler = BorderUnpickler(stream, names.get)
     found = unpickler.load()
     for made in unpickler.made.values():
@@ -80,30 +80,30 @@ def loads(data: bytes, names: Mapping[Name, type]) -> Any:
 
 
 def loads_call(data: bytes, names: Mapping[Name, type]) -> Any:
-    """Unpickle a call. Its objects are of the classes in ``names``, or of those that came by value."""
+    """Unpickle a call, using the classes in ``names`` or else those shipped by value in the call."""
     if _MADE in data or OLD_HANDLE in data or names:
         unpickler = CallUnpickler(io.BytesIO(data), names.get)
         call = unpickler.load()
-        replaced = sum(map(note_class, unpickler.made.values()))  # by classes that were here before: read it with these
+        replaced = sum(map(note_class, unpickler.made.values()))  # if any were already known, reload with those
         return CallUnpickler(io.BytesIO(data), names.get).load() if replaced else call
     return pickle.loads(data)
 
 
 def loads_result(data: bytes) -> Any:
-    """Unpickle a result for its caller: its objects and exceptions are of the classes that the caller has.
+    """Unpickle a result on the client, using the client's own classes for objects and exceptions.
 
-    Raise Unreadable if something is missing here.
+    Raise Unreadable if a module or class is missing.
     """
     own = OWN_LOADS.get()
     return loads_with(data, ResultUnpickler) if own is None else own(data)
 
 
 def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plain: bool = True) -> Any:
-    """As `loads_result`. Unless the data ``is_plain``, it always takes the unpickler that ``make`` returns."""
+    """Like `loads_result`, with the unpickler from ``make``. If ``is_plain``, try the fast path first."""
     if is_plain and not contains(data, _MADE) and not contains(data, _FOREIGN):
         try:
             return unpickle(data)
-        except Exception:  # the slower way tells what is missing, and knows former names
+        except Exception:  # the slow path resolves former names and reports what is missing
             pass
     unpickler = make(data)
     try:
@@ -114,13 +114,13 @@ def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plai
     except Exception as error:
         sought = ".".join(unpickler.sought) if isinstance(error, (ImportError, AttributeError)) else ""
         raise Unreadable(
-            f"what the group has answered cannot be opened in this program ({type(error).__name__}: {error}). It is "
-            "stored as it was: install or import what is missing here" + (f". {how_to_find(sought)}" if sought else "")
+            f"the group's reply cannot be unpickled in this process ({type(error).__name__}: {error}). The stored "
+            "value is intact. Install or import what is missing here" + (f". {how_to_find(sought)}" if sought else "")
         ) from error
 
 
 class BorderUnpickler(pickle.Unpickler):
-    """Uses the classes that ``find`` returns for their names. ``made`` holds the classes that it had to make."""
+    """Substitutes the classes that ``find`` returns by name. ``created`` holds the classes that it had to build."""
 
     def __init__(self, stream: BinaryIO, find: Callable[[Name], Any] = lambda name: None) -> None:
         super().__init__(stream)
@@ -152,17 +152,17 @@ class BorderUnpickler(pickle.Unpickler):
         return made
 
     def _fill(self, cls: type, state: Any) -> type:
-        if cls in self.made.values():  # one that was found is complete already
+        if cls in self.made.values():  # a substituted class is already complete
             cloudpickle.cloudpickle._class_setstate(cls, state)
         return cls
 
 
 class CallUnpickler(BorderUnpickler):
-    """Brings the classes of scripts and notebooks that the group's class does not use.
+    """Also loads classes from scripts and notebooks that the group's class does not use.
 
-    Each process that runs a script has its own copy, and objects of two copies are not equal. So a node uses the one
-    that it got first wherever another has the same definition: ``_defined`` has it for as long as there are objects.
-    What a node uses depends on the log and the state alone, for equal definitions do the same.
+    Each process that runs a script has its own copy of a class, and instances of two copies never compare equal. So a
+    node uses the first copy it received for every class with the same definition, and ``_canonical_classes`` holds that
+    copy while it has instances. This is deterministic, because equal definitions behave the same.
     """
 
     def _unknown(self, name: Name, make: Any, *args: Any) -> Any:
@@ -171,9 +171,9 @@ class CallUnpickler(BorderUnpickler):
 
 
 def note_class(cls: type, *, of_state: bool = False) -> bool:
-    """Let one class stand for all that came by value with the same definition, and return whether there was another.
+    """Choose one canonical class among by-value classes with the same definition. Return whether another existed.
 
-    It is the first one, or that of a state which replaces all objects there were.
+    The first class wins, unless ``cls`` comes from a restored state, which replaces all existing objects.
     """
     code = code_digest(cls)
     if not code:
@@ -194,23 +194,23 @@ def note_class(cls: type, *, of_state: bool = False) -> bool:
     return True
 
 
-# --- the caller's side ------------------------------------------------------------------------------------------------
+# --- on the client ----------------------------------------------------------------------------------------------------
 
 
 def _imported(name: Name) -> Any:
-    """Return a class that this process has imported. ``__main__`` does not count: each process has another script."""
+    """Return a class that this process has imported. ``__main__`` is excluded because it differs per process."""
     found = getattr(sys.modules.get(name[0]), name[1], None) if name[0] != MAIN else None
     return found if isinstance(found, type) else here.get(name)
 
 
 class ResultUnpickler(BorderUnpickler):
-    """Unpickles a result with the classes of the caller, those of its script included.
+    """Unpickles a result with the client's classes, including those in its script.
 
-    A class can be compared with that of the caller's script only once it is complete. So the first result that has such
-    a class is read twice.
+    A class can be compared with the script's class only after it is fully built, so the first result that contains it
+    is read twice.
 
-    ``_own`` maps the id that cloudpickle gives a class in each process to the caller's class. An entry holds as long as
-    the script has the same class of that name: a cell of a notebook makes a new one whenever it runs.
+    ``_local_classes`` maps cloudpickle's per-process class ID to the client's class. An entry is valid while the script
+    binds the name to the same class. A notebook cell creates a new class each time it runs.
     """
 
     _own: dict[str, tuple[Any, type | None]] = {}  # noqa: RUF012
@@ -218,7 +218,7 @@ class ResultUnpickler(BorderUnpickler):
     def __init__(self, data: bytes) -> None:
         super().__init__(io.BytesIO(data), _imported)
         self._new: dict[str, type] = {}
-        self.sought: Name = ("", "")  # the last class that was looked for
+        self.sought: Name = ("", "")  # the last class that was looked up
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("_pickle", "loads"):  # a sealed value
@@ -238,7 +238,7 @@ class ResultUnpickler(BorderUnpickler):
         return made
 
     def found_own(self) -> bool:
-        """Look for the caller's own classes in place of those that were made, and return whether there are any."""
+        """Look for local classes that match the newly built ones, and return whether there are any."""
         if len(self._own) > _MAX_KNOWN:
             self._own.clear()
         found = {mark: (_in_script(made.__name__), next(_alike(made), None)) for mark, made in self._new.items()}
@@ -251,7 +251,7 @@ def _in_script(name: str) -> Any:
 
 
 def _alike(made: type) -> Iterator[type]:
-    """Yield the classes of this process that have the name and shape of ``made``, from its script or from a task."""
+    """Yield this process's classes, from its script or from a task, with the same name and shape as ``made``."""
     here = [_in_script(made.__name__)]
     with cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
         here += list(cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
@@ -260,7 +260,7 @@ def _alike(made: type) -> Iterator[type]:
 
 
 def _shape(cls: type) -> Any:
-    """Return a class's name, members and fields, but not what its methods do: a caller may have edited them."""
+    """Return a class's name, members and fields. Method bodies are ignored, since a client may have edited them."""
     members = {name for name in vars(cls) if not (name.startswith("_") and name.endswith("_"))} - {"_abc_impl"}
     code = getattr(vars(cls).get("__init__"), "__code__", None)
     made_of = (code.co_varnames, code.co_names) if code is not None else None

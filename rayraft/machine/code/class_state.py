@@ -1,7 +1,7 @@
-"""Track the state that commands keep in attributes of the class (`balance = {}` in its body), not of the object.
+"""Track state that commands keep in class attributes, such as `balance = {}` in the class body.
 
-Such an attribute belongs to no object, so pickle leaves it out. A node has only one object of the class, so its
-snapshots include these attributes.
+Pickle omits these attributes because they belong to no instance. A node has only one instance of the class, so its
+snapshots include them.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from rayraft.machine.guard import SIZED
 from rayraft.machine.marks import marked_methods
 from rayraft.versions import pickled_as
 
-Key: TypeAlias = tuple[str, str]  # the class that has the attribute, and its name
-_LARGE = 1 << 20  # bytes of a pickled value; of a larger one no copy is kept in memory
+Key: TypeAlias = tuple[str, str]  # (defining class, attribute name)
+_LARGE = 1 << 20  # a copy of the original value is kept in memory up to this pickled size
 _SHORT = 60
 _KINDS = (dict, list, set, deque, OrderedDict)
-# The methods that change a container: all but those that immutable containers have too.
+# The mutating methods of containers: those that immutable containers lack.
 _CHANGES = {name for kind in _KINDS for name in dir(kind) if not name.startswith("__")} - {
     *dir(tuple), *dir(frozenset), *dir(MappingProxyType), "fromkeys", "maxlen"
 }  # fmt: skip
@@ -33,7 +33,7 @@ _CHANGES = {name for kind in _KINDS for name in dir(kind) if not name.startswith
 
 @pickled_as("rayraft.machine.class_state")
 class WithClassState(NamedTuple):
-    """Replaces the state in a snapshot when attributes of the class have changed since the class was made."""
+    """Wraps the state in a snapshot if class attributes have changed since the class was created."""
 
     attributes: dict[Key, Any]
     state: Any
@@ -45,10 +45,10 @@ class Original(NamedTuple):
 
 
 class ClassState:
-    """The attributes of a class that hold data, with their values from before its first object was made."""
+    """The data attributes of a class, with their values from before its first instance was created."""
 
     def __init__(self, cls: type, *, empty: bool = False) -> None:
-        """``empty`` says that the class is known to have no such attributes."""
+        """``empty`` means that the class is known to have no data attributes."""
         self._cls = cls
         self._originals: dict[Key, Original] = {}
         for key, value in () if empty else _data_of(cls):
@@ -59,7 +59,7 @@ class ClassState:
                 continue
 
     def changed(self) -> dict[Key, Any]:
-        """Return the attributes whose values have changed since then, as far as they can be saved."""
+        """Return the attributes that differ from their original values and can be saved."""
         if not self._originals:
             return {}
         return {
@@ -70,17 +70,17 @@ class ClassState:
 
     @property
     def originals(self) -> dict[str, Any]:
-        """The original values by name, without the large ones."""
+        """The original values by name, excluding large ones."""
         return {name: cloudpickle.loads(item.pickled) for (_, name), item in self._originals.items() if item.pickled}
 
     def inherit(self, attributes: Mapping[Key, Any]) -> None:
-        """Take the values from another version of the class, for the attributes that this version has too."""
+        """Adopt the values from another version of the class, for the attributes that both versions have."""
         values = {name: value for (_, name), value in attributes.items()}
         self.replace({key: values[key[1]] for key in self._originals if key[1] in values})
 
     def _can_be_saved(self, value: Any) -> bool:
         def refuse_own_objects(obj: Any) -> None:
-            if type(obj) is self._cls:  # a list of all of them, say, would save the whole state a second time
+            if type(obj) is self._cls:  # a registry of instances would save the whole state twice
                 raise TypeError
 
         try:
@@ -90,7 +90,7 @@ class ClassState:
         return True
 
     def replace(self, attributes: Mapping[Key, Any]) -> None:
-        """Set these attributes, and give all others their original values."""
+        """Set these attributes, and reset all others to their original values."""
         if not self._originals and not attributes:
             return
         changed = self.changed()
@@ -111,21 +111,21 @@ def _data_of(cls: type) -> Iterator[tuple[Key, Any]]:
                 yield (base.__qualname__, name), value
 
 
-# --- what the code shows ----------------------------------------------------------------------------------------------
+# --- static analysis --------------------------------------------------------------------------------------------------
 
 
 def class_state_warning(cls: type) -> str:
-    """Return a warning about containers of the class that its commands change; empty if none, or without source."""
+    """Return a warning about class-level containers that commands mutate. Empty if none, or without source."""
     changed = _changed_by_methods(cls)
     return explain(cls, changed) if changed else ""
 
 
 def explain(cls: type, changed: Mapping[str, Any]) -> str:
-    """Say what is wrong with these attributes, and give the lines that repair it."""
+    """Return a message that explains the problem with these attributes and shows the code to fix it."""
     lines = "".join(f"\n        self.{name} = {_written(value)}" for name, value in changed.items())
     return (
-        f"{cls.__name__} keeps state in an attribute of the class ({', '.join(changed)}), not of the object. The nodes "
-        f"do not compare such state. Create it in __init__ instead:\n    def __init__(self):{lines}"
+        f"{cls.__name__} keeps state in a class attribute ({', '.join(changed)}), not an instance attribute. Nodes "
+        f"do not check such state for divergence. Create it in __init__ instead:\n    def __init__(self):{lines}"
     )
 
 
@@ -137,16 +137,16 @@ def _written(value: Any) -> str:
 
 
 def _changed_by_methods(cls: type) -> dict[str, Any]:
-    """Return the containers of the class that its methods change, with their values.
+    """Return the class-level containers that methods mutate, with their values.
 
-    Only what is certain counts, because most attributes of a class are constants.
+    Only definite mutations count, because most class attributes are constants.
     """
     containers = {name: value for (_, name), value in reversed([*_data_of(cls)]) if type(value) in SIZED}
     queries = {name for name, mark in marked_methods(cls).items() if not mark.is_command}
     members = [item for base in cls.__mro__ for item in vars(base).items()] if containers else []
     functions = [member for name, member in members if isinstance(member, FunctionType) and name not in queries]
-    changed: set[str] = set()  # as by `x.name[key] = …`, `del x.name[key]` and `x.name.append(…)`
-    own: set[str] = set()  # attributes that objects set for themselves
+    changed: set[str] = set()  # by `x.name[key] = …`, `del x.name[key]` or `x.name.append(…)`
+    own: set[str] = set()  # attributes that are assigned on instances
     for node in (node for function in functions for node in ast.walk(source_of(function))):
         container: ast.AST | None = None
         if isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load):

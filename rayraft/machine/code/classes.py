@@ -1,13 +1,13 @@
-"""Keep each version of a group's class as bytes, as it was when it was sent: in the log, in snapshots and on disks.
+"""Serialize each version of a group's class exactly as it was shipped, for the log, snapshots and disks.
 
-An ordinary pickle only names a class that can be imported. Loaded later, it would give what the file says by then, and
-the same class before and after an upgrade. So the text of the class's modules travels with it, and is used in place of
-the files where the class is loaded (`rayraft.machine.code.modules`). If there is no such text, because a module was
-made by hand or was edited since it was imported, the class travels by value, with all that it uses of its module.
+An ordinary pickle only names an importable class. Loading it later would yield the file's current code, and the same
+class before and after an upgrade. So the source of the class's modules is shipped with it and replaces the files
+wherever the class is loaded (`rayraft.machine.code.modules`). If the source is unavailable, because a module was
+created dynamically or edited after import, the class is shipped by value with everything that it uses from its module.
 
-A class of a script or a notebook always travels by value, and each process that runs the script has its own copy.
-Pickles that cross between callers and nodes find the group's own classes by name (`OwnNames`). Of other such classes
-one copy stands for all that are defined alike.
+A class from a script or notebook is always shipped by value, and each process that runs the script has its own copy.
+Pickles exchanged by clients and nodes resolve the group's classes by name (`ShippedClasses`). Other by-value classes
+with identical definitions share one canonical copy.
 """
 
 from __future__ import annotations
@@ -44,27 +44,27 @@ from rayraft.machine.code.unpicklable import stays_behind
 from rayraft.machine.marks import marked_methods
 from rayraft.versions import pickled_as
 
-PYTHON = (sys.version_info.major, sys.version_info.minor)  # bytecode is for one version of Python
-_CODE = b"CodeType"  # in every pickle that has bytecode
-_END = struct.Struct(">I8s")  # ends what is kept with a founding class: its length and `_MARK`
+PYTHON = (sys.version_info.major, sys.version_info.minor)  # bytecode is specific to a Python version
+_CODE = b"CodeType"  # appears in every pickle that contains bytecode
+_END = struct.Struct(">I8s")  # follows the sources attached to an initial class: their length and `_MAGIC`
 _MARK = b"rayraft\x01"
 
 
 class PackedClass(msgspec.Struct, frozen=True, array_like=True):
-    """A class that a group is upgraded to.
+    """A serialized class that a group is upgraded to.
 
-    ``pickle`` has it by value, and is empty if that is impossible. ``named`` is its ordinary pickle, to be loaded with
-    ``sources`` (`pack_sources`) in place of the files. ``named`` is tried first, because a class by value loses some
-    things, such as the attributes of an enum's members.
+    ``pickle`` holds the class by value, or is empty if that is impossible. ``named`` is its ordinary pickle, to be
+    loaded with ``sources`` (`pack_sources`) in place of the files. ``named`` is tried first, because pickling by value
+    loses some details, such as the attributes of enum members.
     """
 
     name: str
     python: tuple[int, int]
     pickle: bytes
-    crc: int = 0  # of all fields that are bytes
+    crc: int = 0  # covers all bytes fields
     named: bytes = b""
     sources: bytes = b""
-    values: bytes = b""  # the attributes that the old state lacks, pickled (`rayraft.machine.code.migration`)
+    values: bytes = b""  # pickled values for attributes that the old state lacks (`rayraft.machine.code.migration`)
 
     def checksum(self) -> int:
         return zlib.crc32(self.pickle + self.named + self.sources + self.values)
@@ -74,7 +74,7 @@ class PackedClass(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AttachedSources(msgspec.Struct, frozen=True, array_like=True):
-    """What is kept with the class that a group was founded with. It follows the pickle of that class."""
+    """The module sources that are appended to the pickle of a group's initial class."""
 
     python: tuple[int, int]
     sources: bytes
@@ -82,7 +82,7 @@ class AttachedSources(msgspec.Struct, frozen=True, array_like=True):
 
 @pickled_as("rayraft.machine.classes")
 class Upgraded(NamedTuple):
-    """Stands before the state in a snapshot once the class was upgraded."""
+    """Precedes the state in a snapshot once the class has been upgraded."""
 
     version: int  # the number of upgrades so far
     packed: bytes
@@ -90,27 +90,27 @@ class Upgraded(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LoadedClass:
-    """A class, and the classes by name that came with it."""
+    """A class, and the classes that were shipped with it, by name."""
 
     cls: type
     names: OwnNames = field(default_factory=OwnNames)
     values: bytes = b""
 
     def installed(self) -> AbstractContextManager[None]:
-        """While the context is open, imports and pickles find the modules of the class."""
+        """Return a context in which imports and pickles resolve to the class's stored modules."""
         return self.names.overlay.installed() if self.names.overlay is not None else nullcontext()
 
 
-_sources: WeakKeyDictionary[type, Sources] = WeakKeyDictionary()  # the text that came with each class
+_sources: WeakKeyDictionary[type, Sources] = WeakKeyDictionary()  # the sources shipped with each class
 
 
 # --- packing ----------------------------------------------------------------------------------------------------------
 
 
 def _pickled(cls: type, content: Any) -> tuple[bytes, Iterable[str], Sources]:
-    """Pickle ``content``, and return also which modules it names, and the text of those that it needs.
+    """Return the pickle of ``content``, the modules that it refers to, and the sources that it needs.
 
-    These are the modules that the user wrote, and what they import.
+    The sources cover the user's own modules and what they import.
     """
     modules: dict[str, None] = {}
 
@@ -131,7 +131,7 @@ def _pickled(cls: type, content: Any) -> tuple[bytes, Iterable[str], Sources]:
 
 
 def pack_class(cls: type) -> bytes:
-    """Return the class as bytes, with the code that it has now. Raise UpgradeFailed when it cannot be serialised."""
+    """Serialize a class with its current code. Raise UpgradeFailed if that is impossible."""
     errors: list[Exception] = []
     named = whole = b""
     sources: Sources = {}
@@ -150,10 +150,10 @@ def pack_class(cls: type) -> bytes:
         errors.append(error)
     if not named and not whole:
         raise UpgradeFailed(
-            f"the class {full_name(cls)} cannot be sent to the nodes: {stays_behind(cls) or 'what it uses'} cannot be "
-            f"serialised ({errors[-1]}). Create such a thing inside the method that needs it"
+            f"the class {full_name(cls)} cannot be sent to the nodes: {stays_behind(cls) or 'a value that it uses'} "
+            f"cannot be serialized ({errors[-1]}). Create that value inside the method that needs it"
         ) from errors[-1]
-    if whole == named:  # it is a class of a script
+    if whole == named:  # the class is defined in a script
         whole = b""
     return PackedClass(full_name(cls), PYTHON, whole, 0, named, pack_sources(sources)).encode()
 
@@ -164,12 +164,12 @@ def with_values(packed: bytes, values: bytes) -> bytes:
 
 
 def pack_bytes(founding: bytes) -> bytes:
-    """Return a founding class as bytes for a file: `unpack_class` returns it as ``pickle``."""
+    """Pack an initial class for storage in a file. `unpack_class` returns it as ``pickle``."""
     return PackedClass("", PYTHON, founding).encode()
 
 
 def _is_all_there(modules: Iterable[str], sources: Sources) -> bool:
-    """Whether the text is that of the modules in this process, which may be older than their files, or have none."""
+    """Return whether ``sources`` matches the loaded modules, which may predate their files or have no file."""
     for name in modules:
         module, source = sys.modules.get(name), sources.get(name)
         if name == MAIN or module is None:
@@ -182,20 +182,20 @@ def _is_all_there(modules: Iterable[str], sources: Sources) -> bool:
 
 
 def unpack_class(packed: bytes) -> PackedClass:
-    """Decode a class. Raise UpgradeFailed when its bytes are damaged: they are the same on every node."""
+    """Decode a packed class. Raise UpgradeFailed if it is corrupt, since every node has the same bytes."""
     try:
         found = msgspec.msgpack.decode(packed, type=PackedClass)
     except msgspec.DecodeError as error:
-        raise UpgradeFailed(f"the bytes of the class cannot be decoded: {error}") from error
+        raise UpgradeFailed(f"the serialized class cannot be decoded: {error}") from error
     if found.checksum() != found.crc:
-        raise UpgradeFailed("the bytes of the class are damaged: they fail their checksum")
+        raise UpgradeFailed("the serialized class is damaged: it fails its checksum")
     return found
 
 
 def load_class(packed: bytes, stand_in: type) -> LoadedClass:
-    """Load a class. If only another version of Python can load it, use ``stand_in`` if that is the same class.
+    """Load a class. If it needs another Python version, use ``stand_in`` provided that it is the same class.
 
-    Raise ClassNotLoadable when this node cannot load it. Other nodes may, so this one must not go on without the class.
+    Raise ClassNotLoadable if this node cannot load it. Other nodes may succeed, so this node must not continue.
     """
     found = unpack_class(packed)
     pickles = [data for data in (found.named, found.pickle) if data]
@@ -208,9 +208,9 @@ def load_class(packed: bytes, stand_in: type) -> LoadedClass:
     return LoadedClass(stand_in, values=found.values)
 
 
-@lru_cache(maxsize=4)  # some modules cannot be made twice
+@lru_cache(maxsize=4)  # some modules cannot be executed twice
 def load_first(name: str, pickles: tuple[bytes, ...], sources: bytes) -> LoadedClass:
-    """Load the first of ``pickles`` that can be loaded. Raise ClassNotLoadable if none can."""
+    """Load the first of ``pickles`` that works. Raise ClassNotLoadable if none does."""
     errors: list[Exception] = []
     for data in pickles:
         try:
@@ -221,19 +221,19 @@ def load_first(name: str, pickles: tuple[bytes, ...], sources: bytes) -> LoadedC
 
 
 def lacks(what: str, error: BaseException) -> ClassNotLoadable:
-    """Return the error of a node that cannot do what the others do."""
+    """Return the error for an operation that fails on this node but may succeed on others."""
     return ClassNotLoadable(
-        f"{what} on this node ({type(error).__name__}: {error}). Install here what the others have, or free some "
-        "memory. Until then the node does not take part, because its state would differ from theirs"
+        f"{what} on this node ({type(error).__name__}: {error}). Install the same packages as on the other nodes, or "
+        "free some memory. Until then this node stays out of the group, because its state would diverge"
     )
 
 
 def needs_python(name: str, python: tuple[int, int]) -> str:
     needed, here = (".".join(map(str, each)) for each in (python, PYTHON))
     return (
-        f"the class {name} was sent by Python {needed}, and this is Python {here}. A class of a script or a notebook "
-        f"is kept as bytecode, which no other version can run. Start the group with Python {needed}, or with that "
-        "class as it was"
+        f"the class {name} was sent by Python {needed}, but this is Python {here}. A class from a script or notebook "
+        f"is stored as bytecode, which no other version can run. Start the group with Python {needed}, or pass the "
+        "unchanged class"
     )
 
 
@@ -247,18 +247,17 @@ def _load(data: bytes, sources: Sources) -> LoadedClass:
 
 
 def sources_with(cls: type) -> Sources:
-    """Return the text that came with a class that was loaded here."""
+    """Return the sources that were shipped with a class loaded in this process."""
     return _sources.get(cls, {})
 
 
-# --- the class that a group is founded with ---------------------------------------------------------------------------
+# --- the initial class ------------------------------------------------------------------------------------------------
 
 
 def load_founding(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
-    """Unpickle (class, args, kwargs), and return them with the classes by name that came by value.
+    """Unpickle (class, args, kwargs), and return them along with the shipped classes by name.
 
-    If the text of their modules follows the pickle, it is used in place of the files until the process ends or the
-    class is upgraded.
+    Any module sources that follow the pickle replace the files until the process exits or the class is upgraded.
     """
     attached, unpickler = sources_attached(founding), BorderUnpickler(io.BytesIO(founding))
     if attached is None:
@@ -273,19 +272,19 @@ def load_founding(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
 
 
 def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-    """Add the text of the modules that are needed to ``founding``, the cloudpickle of (class, args, kwargs).
+    """Append the required module sources to ``founding``, the cloudpickle of (class, args, kwargs).
 
-    The text follows the pickle, so the result can be unpickled like ``founding`` itself.
+    The sources follow the pickle, so the result can still be unpickled like ``founding``.
     """
     try:
         sources = _pickled(cls, (cls, args, kwargs))[2]
-    except Exception:  # the class can still be sent, with the text of its own module
+    except Exception:  # the class can still be shipped with the source of its own module
         sources = sources_of([cls.__module__])
     return with_attached(founding, sources)
 
 
 def with_attached(founding: bytes, sources: Sources) -> bytes:
-    """Return ``founding`` with ``sources`` behind it, in place of any that were there."""
+    """Return ``founding`` with ``sources`` appended, replacing any existing ones."""
     if (old := sources_attached(founding)) is not None:
         founding = founding[: -_END.size - len(msgspec.msgpack.encode(old))]
     attached = msgspec.msgpack.encode(AttachedSources(PYTHON, pack_sources(sources)))
@@ -293,7 +292,7 @@ def with_attached(founding: bytes, sources: Sources) -> bytes:
 
 
 def sources_attached(founding: bytes) -> AttachedSources | None:
-    """Return what follows the pickle in ``founding``, or None."""
+    """Return the sources that follow the pickle in ``founding``, or None."""
     if len(founding) < _END.size or not founding.endswith(_MARK):
         return None
     length, _ = _END.unpack(founding[-_END.size :])
@@ -301,6 +300,6 @@ def sources_attached(founding: bytes) -> AttachedSources | None:
 
 
 def runs_here(founding: bytes) -> bool:
-    """Whether this version of Python can run a founding class: only the version that made bytecode can run it."""
+    """Return whether this Python version can run an initial class. Bytecode is specific to one version."""
     attached = sources_attached(founding)
     return attached is None or attached.python == PYTHON or _CODE not in founding

@@ -1,4 +1,4 @@
-"""Hash what the code of a class does, to notice that it was edited, and where."""
+"""Fingerprint the code of a class, to detect whether and where it was edited."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from rayraft.machine.digest import digest_of
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.versions import pickled_as
 
-Part: TypeAlias = tuple[str, str]  # (hash of a function or value, hash of the text that makes the value)
-MANY = 10_000  # items; a larger value is compared by its text, if there is one
+Part: TypeAlias = tuple[str, str]  # (hash of a function or value, hash of the source that defines the value)
+MANY = 10_000  # a larger value is compared by its source, if available
 _MADE_BY_PYTHON = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
 
 
 def code_digest(cls: type) -> str:
-    """Return a hash of the functions and plain attributes of a class and its bases; empty if that is impossible.
+    """Return a hash of the functions and plain attributes of a class and its bases, or "" if that fails.
 
-    Bases of other packages are left out: they change with what is installed. So are rayraft's own classes, whose
-    versions have a protocol number. Comments, docstrings, file names and line numbers do not count, nor whether the
-    class was imported or unpickled. What it uses outside of itself (functions and values of its module, other classes)
-    is not hashed. The hash, like bytecode, depends on the version of Python.
+    Bases from other packages are excluded because they vary with the installation. So are rayraft's own classes, which
+    are covered by the protocol version. The hash ignores comments, docstrings, file names, line numbers, and whether
+    the class was imported or unpickled. It does not cover the module-level functions, values and other classes that the
+    class uses. Like bytecode, it depends on the Python version.
     """
     package = _package(cls)
     try:
         return digest_of([_members(base) for base in cls.__mro__ if _package(base) == package != "rayraft"]).hex()
-    except Exception:  # the default of an argument may be anything
+    except Exception:  # an argument's default may be anything
         return ""
 
 
@@ -45,7 +45,7 @@ def _members(cls: type) -> list[Any]:
     for name, value in sorted(vars(cls).items()):
         if type(value) in PLAIN and not name.startswith("__"):
             members.append((name, value))
-        if not isinstance(value, cached_property):  # stored hashes are without them
+        if not isinstance(value, cached_property):  # stored hashes exclude cached properties
             members.extend((name, _function(function)) for function in functions_of(value))
     return members
 
@@ -61,23 +61,23 @@ def _code(code: CodeType, doc: str | None = None) -> Any:
     return code.co_code, constants, code.co_names, code.co_varnames
 
 
-# --- part by part -----------------------------------------------------------------------------------------------------
+# --- per-member fingerprints ------------------------------------------------------------------------------------------
 
 
 @pickled_as("rayraft.machine.code")
 class Code(NamedTuple):
-    """The parts of a class by name, and the modules that were taken for the user's own."""
+    """The fingerprint of a class: hashes of its parts by name, and the modules treated as user code."""
 
     modules: frozenset[str]
     parts: dict[str, Part]
 
 
 def code_of(cls: type, modules: Iterable[str], sources: Mapping[str, Source]) -> Code:
-    """Return hashes of all parts of ``cls`` that the user wrote, by name: methods, functions, other classes, values.
+    """Hash each user-written part of ``cls`` by name: methods, functions, other classes and values.
 
-    ``modules`` are the user's, besides ``__main__`` and those in ``sources``. As in `code_digest`, comments do not
-    count, nor how the class came here, nor whether its module runs as a script. Compare the result (`edited`) only with
-    one from the same version of Python.
+    User code is ``modules``, ``__main__`` and the modules in ``sources``. As in `code_digest`, the hashes ignore
+    comments and how the class was loaded. They also ignore whether its module runs as a script. Compare results
+    (`edited_parts`) only within one Python version.
     """
     own = frozenset({*modules, *sources})
     walk = _ClassWalk(cls.__module__, {MAIN, cls.__module__, *own}, sources)
@@ -86,7 +86,7 @@ def code_of(cls: type, modules: Iterable[str], sources: Mapping[str, Source]) ->
 
 
 def edited(old: Mapping[str, Part], new: Mapping[str, Part]) -> list[str]:
-    """Return the names of the parts that differ. A value made by the same text counts as equal, whatever it is now."""
+    """Return the names of the parts that differ. Values defined by the same source count as equal."""
     return [name for name in sorted({*old, *new}) if not _is_same(old.get(name), new.get(name))]
 
 
@@ -95,14 +95,14 @@ def _is_same(old: Part | None, new: Part | None) -> bool:
 
 
 class _ClassWalk:
-    """Collects the parts of a class. What is defined in ``home``, its module, is named without the module."""
+    """Collects the parts of a class. Names defined in ``home``, the class's module, are left unqualified."""
 
     def __init__(self, home: str, modules: Collection[str], sources: Mapping[str, Source]) -> None:
         self._home = home
         self._modules = modules
         self._sources = sources
         self._text = cache(lambda module: _Text(sources[module]))
-        self._inner: set[int] = set()  # ids of functions that only other functions refer to, such as a decorated one
+        self._inner: set[int] = set()  # IDs of functions reachable only from other functions, such as decorated ones
         self.parts: dict[str, Part] = {}
 
     def _is_own(self, value: Any) -> bool:
@@ -112,12 +112,12 @@ class _ClassWalk:
         return name if module == self._home else f"{module}.{name}"
 
     def _name_of(self, value: Any) -> str:
-        """Return the name of a value, for a class without those around it: it loses them when it travels."""
+        """Return a value's name. A class is named without its enclosing scopes, which pickling by value loses."""
         name = value.__name__ if isinstance(value, type) else getattr(value, "__qualname__", type(value).__name__)
         return self._name(getattr(value, "__module__", None) or "", name)
 
     def visit(self, value: Any) -> None:
-        """Add a class that the user wrote."""
+        """Add a user-written class."""
         name = self._name_of(value)
         if name not in self.parts:
             self.parts[name] = _hash([self._name_of(base) for base in value.__bases__]), ""
@@ -134,13 +134,13 @@ class _ClassWalk:
         elif self._is_own(member):
             self.visit(member)
         elif not (key.startswith("_") and key.endswith("_")) and key != "_abc_impl" and not hasattr(member, "__get__"):
-            value = getattr(member, "_value_", member)  # of an enum's member
+            value = getattr(member, "_value_", member)  # for an enum member
             self.parts[name] = self._value(cls.__module__, f"{cls.__qualname__}.{key}", value)
 
     def _add_functions(self, name: str, member: Any) -> None:
-        """Add what a function does, and what it uses."""
+        """Add a function's code and everything that it uses."""
         if name not in self.parts:
-            self.parts[name] = "", ""  # it may use itself
+            self.parts[name] = "", ""  # a placeholder, since it may be recursive
             self.parts[name] = _hash([part for function in functions_of(member) for part in self._inside(function)]), ""
 
     def _inside(self, function: FunctionType) -> Iterator[Any]:
@@ -151,11 +151,13 @@ class _ClassWalk:
         for name, value in used_globals(function).items():
             yield name, self._note(module, name, value, function)
         for name in _imported_in(function):
-            if name in self._sources:  # by its text, because the module itself is loaded only where it was used
+            if name in self._sources:  # hash its source, because the module may not be imported yet
                 self.parts[name] = "", self._text(name).hash
 
     def _note(self, module: str, name: str, value: Any, user: FunctionType) -> Any:
-        """Note a variable of ``module`` that ``user`` uses; return what the hash of ``user`` has for it."""
+        """Record a global of ``module`` that the function ``referrer`` uses. Return its share of that
+        function's hash.
+        """
         if isinstance(value, (ModuleType, type)) or callable(value):
             return self._note_value(value, user)
         if module in self._modules:
@@ -163,9 +165,9 @@ class _ClassWalk:
         return name
 
     def _note_value(self, value: Any, user: FunctionType, *, is_inner: bool = False) -> Any:
-        """Note something that ``user`` uses; return what the hash of ``user`` has for it.
+        """Record a value that the function ``referrer`` uses. Return its share of that function's hash.
 
-        What the user wrote becomes a part of its own; what somebody else wrote counts by its name only.
+        User code becomes a separate part. Third-party code contributes only its name.
         """
         value = without_ray_remote(value)
         if isinstance(value, ModuleType):
@@ -185,11 +187,11 @@ class _ClassWalk:
         return [self._note(module.__name__, each, vars(module)[each], user) for each in used]
 
     def _note_functions(self, value: Any, functions: list[FunctionType], is_inner: bool) -> Any:
-        """Note ``value``, which runs ``functions``."""
+        """Record ``value``, which wraps ``functions``."""
         name = self._name_of(functions[0])
         if not self._is_own(functions[0]):
             return name
-        if is_inner or "<" in functions[0].__qualname__:  # it is no part of its own, for want of a name
+        if is_inner or "<" in functions[0].__qualname__:  # without a stable name it cannot be a separate part
             new = [each for each in functions if id(each) not in self._inner]
             self._inner.update(map(id, new))
             return [part for each in new for part in self._inside(each)]
@@ -213,7 +215,7 @@ def _imported_in(function: FunctionType) -> Iterator[str]:
     """Yield the modules that a function imports when it is called."""
     package = function.__globals__.get("__package__") or ""
     steps = [step for code in codes_in(function.__code__) for step in dis.get_instructions(code)]
-    steps = [step for step in steps if step.opname != "EXTENDED_ARG"]  # as in a function with hundreds of names
+    steps = [step for step in steps if step.opname != "EXTENDED_ARG"]  # occurs in functions with hundreds of names
     for level, names, step in zip(steps, steps[1:], steps[2:], strict=False):
         if step.opname == "IMPORT_NAME":
             yield from from_import(package, level.argval, step.argval, names.argval or ())
@@ -224,7 +226,7 @@ def _is_doc(statement: ast.stmt) -> bool:
 
 
 class _Text:
-    """The text of a module. ``values`` maps the name of each value to a hash of the statements that make it."""
+    """Hashes of a module's source. ``values`` maps each variable to a hash of the statements that define it."""
 
     def __init__(self, source: Source) -> None:
         self.values: dict[str, str] = {}
@@ -253,9 +255,9 @@ class _Text:
         self.values |= {above + name: _hash(dumps) for name, dumps in found.items()}
 
     def hash_of(self, name: str) -> str:
-        """Return a hash of what makes ``name``, and of all that this uses in the module."""
+        """Return a hash of the statements that define ``name`` and everything that they use in the module."""
         waiting, found = [name], dict[str, str]()
-        for each in waiting:  # grows as it is read
+        for each in waiting:  # grows during iteration
             made_by = [statement for statement in self._body if each in _made_by(statement)]
             if each not in found:
                 found[each] = "".join(map(ast.dump, made_by))
@@ -271,17 +273,17 @@ def _made_by(statement: ast.stmt) -> set[str]:
 
 
 def is_same_text(name: str, one: Source | None, other: Source | None) -> bool:
-    """Whether two scripts define a class alike, as far as that can be known: a notebook has no text."""
+    """Return whether two scripts define a class identically. Without source, as in a notebook, assume they do."""
     if one is None or other is None:
         return True
     return _Text(one).hash_of(name) == _Text(other).hash_of(name)
 
 
-# --- what is in memory, and what is in a file ------------------------------------------------------------------------
+# --- loaded modules versus their files --------------------------------------------------------------------------------
 
 
 def is_as_written(module: ModuleType, text: str) -> bool:
-    """Whether a loaded module has the functions in ``text``, the present content of its file, which may be newer."""
+    """Return whether a loaded module's functions match ``text``, the current content of its file."""
     file = getattr(module, "__file__", None) or ""
     try:
         written = {_hash(_code(code)) for code in codes_in(compile(text, file, "exec", dont_inherit=True))}

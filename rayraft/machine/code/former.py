@@ -1,4 +1,4 @@
-"""Classes that have moved to another module, or have another name, since objects of them were stored."""
+"""Map the former names of moved or renamed classes to the current classes, so that stored objects load."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from rayraft.versions import pickled_as
 Cls = TypeVar("Cls", bound=type)
 Name: TypeAlias = tuple[str, str]  # module, name
 _MARK = "__rayraft_formerly__"
-here: dict[Name, type] = {}  # the classes that this process has imported, by their former names
+here: dict[Name, type] = {}  # classes imported in this process, by former name
 
 
 @pickled_as("rayraft.machine.former")
 def formerly(*names: str) -> Callable[[Cls], Cls]:
-    """Say what a class was called when objects of it were stored: ``@rayraft.formerly("models.Item")``.
+    """Declare the former names of a class: ``@rayraft.renamed_from("models.Item")``.
 
-    So groups find it again after it has moved to another module or has got another name.
+    Objects stored under a former name still load after the class is renamed or moved to another module.
     """
     former = [_split(name) for name in names]
 
@@ -33,30 +33,33 @@ def formerly(*names: str) -> Callable[[Cls], Cls]:
     return mark
 
 
+renamed_from = formerly  # the documented name; pickles and stored source use the original
+
+
 def _split(name: str) -> Name:
     module, _, own = name.rpartition(".") if isinstance(name, str) else ("", "", "")
     if not module or not own:
-        raise BadConfiguration(f'formerly takes the old name with its module, as in "models.Item", not {name!r}')
+        raise BadConfiguration(f'renamed_from takes the old name with its module, such as "models.Item", not {name!r}')
     return module, own
 
 
 def former_names(classes: Iterable[Any]) -> dict[Name, type]:
-    """Return those of these that have former names, by them."""
+    """Map each former name declared by one of ``classes`` to that class."""
     return {name: cls for cls in classes if isinstance(cls, type) for name in vars(cls).get(_MARK, ())}
 
 
 def how_to_find(name: str) -> str:
-    return f'If the class has moved, write @rayraft.formerly("{name}") above it'
+    return f'If the class has moved, decorate it with @rayraft.renamed_from("{name}")'
 
 
 def is_here(name: str) -> bool:
-    """Return whether this program has a class, or knows it as the former name of another one."""
+    """Return whether a class is available in this process, under its current or a former name."""
     module, _, own = name.rpartition(".")
     return (module, own) in here or (hasattr(sys.modules[module], own) if module in sys.modules else is_there(module))
 
 
 def is_there(module: str) -> bool:
-    """Return whether this program can import a module."""
+    """Return whether this process can import a module."""
     try:
         return module in sys.modules or find_spec(module) is not None
     except (ImportError, ValueError):

@@ -1,4 +1,4 @@
-"""What the functions of a class are made of: their source, and the variables around them that they use."""
+"""Inspect the functions of a class: their source, and the globals and closure variables that they use."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _one_at_a_time = threading.Lock()
 
 
 def parse(text: str) -> ast.Module:
-    """Do as `ast.parse`, which raises SystemError before Python 3.11.5 if several threads call it at once."""
+    """A thread-safe `ast.parse`. Before Python 3.11.5, concurrent calls raise SystemError."""
     with _one_at_a_time:
         return ast.parse(text)
 
 
 def source_of(function: Any) -> ast.Module:
-    """Return the parsed source of a function, without any if there is none or it is a part of a line."""
+    """Return a function's parsed source, or an empty module if it is unavailable or only part of a line."""
     try:
         return parse(textwrap.dedent(inspect.getsource(getattr(function, "__code__", None))))  # type: ignore[arg-type]
     except (OSError, TypeError, SyntaxError):
@@ -32,7 +32,7 @@ def source_of(function: Any) -> ast.Module:
 
 
 def functions_of(member: Any) -> Iterator[FunctionType]:
-    """Yield the functions that an attribute of a class runs, and those that they wrap."""
+    """Yield the functions behind a class attribute, including those that they wrap."""
     if isinstance(member, (property, cached_property)):
         for name in ("fget", "fset", "fdel", "func"):
             yield from functions_of(getattr(member, name, None))
@@ -43,13 +43,13 @@ def functions_of(member: Any) -> Iterator[FunctionType]:
 
 
 def functions_for(cls: type, name: str) -> Iterator[FunctionType]:
-    """Yield the functions that run for an attribute of ``cls``."""
-    for base in cls.__mro__:  # `super()` reaches each of them
+    """Yield the functions that may run for the attribute ``name`` of ``cls``."""
+    for base in cls.__mro__:  # `super()` can reach each of them
         yield from functions_of(vars(base).get(name))
 
 
 def codes_in(code: CodeType) -> Iterator[CodeType]:
-    """Yield ``code``, and that of the functions, classes and comprehensions in it."""
+    """Yield ``code`` and the code objects of its nested functions, classes and comprehensions."""
     yield code
     for item in code.co_consts:
         if isinstance(item, CodeType):
@@ -57,13 +57,13 @@ def codes_in(code: CodeType) -> Iterator[CodeType]:
 
 
 def used_globals(function: FunctionType) -> dict[str, Any]:
-    """Return the variables of its module that a function names, in alphabetical order."""
+    """Return the module globals that a function refers to, sorted by name."""
     known, names = function.__globals__, cloudpickle.cloudpickle._extract_code_globals(function.__code__)
     return {name: known[name] for name in sorted(names) if name in known}
 
 
 def outer_values(function: FunctionType) -> dict[str, Any]:
-    """Return the variables that a function uses of those around it, without any that have no value yet."""
+    """Return a function's closure variables, excluding unbound ones."""
     found = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):

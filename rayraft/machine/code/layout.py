@@ -21,19 +21,19 @@ def is_private_field(cls: type, name: str) -> bool:
 
 
 def attributes_of(obj: Any) -> dict[str, Any]:
-    """Return the attributes that ``obj`` itself has, whatever ``__getstate__`` makes of them."""
+    """Return the instance attributes of ``obj``, bypassing ``__getstate__``."""
     found = dict(getattr(obj, "__dict__", {}))
     for name in slots_of(type(obj)):
         with contextlib.suppress(AttributeError):
             found[name] = object.__getattribute__(obj, name)
-    if found.get(_PYDANTIC_EXTRA) is None:  # a model that begins to allow extra fields needs a dict there
+    if found.get(_PYDANTIC_EXTRA) is None:  # a model that starts to allow extra fields needs a dict here
         found.pop(_PYDANTIC_EXTRA, None)
     private = found.pop(PYDANTIC_PRIVATE, None) or {}
     return {**found.get(_PYDANTIC_EXTRA, {}), **found, **private}
 
 
 def set_attribute(obj: Any, name: str, value: Any) -> None:
-    """Set an attribute without running validators, also on a frozen object."""
+    """Set an attribute without running validators, even on a frozen object."""
     if is_private_field(type(obj), name):
         name, value = PYDANTIC_PRIVATE, {**(getattr(obj, PYDANTIC_PRIVATE) or {}), name: value}
     object.__setattr__(obj, name, value)
@@ -49,6 +49,6 @@ def declared_attributes(cls: type) -> set[str]:
     for base in cls.__mro__:
         if (code := getattr(vars(base).get("__init__"), "__code__", None)) is not None:
             names.update(step.argval for step in dis.get_instructions(code) if step.opname == "STORE_ATTR")
-            if "__init__" not in code.co_names:  # it does not call the constructor of a base
+            if "__init__" not in code.co_names:  # it does not call a base constructor
                 break
     return names

@@ -1,6 +1,6 @@
-"""Find commands that are not deterministic before the group has any: by what their source calls.
+"""The determinism lint: find nondeterministic commands statically, from the calls in their source.
 
-Only what is certain is told, because a false warning about good code teaches people to ignore them all.
+Only definite problems are reported, because false positives teach users to ignore the warning.
 """
 
 from __future__ import annotations
@@ -27,45 +27,45 @@ from rayraft.machine.code.setorder import StringSets, name_of
 from rayraft.machine.marks import marked_methods
 
 log = logging.getLogger("rayraft")
-MOST = 5  # faults in one warning
+MOST = 5  # per warning
 _UNKNOWN: Any = object()
 _LOGGING = {"critical", "debug", "error", "exception", "info", "log", "warning"}
 _READING = {"exists", "glob", "is_dir", "is_file", "iterdir", "open", "read_bytes", "read_text", "stat"}
 _STANDARD = {"datetime", "os", "pathlib", "random", "secrets", "socket", "time", "uuid"}
 _GENERATORS = {"random", "numpy.random.mtrand", "numpy.random._generator"}
 _ENVIRONMENT = (os.environ, getattr(os, "environb", None))
-_SHARED = getattr(random, "_inst", None)  # the generator of `random.random` and the like
+_SHARED = getattr(random, "_inst", None)  # the generator behind `random.random` and related functions
 
 
 def faults_warning(cls: type) -> str:
-    """Return a warning about commands of ``cls`` that are not deterministic; empty if none is known to be."""
+    """Return a warning about the nondeterministic commands of ``cls``, or "" if none are found."""
     try:
         faults = list(dict.fromkeys(_CommandWalk(cls).faults()))
-    except Exception as error:  # a class may be made in any way, and this only warns
-        log.debug("the commands of %s could not be read: %s", cls.__name__, error)
+    except Exception as error:  # classes can be built in any way, and this check is only advisory
+        log.debug("could not analyze the commands of %s: %s", cls.__name__, error)
         return ""
     if not faults:
         return ""
     more = [f"and {len(faults) - MOST} more"] if len(faults) > MOST else []
     lines = "".join(f"\n  {line}" for line in (*faults[:MOST], *more))
-    return f"{cls.__name__} runs on every node, and its copies would differ. Change this:{lines}"
+    return f"{cls.__name__} runs on every node, and its replicas would diverge. Fix the following:{lines}"
 
 
 class _CommandWalk:
-    """Follows the commands of a class, and ``__init__``, to all functions of the user that they call.
+    """Walks from a class's commands and ``__init__`` through all the user functions that they call.
 
-    It yields what does not do the same on every node, with its line.
+    Yields each nondeterministic expression with its location.
     """
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
-        self._seen: set[Any] = set()  # functions, and classes of which commands make objects
+        self._seen: set[Any] = set()  # functions, and classes that commands instantiate
         bases = filter(self._is_users, cls.__mro__)
         functions = [each for base in bases for member in vars(base).values() for each in functions_of(member)]
         self._sets = StringSets(map(source_of, functions))
 
     def _is_users(self, what: Any) -> bool:
-        """Return whether a class or function is of the module of the class, or of another one that is the user's."""
+        """Return whether a class or function is defined in the class's module or in another user module."""
         module = what.__module__ or ""
         return not module.startswith("rayraft.") and (module == self._cls.__module__ or is_own(module))
 
@@ -96,7 +96,7 @@ class _CommandWalk:
     def _called(
         self, node: ast.Name | ast.Attribute, scope: Scope, cls: type | None, method: str, where: str
     ) -> Iterator[str]:
-        """Follow a name or an attribute to the functions that it stands for."""
+        """Follow a name or attribute to the functions that it refers to."""
         if isinstance(node, ast.Attribute) and cls is not None and scope.is_self(node.value):
             yield from self._member(cls, node.attr, method)
             return
@@ -107,11 +107,12 @@ class _CommandWalk:
             self._seen.add(found)
             yield from self._made(found, method, where)
         elif found is _UNKNOWN and isinstance(node, ast.Attribute):
-            for helper in [each for each in self._seen if isinstance(each, type)]:  # commands may have made the object
+            # Commands may have created the object.
+            for helper in [each for each in self._seen if isinstance(each, type)]:
                 yield from self._member(helper, node.attr, method)
 
     def _made(self, helper: type, method: str, where: str) -> Iterator[str]:
-        """Look at what runs when an object of ``helper`` is made."""
+        """Check the code that runs when ``helper`` is instantiated."""
         for name in ("__init__", "__new__", "__post_init__"):
             yield from self._member(helper, name, method)
         for field in dataclasses.fields(helper) if dataclasses.is_dataclass(helper) else ():
@@ -119,7 +120,7 @@ class _CommandWalk:
             if isinstance(factory, FunctionType):
                 yield from self._function(factory, None, method)
             elif factory is not dataclasses.MISSING and (why := why_not(factory, 0)):
-                yield _describe(where, f"{helper.__name__}.{field.name}, made by {factory.__name__}(),", why)
+                yield _describe(where, f"{helper.__name__}.{field.name}, created by {factory.__name__}(),", why)
 
 
 def _describe(where: str, what: str, why: Why) -> str:
@@ -128,7 +129,7 @@ def _describe(where: str, what: str, why: Why) -> str:
 
 
 class Scope:
-    """The code of one function, with the values of the names in it as far as they are known before it runs."""
+    """One function's syntax tree, with the values of the names that can be resolved statically."""
 
     def __init__(self, function: FunctionType) -> None:
         self.tree = source_of(function)
@@ -151,19 +152,19 @@ class Scope:
         return (isinstance(node, ast.Call) and name_of(node.func) == "super") or name_of(node) == self._self != ""
 
     def value(self, node: ast.AST) -> Any:
-        """Return what a name, or an attribute of a module or class, stands for."""
+        """Resolve a name, or an attribute of a module or class."""
         if isinstance(node, ast.Name):
             return self._values.get(node.id, _UNKNOWN)
         if not isinstance(node, ast.Attribute):
             return _UNKNOWN
         owner = self.value(node.value)
-        if isinstance(owner, ModuleType) and owner.__name__ != "numpy":  # a module may load for seconds
+        if isinstance(owner, ModuleType) and owner.__name__ != "numpy":  # a lazy import may take seconds
             return vars(owner).get(node.attr, _UNKNOWN)
         known = isinstance(owner, (type, ModuleType)) or type(owner).__module__ in _GENERATORS
         return getattr(owner, node.attr, _UNKNOWN) if known else _UNKNOWN
 
     def faults(self, node: ast.AST) -> Iterator[tuple[str, Why]]:
-        """Yield what this node of the tree calls, or reads, and why it must not."""
+        """Yield the nondeterministic call or read at this syntax node, with the reason."""
         if isinstance(node, (ast.Name, ast.Attribute)) and any(self.value(node) is each for each in _ENVIRONMENT):
             yield ast.unparse(node), OUTSIDE
         if not isinstance(node, ast.Call):
@@ -179,14 +180,14 @@ class Scope:
             yield f"{ast.unparse(node.func)}()", why
 
     def _reads_path(self, node: ast.AST) -> bool:
-        """Return whether this is ``Path(...).read_text`` or the like."""
+        """Return whether ``node`` is ``Path(...).read_text`` or a similar read."""
         if not (isinstance(node, ast.Attribute) and node.attr in _READING and isinstance(node.value, ast.Call)):
             return False
         made = self.value(node.value.func)
         return isinstance(made, type) and issubclass(made, pathlib.Path)
 
     def used(self) -> list[ast.AST]:
-        """Return the nodes of the tree, without those that only log something, and what is computed only for that."""
+        """Return the syntax nodes, excluding logging statements and values computed only for them."""
         only_logged = {name for node in ast.walk(self.tree) for name in _assigned(node)}
         while True:
             found = list(_without(self.tree, only_logged))
@@ -216,7 +217,7 @@ def _only_logs(node: ast.AST) -> bool:
 
 
 def _assigned(node: ast.AST) -> list[str]:
-    """Return the names that an assignment sets, if it sets nothing else."""
+    """Return the names that an assignment binds, if all its targets are simple names."""
     names = [name_of(target) for target in node.targets] if isinstance(node, ast.Assign) else []
     return names if all(names) else []
 
@@ -228,13 +229,13 @@ def _is_number(node: ast.AST) -> bool:
 
 
 def _mode(call: ast.Call) -> str:
-    """Return the mode with which `open` is called; one that is not written there counts as writing."""
+    """Return the mode of an `open` call. A mode that is not a literal counts as writing."""
     given = [*call.args[1:2], *(each.value for each in call.keywords if each.arg == "mode"), ast.Constant("r")]
     return str(given[0].value) if isinstance(given[0], ast.Constant) else "w"
 
 
 def _imported(node: ast.AST) -> Iterator[tuple[str, Any]]:
-    """Yield what is imported from the standard library, or from what is imported already, by its name there."""
+    """Yield the names that an import binds, with their values for standard or already imported modules."""
     if isinstance(node, ast.Import):
         for alias in node.names:
             name = alias.name if alias.asname else alias.name.partition(".")[0]

@@ -1,9 +1,9 @@
-"""Turn the state of one class into an object of the next one, for an upgrade.
+"""Migrate an object's state to a new class during an upgrade.
 
-The new class may have attributes that the stored state lacks. So one node first makes an object of it, with the
-arguments that the group was founded with, and compares. A missing attribute with a plain value, a constant or an empty
-container, becomes part of the upgrade, so that it is the same on all nodes. Any other has to be made by a hook in the
-class: `hook_for` writes it for the user to paste.
+The new class may have attributes that the stored state lacks. To find them, one node constructs an instance with the
+group's initial arguments and compares the two. A missing attribute with a plain value (a constant or an empty
+container) is included in the upgrade, so it is the same on all nodes. Any other attribute must be set by a migration
+hook in the class, which `generate_hook` writes for the user to paste.
 """
 
 from __future__ import annotations
@@ -36,25 +36,25 @@ from rayraft.machine.marks import marked_methods
 from rayraft.machine.state import object_state, with_state
 from rayraft.versions import pickled_as
 
-MIGRATE = "__rayraft_migrate__"  # a class method that makes the first object of the new class from the old object
+MIGRATE = "__rayraft_migrate__"  # a class method that builds the new object from the old one
 
 
 @pickled_as("rayraft.machine.attributes")
 class NewAttributes(NamedTuple):
-    plain: Mapping[str, str]  # name -> the value as Python shows it
+    plain: Mapping[str, str]  # name -> repr of the value
     values: bytes  # the same names with their values, pickled
     others: tuple[str, ...]  # names whose values are not plain
 
 
 NONE = NewAttributes({}, b"", ())
-_UNKNOWN = object()  # the value of an attribute whose constructor cannot be run
+_UNKNOWN = object()  # an attribute's value when the constructor cannot be run
 
 
 def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttributes:
-    """Return the attributes that the constructor of the class in ``loaded`` sets and the migrated ``old`` would lack.
+    """Return the attributes that the new class's constructor sets but the migrated ``old`` would lack.
 
-    ``old`` is the live object, and is not changed. ``founding`` is the pickled first class with its arguments. Objects
-    are compared, not their states, which ``__getstate__`` may give any form.
+    ``old`` is the live object and is not modified. ``founding`` is the pickled initial class with its arguments. The
+    objects are compared rather than their states, because ``__getstate__`` may return any form.
 
     Raises UpgradeFailed if an attribute would be lost.
     """
@@ -64,25 +64,25 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     with loaded.installed():
         made, durable = _constructed(loaded, founding, old)
     before, same_format = attributes_of(old).keys(), _state_format(cls) == _state_format(type(old))
-    if same_format and made.keys() <= before:  # spares the copy of a large state
+    if same_format and made.keys() <= before:  # avoids copying a large state
         return NONE
     try:
         state = object_state(old)
-        if hasattr(cls, "__setstate__"):  # it may change its argument
+        if hasattr(cls, "__setstate__"):  # it may mutate its argument
             state = loads(dumps(state), loaded.names)
         carried = with_state(cls, state)
     except MemoryError:
         raise
-    except Exception:  # so does `migrate`, which explains it
+    except Exception:  # `migrate` fails the same way and reports it
         return NONE
     missing = made.keys() - attributes_of(carried).keys()
     transient = {name for name in missing - durable if not hasattr(carried, name)}
-    if same_format:  # the old class does without these after every restart
+    if same_format:  # the old class also lacks these after every restart
         transient -= before | declared_attributes(type(old))
     if lost := sorted(transient | (missing & durable & before)):
         raise UpgradeFailed(
             f"the new {cls.__name__} would lack {', '.join(lost)}, which it does not restore from the stored state. "
-            f"Set that in __setstate__, or convert the old object in {MIGRATE}(cls, old)"
+            f"Set the missing attributes in __setstate__, or convert the old object in {MIGRATE}(cls, old)"
         )
     new = {name: value for name, value in made.items() if name in missing & durable}
     if not new:
@@ -95,20 +95,20 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
 
 
 def _constructed(loaded: LoadedClass, founding: bytes, old: Any) -> tuple[dict[str, Any], set[str]]:
-    """Return the attributes of a new object, and the names of those that survive a snapshot."""
+    """Return the attributes of a new instance, and the names of those that survive a snapshot."""
     try:
         _, args, kwargs = loads(founding, loaded.names)
         made = loaded.cls(*args, **kwargs)
         attributes = attributes_of(made)
         return attributes, set(attributes_of(with_state(loaded.cls, object_state(made))))
-    except Exception:  # it takes other arguments now, so only its code shows what it makes
+    except Exception:  # the constructor's signature has changed, so inspect its code instead
         never_set = declared_attributes(type(old)) - attributes_of(old).keys()
         names = declared_attributes(loaded.cls) - never_set
         return dict.fromkeys(names, _UNKNOWN), names
 
 
 def _state_format(cls: type) -> tuple[Any, ...]:
-    """Return a value that is equal for classes which save and restore their state in the same way."""
+    """Return a value that is equal for classes that save and restore their state in the same way."""
     hooks = [getattr(cls, name, None) for name in ("__getstate__", "__setstate__")]
     return *(getattr(hook, "__code__", hook) for hook in hooks), slots_of(cls)
 
@@ -125,11 +125,11 @@ def _is_plain(value: Any) -> bool:
 
 
 def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
-    """Make the first object of the new class from a copy of the old state. Raise UpgradeFailed or ClassNotLoadable."""
+    """Build an instance of the new class from a copy of the old state. Raise UpgradeFailed or ClassNotLoadable."""
     try:
         marked_methods(loaded.cls)
         content = loads(state, loaded.names)
-        if MIGRATE in vars(loaded.cls):  # an inherited one was written for another upgrade
+        if MIGRATE in vars(loaded.cls):  # an inherited hook was written for an earlier upgrade
             new = getattr(loaded.cls, MIGRATE)(with_state(old, content))
             if type(new) is not loaded.cls:
                 raise TypeError(f"{MIGRATE} must return a {loaded.cls.__name__}, not a {type(new).__name__}")
@@ -138,7 +138,7 @@ def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 set_attribute(new, name, value)
         _check_pickles(object_state(new), loaded.names)  # otherwise no snapshot could ever be saved again
-    except (ImportError, MemoryError) as error:  # perhaps only this node has the problem
+    except (ImportError, MemoryError) as error:  # the problem may be specific to this node
         raise lacks(f"the state cannot be migrated to {full_name(loaded.cls)}", error) from error
     except BaseException as error:
         raise UpgradeFailed(
@@ -149,7 +149,7 @@ def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
 
 
 def _check_pickles(value: Any, names: OwnNames) -> None:
-    """Raise what pickling ``value`` would raise once the classes in ``names`` are the imported ones."""
+    """Raise the error that pickling ``value`` would raise once the classes in ``names`` are installed."""
 
     def by_name(obj: Any) -> tuple[Any, ...] | None:
         is_own = isinstance(obj, (type, FunctionType)) and names.get((obj.__module__, obj.__qualname__)) is obj
@@ -159,7 +159,7 @@ def _check_pickles(value: Any, names: OwnNames) -> None:
 
 
 def hook_for(cls: type, others: Collection[str]) -> str:
-    """Return the code of a hook that adds the attributes ``others``, with the values that ``__init__`` gives them."""
+    """Return the source of a hook that sets the attributes ``others`` to their values from ``__init__``."""
     written = _assigned_in(cls)
     body = [
         "new = cls.__new__(cls)",
@@ -172,7 +172,7 @@ def hook_for(cls: type, others: Collection[str]) -> str:
 
 
 def _copying(cls: type, others: Collection[str]) -> Iterator[str]:
-    """Yield the lines of a hook that take over the attributes of the old object."""
+    """Yield the lines of a hook that copy the old object's attributes."""
     if hasattr(cls, "__setstate__") and hasattr(cls, "__getstate__"):
         yield "new.__setstate__(old.__getstate__())"
         return
@@ -192,9 +192,9 @@ def _assigning(cls: type, name: str, code: str | None) -> str:
 
 
 def _assigned_in(cls: type) -> dict[str, str]:
-    """Return the code of each value that ``__init__`` gives an attribute. `self` becomes ``new``.
+    """Return the source of each value that ``__init__`` assigns to an attribute, with `self` renamed to ``new``.
 
-    Values that need its arguments are left out.
+    Values that depend on the constructor's arguments are omitted.
     """
     constructor = inspect.getattr_static(cls, "__init__")
     own, *others = inspect.signature(constructor).parameters

@@ -1,11 +1,11 @@
-"""Keep the modules that a user wrote as text with the class: nodes run them as they were, whatever the files say now.
+"""Store the source of a user's modules with the class, so that editing the files does not affect the nodes.
 
-People who edit a file of their own often do not think of the group that runs it. An installed package changes only when
-somebody installs another one. So the text of the class's module is kept, and of all that it imports, except for the
-standard library and installed packages. On a node the text is used in place of the files. Ordinary imports find it, and
-everything works that can be done with a module, such as locks, enums and imports in functions.
+Users often edit their own files without thinking of the group that runs them, whereas an installed package changes only
+when it is reinstalled. So the group stores the source of the class's module and everything that it imports, except the
+standard library and installed packages. On a node, this source replaces the files. Ordinary imports find it, so
+everything that works in a module still works, including locks, enums and function-level imports.
 
-What a module reads from elsewhere while it is imported (a file, the environment) is not kept.
+Files and environment variables that a module reads during import are not stored.
 """
 
 from __future__ import annotations
@@ -30,16 +30,17 @@ import msgspec
 from rayraft.errors import ClassNotLoadable
 
 MAIN = "__main__"
-# Kept like a user's modules, because a later version must not change what was stored. `rayraft` offers these classes.
+# rayraft's built-in classes are stored like user modules, so that a later version cannot change how stored data
+# behaves.
 KEYVALUE = "rayraft.machine.keyvalue"
 COORDINATION = "rayraft.machine.coordination"
 OFFERED = {KEYVALUE: "KeyValue", f"{COORDINATION}.coordinator": "Coordinator"}
-MAX_MODULE = 1 << 20  # characters; of a larger module only a hash is kept
-MAX_MODULES = 8 << 20  # of all together; of the modules furthest from the class the files are used
+MAX_MODULE = 1 << 20  # only a hash is stored for a larger module
+MAX_MODULES = 8 << 20  # beyond this, the modules farthest from the class are loaded from files
 _INSTALLED = {"site-packages", "dist-packages"}
 _STANDARD = {sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")}
 _STARTED = time.time()
-_LINE = r"(?:[^\n\\;]|\\\n|\\)*"  # a line, with the next one if it ends in a backslash
+_LINE = r"(?:[^\n\\;]|\\\n|\\)*"  # a line, including backslash continuations
 _IMPORTS = re.compile(
     rf"(?:^|[:;])[ \t]*(?:from[ \t]+([.\w]+)[ \t]+import[ \t]*(\([^)]*\)|{_LINE})|import[ \t]+({_LINE}))", re.MULTILINE
 )
@@ -47,7 +48,7 @@ _DOTTED = re.compile(r"\w+(?:\.\w+)*")
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True):
-    """One module. ``text`` is None if it is too large to be kept: then the file on the node must have this ``hash``."""
+    """One module's source. If it is too large to store, ``text`` is None and the node's file must match ``hash``."""
 
     text: str | None
     file: str
@@ -66,17 +67,17 @@ def unpack_sources(data: bytes) -> Sources:
     return msgspec.msgpack.decode(zlib.decompress(data), type=Sources) if data else {}
 
 
-# --- what is kept -----------------------------------------------------------------------------------------------------
+# --- collecting sources -----------------------------------------------------------------------------------------------
 
 
 def sources_of(modules: Iterable[str], packages: Collection[str] = ()) -> Sources:
-    """Return the text of ``modules`` and of what they import, as far as it is the user's own.
+    """Return the sources of the user modules among ``modules`` and their transitive imports.
 
-    That is everything in ``packages``, and everything outside of the standard library and of installed packages.
+    User modules are those in ``packages``, and those outside the standard library and installed packages.
     """
     found: Sources = {}
     waiting, seen, size = [*dict.fromkeys(modules), KEYVALUE], set(), 0
-    for name in waiting:  # grows as it is read, with the nearest modules first
+    for name in waiting:  # grows during iteration, nearest modules first
         if name in seen:
             continue
         seen.add(name)
@@ -84,7 +85,7 @@ def sources_of(modules: Iterable[str], packages: Collection[str] = ()) -> Source
         is_stored = f"{name}.".startswith((f"{KEYVALUE}.", f"{COORDINATION}."))
         if not is_stored and not _is_own(name, file, packages):
             continue
-        text = _text_in(file) if file or not package else ""  # a folder without an __init__.py has no text
+        text = _text_in(file) if file or not package else ""  # a namespace package has no source
         if text is None:
             continue
         kept = text if len(text) <= MAX_MODULE else None
@@ -99,20 +100,20 @@ def sources_of(modules: Iterable[str], packages: Collection[str] = ()) -> Source
 
 
 def first_keyvalue() -> Sources:
-    """Return `rayraft.KeyValue` as it was when groups kept no text of it: those groups still run that version."""
+    """Return the first version of `rayraft.KeyValue`, which groups without stored source still run."""
     file = Path(__file__).parents[1] / "keyvalue_1.py"
     return {KEYVALUE: Source(file.read_text(), str(file), package=False)}
 
 
 def main_source() -> Source | None:
-    """Return the text of the script that this process runs; None in a notebook, or when it cannot be read."""
+    """Return the source of this process's script, or None in a notebook or if it cannot be read."""
     file = getattr(sys.modules.get(MAIN), "__file__", None) or ""
     text = _text_in(file) if file.endswith(".py") else None
     return Source(text, file, package=False) if text is not None and len(text) <= MAX_MODULE else None
 
 
 def _text_in(file: str) -> str | None:
-    """Return the text of a Python file, or None if it cannot be read."""
+    """Return the source in a Python file, or None if it cannot be read."""
     try:
         return decode_source(Path(file).read_bytes())
     except (OSError, SyntaxError, UnicodeDecodeError):
@@ -120,7 +121,7 @@ def _text_in(file: str) -> str | None:
 
 
 def _file_of(name: str) -> tuple[str, bool]:
-    """Return the file of a module, empty if it has none, and whether it is a package. Imports nothing."""
+    """Return a module's file (or "") and whether it is a package, without importing it."""
     if (module := sys.modules.get(name)) is not None:
         file, package = getattr(module, "__file__", None), hasattr(module, "__path__")
     elif (spec := _find(name)) is not None:
@@ -131,7 +132,7 @@ def _file_of(name: str) -> tuple[str, bool]:
 
 
 def _find(name: str) -> ModuleSpec | None:
-    """Return what an import would find in the files, without importing the packages above it."""
+    """Find a module's spec on disk without importing its parent packages."""
     above = name.rpartition(".")[0]
     path = None
     if above:
@@ -148,7 +149,7 @@ def _find(name: str) -> ModuleSpec | None:
 
 
 def is_own(name: str) -> bool:
-    """Return whether a module is the user's, not one of Python or of an installed package."""
+    """Return whether a module is user code rather than part of Python or an installed package."""
     return _is_own(name, _file_of(name)[0], ())
 
 
@@ -165,10 +166,10 @@ def _is_own(name: str, file: str, packages: Collection[str]) -> bool:
 
 
 def _imported_by(text: str, name: str, *, package: bool) -> list[str]:
-    """Return the modules that the text may import, anywhere in it. Some of these names may not be modules."""
+    """Return every module that the source may import. Some of the names may not be modules."""
     here = name if package else name.rpartition(".")[0]
     found: list[str] = []
-    for base, names, modules in _IMPORTS.findall(text):  # a syntax tree would take seconds for a large program
+    for base, names, modules in _IMPORTS.findall(text):  # parsing would take seconds for a large application
         if modules:
             found += _DOTTED.findall(modules)
             continue
@@ -178,7 +179,7 @@ def _imported_by(text: str, name: str, *, package: bool) -> list[str]:
 
 
 def from_import(package: str, level: int, module: str, names: Iterable[str]) -> list[str]:
-    """Return what ``from module import names`` in ``package`` may import, with ``level`` dots before the module."""
+    """Return the modules that ``from module import names`` may import in ``package``, with ``level`` leading dots."""
     above = package.rsplit(".", level - 1)[0] if level else ""
     base = ".".join(filter(None, (above, module)))
     return [base, *(f"{base}.{name}" for name in names)]
@@ -188,33 +189,33 @@ def _hash(text: str) -> str:
     return hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
 
 
-# --- in the place of the files ----------------------------------------------------------------------------------------
+# --- importing from stored sources ------------------------------------------------------------------------------------
 
 
 class Overlay:
-    """The modules of one version of a class, made of their kept text and used in place of the files.
+    """The modules of one version of a class, built from their stored source and imported in place of the files.
 
-    1. One overlay at a time is installed in a process: imports and pickles find its modules.
-    2. Each overlay makes a module once, when it is first imported.
-    3. Modules that this process has imported already are used as they are, if all of them were made of the same text.
+    1. At most one overlay is installed in a process. Imports and pickles resolve to its modules.
+    2. An overlay builds each module once, on first import.
+    3. Already imported modules are reused if all of them were built from the same source.
 
-    A process for each version would not do. An upgrade is an entry of the log: all nodes would restart at the same
-    moment, and again at each replay. And a migration that fails must leave the old object as it was.
+    One process per version would not work. An upgrade is a log entry, so all nodes would restart at once, and again on
+    every replay. A failed migration must also leave the old object intact.
     """
 
-    current: ClassVar[Overlay | None] = None  # the one that is installed
+    current: ClassVar[Overlay | None] = None  # the installed overlay
 
     def __init__(self, sources: Mapping[str, Source]) -> None:
         self.sources = {name: source for name, source in sources.items() if name != MAIN}
-        self._modules: dict[str, ModuleType] | None = None  # its own, while they are not in `sys.modules`
-        self._displaced: dict[str, ModuleType] = {}  # those of the files, while it is installed
+        self._modules: dict[str, ModuleType] | None = None  # its modules, while they are not in `sys.modules`
+        self._displaced: dict[str, ModuleType] = {}  # the file-based modules, while it is installed
 
     @property
     def is_installed(self) -> bool:
         return Overlay.current is self
 
     def install(self) -> None:
-        """Install this overlay until another one is."""
+        """Install this overlay until another replaces it."""
         if self.is_installed:
             return
         use_files()
@@ -234,7 +235,7 @@ class Overlay:
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        """Install this overlay while the context is open. No other thread may import or unpickle meanwhile."""
+        """Install this overlay for the duration of the context. No other thread may import or unpickle meanwhile."""
         before = Overlay.current
         self.install()
         try:
@@ -246,7 +247,7 @@ class Overlay:
                 use_files()
 
     def find(self, module: str, name: str) -> Any:
-        """Return what is called ``name`` in one of the modules, or None when there is no such module or name."""
+        """Return the attribute ``name`` of one of the overlay's modules, or None if either does not exist."""
         if module not in self.sources:
             return None
         found: Any = self._module(module)
@@ -258,7 +259,7 @@ class Overlay:
         return found
 
     def members(self) -> Iterator[Any]:
-        """Yield what is in the modules that were imported."""
+        """Yield the globals of the overlay's imported modules."""
         for module in filter(None, map(self._module, self.sources)):
             yield from list(vars(module).values())
 
@@ -269,7 +270,7 @@ class Overlay:
         return {name: sys.modules[name] for name in self.sources if name in sys.modules}
 
     def _exchange(self, modules: Mapping[str, ModuleType]) -> None:
-        """Make imports find ``modules`` for the names in ``sources``, also as attributes of their packages."""
+        """Bind the names in ``sources`` to ``modules``, in `sys.modules` and on their parent packages."""
         for name in self.sources:
             sys.modules.pop(name, None)
         sys.modules.update(modules)
@@ -278,7 +279,7 @@ class Overlay:
             if above in sys.modules:
                 setattr(sys.modules[above], own, module)
         package = sys.modules.get("rayraft")
-        for name, cls in OFFERED.items():  # users' classes may inherit from them
+        for name, cls in OFFERED.items():  # user classes may inherit from them
             if name in self.sources and hasattr(package, cls):
                 setattr(package, cls, getattr(importlib.import_module(name), cls))
 
@@ -287,7 +288,7 @@ class Overlay:
         source = self.sources.get(name)
         if source is None:
             return None
-        file = PathFinder.find_spec(name, path)  # may find none; programs may look for data beside it
+        file = PathFinder.find_spec(name, path)  # may be None; code may look for data files next to it
         folders = list(file.submodule_search_locations or []) if file is not None else []
         if not source.file:
             spec = ModuleSpec(name, None, is_package=True)
@@ -304,19 +305,19 @@ class Overlay:
 
 
 def use_files() -> None:
-    """Make imports find the files again, and the modules that were imported from them."""
+    """Uninstall the current overlay, so that imports resolve to the files again."""
     if Overlay.current is not None:
         Overlay.current.uninstall()
 
 
 def overlay_of(sources: Mapping[str, Source]) -> Overlay:
-    """Return the installed overlay if it has the same text, else a new one."""
+    """Return the installed overlay if it has the same sources, or else a new one."""
     new, now = Overlay(sources), Overlay.current
     return now if now is not None and now.sources == new.sources else new
 
 
 class Loader(SourceFileLoader):
-    """Loads a module as Python does from a file, but from the kept text."""
+    """A module loader that reads the stored source instead of the file."""
 
     def __init__(self, name: str, path: str, source: Source) -> None:
         super().__init__(name, path)
@@ -328,9 +329,9 @@ class Loader(SourceFileLoader):
         text = super().get_source(fullname) or ""
         if _hash(text) != self.source.hash:
             raise ClassNotLoadable(
-                f"the file {self.path} has changed since the group got its class. The group keeps no copy of a module "
-                f"of more than {MAX_MODULE >> 20} MiB, so it needs the old file. Put that back, and move what you want "
-                "to change into a smaller module"
+                f"the file {self.path} has changed since the class was sent to the group. The group does not store "
+                f"modules larger than {MAX_MODULE >> 20} MiB, so it needs the original file. Restore the file, and "
+                "move the code that you want to change into a smaller module"
             )
         return text
 

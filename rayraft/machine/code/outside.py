@@ -1,4 +1,4 @@
-"""Tell which functions give another value on every node: those that read the clock, draw numbers or look outside."""
+"""Classify impure functions: those that read the clock, generate random values or access the environment."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ class Why(NamedTuple):
         return f"{self.fault}: {self.remedy}"
 
 
-CLOCK = Why("reads the clock, which differs between the nodes", "use rayraft.now(), or pass the time in as an argument")
-CHANCE = Why("gives another value on every node", "call it in your program, and pass the value in as an argument")
+CLOCK = Why("reads the clock, which differs between nodes", "use rayraft.now(), or pass the time as an argument")
+CHANCE = Why("returns a different value on every node", "call it in the client, and pass the value as an argument")
 OUTSIDE = Why(
-    "looks outside of the object, where nodes may find different things",
-    "do that in your program, and pass in what it finds as an argument",
+    "reads external state, which may differ between nodes",
+    "read it in the client, and pass the result as an argument",
 )
-ADDRESS = Why("is an address in memory, which differs between the nodes", "give things a name or a number")
-HASH = Why("differs between the nodes for strings and what contains them", "use hashlib or zlib.crc32")
-ORDER = Why("goes through a set of strings, whose order differs between the nodes", "use sorted(...)")
-# In ``__init__`` there is no time of the log yet, and no call with arguments.
-AT_START = "pass the value in with rayraft.start(..., args=(...,))"
+ADDRESS = Why("returns a memory address, which differs between nodes", "identify objects by a name or number")
+HASH = Why("differs between nodes for strings and values that contain them", "use hashlib or zlib.crc32")
+ORDER = Why("iterates over a set of strings, whose order differs between nodes", "use sorted(...)")
+# ``__init__`` runs before log time starts, and gets its arguments from `rayraft.start`.
+AT_START = "pass the value with rayraft.start(..., args=(...,))"
 
-_OF_MODULES = {  # all functions of a module
+_OF_MODULES = {  # every function in these modules is impure
     "glob": OUTSIDE, "httpx": OUTSIDE, "platform": OUTSIDE, "requests": OUTSIDE, "secrets": CHANCE,
     "socket": OUTSIDE, "subprocess": OUTSIDE, "tempfile": OUTSIDE, "urllib.request": OUTSIDE,
 }  # fmt: skip
@@ -50,11 +50,12 @@ _ALIASES = {
     "posixpath": "os.path", "ntpath": "os.path", "genericpath": "os.path",
 }  # fmt: skip
 _HARMLESS = {"secrets.compare_digest"}
-_SEEDED = {"Generator", "RandomState", "SeedSequence", "default_rng", "seed"}  # of NumPy, if they have an argument
+# Deterministic in NumPy if given an argument.
+_SEEDED = {"Generator", "RandomState", "SeedSequence", "default_rng", "seed"}
 
 
 def why_not(function: Any, arguments: int) -> Why | None:
-    """Return why a call with so many arguments may give each node another value; None if it does not."""
+    """Return why a call with this number of arguments may differ between nodes, or None if it is pure."""
     owner = getattr(function, "__self__", None)
     name = getattr(function, "__name__", "")
     if isinstance(owner, type) and issubclass(owner, datetime.date):
@@ -70,6 +71,6 @@ def why_not(function: Any, arguments: int) -> Why | None:
     full = f"{module}.{name}"
     if full in _NOW:
         return CLOCK if arguments <= _NOW[full] else None
-    if isinstance(function, type) or full in _HARMLESS:  # making a `platform.uname_result` asks nobody
+    if isinstance(function, type) or full in _HARMLESS:  # constructing a `platform.uname_result` is pure
         return None
     return _FUNCTIONS.get(full) or _OF_MODULES.get(module)

@@ -1,4 +1,4 @@
-"""Find code that depends on the order in which Python goes through a set of strings: it differs between processes."""
+"""Find code that depends on the iteration order of a set of strings, which differs between processes."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ _ADDING = {"append", "appendleft", "extend", "insert", "put"}
 
 
 class StringSets:
-    """Knows which names and attributes in the functions of a class have strings or sets of them, if that is certain."""
+    """Infers which names and attributes in a class's functions definitely hold strings or sets of strings."""
 
     def __init__(self, functions: Iterable[ast.AST]) -> None:
-        self._kinds: dict[str, str] = {}  # by the name as it is written: "self.names"
+        self._kinds: dict[str, str] = {}  # keyed by source expression, such as "self.names"
         for function in functions:
             self.begin(function)
 
     def begin(self, function: ast.AST) -> None:
-        """Learn the names of a function, and forget those of the one before."""
+        """Infer the types of a function's local names, and discard those of the previous function."""
         self._kinds = {name: kind for name, kind in self._kinds.items() if "." in name}
         for node in ast.walk(function):
             if isinstance(node, ast.arg) and node.annotation is not None:
@@ -45,7 +45,7 @@ class StringSets:
                 self._kinds.update((ast.unparse(target), SET) for target in node.targets)
 
     def _kind(self, node: ast.AST) -> str:
-        """Return `TEXT`, `TEXTS` or `SET`, or nothing where the value of ``node`` may be anything else."""
+        """Return `STRING`, `STRING_SEQUENCE` or `STRING_SET`, or "" if the type of ``node`` is unknown."""
         if isinstance(node, (ast.Name, ast.Attribute)):
             return self._kinds.get(ast.unparse(node), "")
         if isinstance(node, ast.JoinedStr) or (isinstance(node, ast.Constant) and isinstance(node.value, str)):
@@ -74,8 +74,8 @@ class StringSets:
         return _RESULTS.get(name, "")
 
     def faults(self, node: ast.AST, above: Mapping[ast.AST, ast.AST]) -> Iterator[tuple[str, Why]]:
-        """Yield ``node`` if its result depends on the order of a set of strings. ``above`` has the parent of each."""
-        user = above.get(node)  # the order is lost again in ``sorted(list(names))``
+        """Yield ``node`` if its result depends on the order of a set of strings. ``parents`` maps nodes to parents."""
+        user = above.get(node)  # the order does not matter in ``sorted(list(names))``
         if self._depends(node) and not (isinstance(user, ast.Call) and name_of(user.func) in _WHATEVER_ORDER):
             yield f"`{ast.unparse(node).partition(chr(10))[0].rstrip(':')}`", ORDER
 
@@ -105,7 +105,7 @@ def name_of(node: ast.AST) -> str:
 
 
 def _keeps_order(node: ast.AST) -> bool:
-    """Return whether a loop with this node in it leaves something that shows the order of its steps."""
+    """Return whether this node makes the iteration order of its enclosing loop observable."""
     if isinstance(node, ast.Call):
         return isinstance(node.func, ast.Attribute) and node.func.attr in _ADDING
     if isinstance(node, ast.Assign):

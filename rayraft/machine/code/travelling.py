@@ -1,7 +1,7 @@
-"""Let classes of a script or a notebook travel by value.
+"""Pickle classes from a script or notebook by value.
 
-Importing this module teaches cloudpickle, and not pickle, two things of `functools`: `cached_property`, which holds a
-lock before Python 3.12, and functions with `lru_cache`, which it only knows by name.
+Importing this module registers two `functools` types with cloudpickle (but not pickle): `cached_property`, which holds
+a lock before Python 3.12, and `lru_cache` wrappers, which are otherwise pickled by name.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ if sys.version_info < (3, 12):
 cloudpickle.Pickler.dispatch_table.update(REDUCERS)
 
 
-_registering = threading.RLock()  # cloudpickle has one list of the modules that travel by value
+_registering = threading.RLock()  # cloudpickle's registry of by-value modules is global
 
 
 @contextmanager
 def by_value(modules: Iterable[str]) -> Iterator[None]:
-    """While the context is open, pickles have what they need of these modules, not only its name."""
+    """Pickle the contents of ``modules`` by value rather than by name within the context."""
     with _registering:
         already = {"__main__", *cloudpickle.list_registry_pickle_by_value()}
         ours = [sys.modules[name] for name in modules if name in sys.modules and name not in already]
@@ -64,7 +64,7 @@ def by_value(modules: Iterable[str]) -> Iterator[None]:
 
 
 def dumps_visiting(value: Any, visit: Callable[[Any], tuple[Any, ...] | None] = lambda _: None) -> bytes:
-    """Pickle as cloudpickle does. ``visit`` gets all but plain values and containers, and may say how to reduce one."""
+    """Pickle like cloudpickle. ``visit`` sees all but plain values and containers, and may return a reduce tuple."""
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, obj: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Find what cannot be pickled, in a state or in a class, and name it as a user would find it in the code."""
+"""Locate the unpicklable value in a state or class, and name it as it appears in the user's code."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rayraft.machine.state import attributes_in, object_state
 
 _DEEPEST = 20
 _LONGEST_KEY = 40
-_Parts: TypeAlias = Sequence[tuple[Any, Any]]  # by their names
+_Parts: TypeAlias = Sequence[tuple[Any, Any]]  # (name, value) pairs
 
 
 def _kind(value: Any) -> str:
@@ -29,9 +29,9 @@ def pickles(value: Any) -> bool:
 
 
 def stays_behind(cls: type) -> str:
-    """Return the member that keeps a class from being pickled by value, with what it uses; empty if none is found.
+    """Describe the member that prevents a class from being pickled by value, or return "" if none is found.
 
-    A class in a module that the nodes can import does not have the problem.
+    Classes in modules that the nodes can import are not affected.
     """
     bases = [base for base in cls.__mro__ if base.__module__ == cls.__module__]
     members = [(f"{base.__name__}.{name}", value) for base in bases for name, value in vars(base).items()]
@@ -44,34 +44,32 @@ def stays_behind(cls: type) -> str:
         if not isinstance(value, type) and not pickles(value)
     ]
     plain = [(name, value) for name, value in members if not any(functions_of(value))]
-    # A function that uses its class fails for any plain member, so those come first.
+    # Plain members come first, since any unpicklable one also breaks every function that refers to the class.
     return next((f"{name}, a {_kind(value)}" for name, value in (*plain, *used)), members[0][0] if members else "")
 
 
 def why_not_saved(obj: Any, error: Exception) -> str:
-    """Say why pickling the state of ``obj`` has raised ``error``, and what to do."""
+    """Explain why pickling the state of ``obj`` raised ``error``, and how to fix it."""
     try:
         found = _first(list((attributes_in(object_state(obj)) or {}).items()))
         what, culprit = (f"the attribute {found[0]!r}", _culprit_in(*found)) if found else ("the state", "")
-    except Exception:  # `__getstate__` raises, and `error` says what
+    except Exception:  # `__getstate__` raised, and `error` explains why
         what, culprit = "the state", ""
     if is_too_deep(error):
         return (
-            f"{what} of {type(obj).__name__} has objects inside of each other, {depth_of(obj):,} deep, and "
-            f"this node has no room to follow them, so no snapshot can be saved ({error}). Keep them in a "
-            "dictionary by number, and let each have the numbers of its neighbours"
+            f"{what} of {type(obj).__name__} has objects nested {depth_of(obj):,} deep, which exceeds this node's "
+            f"stack, so no snapshot can be saved ({error}). Store the objects in a dict by ID, and link them by ID"
         )
     return (
-        f"{what} of {type(obj).__name__} cannot be pickled ({culprit or error}), so no snapshot can be saved. "
-        "Create it inside the method that needs it, or leave it out in __getstate__ and create it again in "
-        "__setstate__"
+        f"{what} of {type(obj).__name__} cannot be pickled ({culprit or error}), so no snapshot can be saved. Create "
+        "it inside the method that needs it, or omit it in __getstate__ and recreate it in __setstate__"
     )
 
 
 def _culprit_in(attribute: str, value: Any) -> str:
-    """Name the innermost part of an attribute that cannot be pickled, as in ``self.jobs[3].guard is a _thread.lock``.
+    """Name the innermost unpicklable part of an attribute, as in ``self.jobs[3].guard is a _thread.lock``.
 
-    This takes as long as pickling it twice for each level down to that part.
+    This costs about two picklings of the attribute per nesting level.
     """
     path = f"self.{attribute}"
     for _ in range(_DEEPEST):
@@ -83,7 +81,7 @@ def _culprit_in(attribute: str, value: Any) -> str:
 
 
 def _parts_of(value: Any) -> tuple[_Parts, Callable[[Any], str]]:
-    """Return the parts of a value with their names, and how to write such a name behind the value."""
+    """Return a value's named parts, and a function that formats a name as a subscript or attribute access."""
     if isinstance(value, dict):
         return list(value.items()), _subscript
     if isinstance(value, (list, tuple)):
@@ -102,7 +100,7 @@ def _subscript(key: Any) -> str:
 
 
 def _first(parts: _Parts) -> tuple[Any, Any] | None:
-    """Return the first part that cannot be pickled. Search by halves: pickling each part alone takes far longer."""
+    """Return the first unpicklable part. Bisection is far faster than pickling each part separately."""
     if not parts or pickles(parts):
         return None
     while len(parts) > 1:

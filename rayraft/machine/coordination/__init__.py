@@ -1,1 +1,1 @@
-"""The object behind `rayraft.Lock`, `rayraft.Queue` and the like. Its code is stored with users' data."""
+"""The state machine behind `rayraft.Lock`, `rayraft.Queue` and others. Its source is stored with users' data."""

@@ -1,4 +1,4 @@
-"""Barriers, where processes wait for one another, and latches, where they wait for a count to reach 0."""
+"""Barriers, at which processes wait for each other, and latches, at which they wait for a count to reach 0."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from rayraft.machine.coordination.places import NamedPlace
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
-BROKEN = -1  # in place of a rank
+BROKEN = -1  # sent instead of a rank
 
 
 class BarrierState(NamedPlace):
     """A barrier.
 
-    1. As soon as ``parties`` tickets wait, all go on, each with a rank of its own.
-    2. If one of them leaves before, all are told that the barrier is broken. Then it begins anew.
+    1. As soon as ``parties`` tickets are waiting, all are released, each with a distinct rank.
+    2. If one leaves early, the others are notified that the barrier is broken, and the barrier resets.
     """
 
     parties: int
     waiting: dict[str, None] = {}
 
     def meet(self, ticket: str, coord: Coordinator) -> int | None:
-        """Return the rank of the last one to come, or None if the ticket waits."""
+        """Return the ticket's rank if it is the last to arrive, or None if it must wait."""
         self.waiting[ticket] = None
         if len(self.waiting) < self.parties:
             return None
@@ -59,12 +59,12 @@ class BarrierState(NamedPlace):
 
 
 class LatchState(NamedPlace):
-    """A latch.
+    """A countdown latch.
 
-    1. Nobody waits once the count has reached 0. It stays there.
+    1. Once the count reaches 0 it stays there, and no ticket waits.
     """
 
-    left: int  # of the count
+    left: int  # the remaining count
     waiting: dict[str, None] = {}
 
     def count_down(self, by: int, coord: Coordinator) -> int:
@@ -77,7 +77,7 @@ class LatchState(NamedPlace):
         return self.left
 
     def pass_by(self, ticket: str) -> bool | None:
-        """Return True if the count is 0, or None if the ticket waits for that."""
+        """Return True if the count is 0, or None if the ticket must wait."""
         if not self.left:
             return True
         self.waiting[ticket] = None

@@ -1,4 +1,4 @@
-"""`rayraft.Coordinator`: the commands and queries of locks, queues and the like, and the tickets of who uses them."""
+"""`rayraft.Coordinator`: the commands and queries of all coordination primitives, and their clients' tickets."""
 
 from __future__ import annotations
 
@@ -21,45 +21,46 @@ from rayraft.machine.moment import after, after_end, cancel, emit, now
 if TYPE_CHECKING:
     from rayraft.machine.typed import HandleMembers
 else:
-    HandleMembers = object  # nodes of earlier versions run this text, too
+    HandleMembers = object  # nodes of earlier versions also run this source
 
 Kind = TypeVar("Kind", bound=NamedPlace)
 Answer = TypeVar("Answer")
-ELECTION = "election/"  # the names of lines whose holder is announced begin with this
+ELECTION = "election/"  # the name prefix of locks whose holder is published to watchers
 
 
 class Coordinator(HandleMembers):
-    """Locks, semaphores, elections, queues, ledgers, barriers and latches: thousands of them, by name, in one group.
+    """Hosts thousands of named locks, semaphores, elections, queues, ledgers, barriers and latches in one group.
 
-    ``rayraft.start(rayraft.Coordinator, name="coord", ...)`` starts it. Programs do not call its methods. They use
-    `rayraft.Lock`, `rayraft.Semaphore`, `rayraft.Election`, `rayraft.Queue`, `rayraft.Progress`, `rayraft.Barrier` and
-    `rayraft.Latch`, which take its handle.
+    Start it with ``rayraft.start(rayraft.Coordinator, name="coord", ...)``. Applications do not call its methods
+    directly. They pass its handle to `rayraft.Lock`, `rayraft.Semaphore`, `rayraft.Election`, `rayraft.Queue`,
+    `rayraft.Progress`, `rayraft.Barrier` and `rayraft.Latch`.
     """
 
-    # 1. A place that has nothing to remember is not kept.
-    # 2. Each ticket that waits or has something is noted with its process, and each such process has one call ordered
-    #    for its end.
-    # 3. Who waits gets exactly one answer, or gives up; nobody is told anything after that, except of a loss.
-    # 4. Where work rests, one call is ordered for the end of the next rest.
-    # 5. Stored data names the four attributes, `_wake`, `_time_over` and `_process_ended`: these keep their names.
+    # A "place" is a named primitive, such as a lock or a queue.
+    # 1. A primitive without state is deleted.
+    # 2. Every ticket that waits or holds something is registered with its process, and each such process has one exit
+    #    callback.
+    # 3. A waiting ticket gets exactly one response or withdraws. After that, it is notified only of a loss.
+    # 4. A primitive with delayed work has one timer, for the earliest deadline.
+    # 5. Stored data refers to the four attributes, `_wake`, `_time_over` and `_process_ended`. Never rename them.
 
     def __init__(self) -> None:
         self._places = Places()
-        self._tickets: dict[str, dict[str, tuple[str, int]]] = {}  # process -> ticket -> its place, its timer
-        self._ends: dict[str, int] = {}  # process -> the call that is ordered for its end
-        self._alarms: dict[str, tuple[float, int]] = {}  # place -> when work has rested there, and the call for that
+        self._tickets: dict[str, dict[str, tuple[str, int]]] = {}  # process -> ticket -> (primitive, TTL timer)
+        self._ends: dict[str, int] = {}  # process -> its exit callback
+        self._alarms: dict[str, tuple[float, int]] = {}  # primitive -> (earliest deadline, its timer)
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_places": self._places.dump()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _places=Places(state["_places"]))
-        vars(self).setdefault("_alarms", {})  # the last one, as in __init__: the order counts when states are compared
+        vars(self).setdefault("_alarms", {})  # last, as in __init__, because attribute order affects the digest
 
-    # --- places -------------------------------------------------------------------------------------------------------
+    # --- primitives ---------------------------------------------------------------------------------------------------
 
     def _place(self, name: str, kind: type[Kind], *fields: int) -> Kind:
-        """Return a place. If it is not there, it is made with these first fields."""
+        """Return a primitive, creating it with these leading fields if it does not exist."""
         place = self._places.get(name)
         if place is None and KINDS.get(name.partition("/")[0]) is kind:
             place = self._places[name] = kind(*fields)
@@ -74,10 +75,10 @@ class Coordinator(HandleMembers):
         return [(name, self._places[name]) for name in sorted(self._places) if name.startswith(prefix)]
 
     def _settle(self, name: str) -> None:
-        """Forget a place that has nothing to remember, and order the call for its next end of a rest."""
+        """Delete a primitive if it has no state, and schedule the timer for its earliest deadline."""
         place = self._places.get(name)
         if isinstance(place, Retrying) and not place.deadlines and not self._alarms and not place.is_idle:
-            return  # nearly always
+            return  # the common case
         self._places.tidy(name)
         place = self._places.get(name)
         due = place.next_deadline if isinstance(place, Retrying) else None
@@ -85,7 +86,7 @@ class Coordinator(HandleMembers):
         if due != ordered_for:
             cancel(call)
             self._alarms.pop(name, None)
-            if due is not None:  # a moment later, because only whole milliseconds count
+            if due is not None:  # add 1 ms, because timers are truncated to whole milliseconds
                 self._alarms[name] = due, after(max(0.0, due - now()) + 0.001, self._wake, name)
 
     def _wake(self, name: str) -> None:
@@ -106,7 +107,7 @@ class Coordinator(HandleMembers):
         tickets[ticket] = name, 0
 
     def begin(self, ticket: str, ttl: float | None) -> None:
-        """Note that a ticket has got what it wanted: its time to live begins."""
+        """Start a ticket's TTL, once its request has been granted."""
         if ttl is not None:
             tickets = self._tickets[process_of(ticket)]
             name, timer = tickets[ticket]
@@ -114,7 +115,7 @@ class Coordinator(HandleMembers):
             tickets[ticket] = name, after(ttl, self._time_over, ticket)
 
     def end(self, ticket: str) -> None:
-        """Forget a ticket that waits for nothing and has nothing."""
+        """Unregister a ticket that neither waits for nor holds anything."""
         process = process_of(ticket)
         tickets = self._tickets.get(process, {})
         _, timer = tickets.pop(ticket, ("", 0))
@@ -125,16 +126,16 @@ class Coordinator(HandleMembers):
             cancel(self._ends.pop(process))
 
     def tell(self, ticket: str, answer: Any) -> None:
-        """Send the process of a ticket what it has waited for; None if it has lost what it had."""
+        """Notify a ticket's process of its result. None means that the ticket lost what it held."""
         emit(f"@{process_of(ticket)}", [ticket, answer])
 
     def _where(self, ticket: str) -> str:
-        """Return the name of the place where the ticket is known; empty if it is not."""
+        """Return the name of the ticket's primitive, or "" if the ticket is unknown."""
         return self._tickets.get(process_of(ticket), {}).get(ticket, ("", 0))[0]
 
     @command
     def leave(self, ticket: str) -> bool:
-        """Give up, or give back: the next in line gets it. Return whether the ticket was known."""
+        """Stop waiting, or release what the ticket holds to the next waiter. Return whether the ticket was known."""
         name = self._where(ticket)
         if name:
             led = self._leader(name)
@@ -145,13 +146,13 @@ class Coordinator(HandleMembers):
 
     @command
     def withdraw(self, ticket: str) -> bool:
-        """Give up if the ticket waits. Return False if it does not, because an answer is on its way."""
+        """Stop waiting. Return False if the ticket is not waiting because its response is already in flight."""
         name = self._where(ticket)
         return bool(name) and self._places[name].waits(ticket) and self.leave(ticket)
 
     @command
     def renew(self, ticket: str, ttl: float) -> bool:
-        """Begin the time to live anew. Return False if it was over."""
+        """Restart the ticket's TTL. Return False if it has expired."""
         name = self._where(ticket)
         if not name or self._places[name].waits(ticket):
             return False
@@ -160,9 +161,9 @@ class Coordinator(HandleMembers):
 
     @query
     def answers(self, tickets: list[str]) -> dict[str, Any]:
-        """Return what these tickets have got, for a process that has missed the news.
+        """Return the results of these tickets, for a process that missed their events.
 
-        Those that still wait are left out, and those that are not known have None.
+        Tickets that are still waiting are omitted, and unknown tickets map to None.
         """
         found = {}
         for ticket in tickets:
@@ -176,12 +177,12 @@ class Coordinator(HandleMembers):
         self.tell(ticket, None)
 
     def _lose(self, ticket: str, why: str) -> None:
-        """Take back what a ticket has. For a job or a part that is a failure."""
+        """Revoke what a ticket holds. For a job or a part, this counts as a failure."""
         if not self._give_back(ticket, why):
             self.leave(ticket)
 
     def _process_ended(self, process: str) -> None:
-        """Take back what the process had. First what it waits for, or it would get that."""
+        """Release a process's tickets. Waiting ones go first, or they would be granted what the others release."""
         tickets = [*self._tickets.get(process, {})]
         for ticket in [one for one in tickets if self._places[self._where(one)].waits(one)]:
             self.leave(ticket)
@@ -201,7 +202,7 @@ class Coordinator(HandleMembers):
         ttl: float | None = None,
         value: Any = None,
     ) -> int | None:
-        """Return a token, None if the ticket waits in line, or 0 if it cannot have a turn and does not wait."""
+        """Return a fencing token, None if the ticket is queued, or 0 if it is unavailable and ``wait`` is False."""
         line = self._place(name, Line, size, size)
         if line.size != size and not line.is_resized:
             raise ValueError(f"{name!r} has {line.size} places, not {size}, and is in use: its users must agree")
@@ -218,18 +219,18 @@ class Coordinator(HandleMembers):
 
     @command
     def resize(self, name: str, size: int) -> None:
-        """Give a semaphore another size, which counts from now on, whatever size its users name."""
+        """Resize a semaphore. The new size overrides the size that its clients pass."""
         self._place(name, Line, size, size).resize(size, self)
 
     def _leader(self, name: str) -> tuple[Any, int] | None:
-        """Return the value and the token of who leads in an election."""
+        """Return the value and token of an election's leader."""
         if name.startswith(ELECTION) and isinstance(line := self._places.get(name), Line):
             for turn in line.holding.values():
                 return turn.wish.value, turn.token
         return None
 
     def _announce(self, name: str, before: tuple[Any, int] | None) -> None:
-        """Tell those who watch an election if somebody else leads than ``before``, or nobody."""
+        """Notify an election's watchers if its leader is different from ``before`` or has resigned."""
         leader = self._leader(name)
         if leader is not None and (before is None or leader[1] != before[1]):
             emit(name, leader)
@@ -238,7 +239,7 @@ class Coordinator(HandleMembers):
 
     @query
     def scan(self, prefix: str = "") -> list[tuple[str, Any]]:
-        """Return who leads in each election: its name with the leader's value and token. `rayraft.watch` needs this."""
+        """Return each election's name with its leader's value and token, for `rayraft.watch`."""
         names = [name for name in self._places if name.startswith(ELECTION) and name.startswith(prefix)]
         leaders = [(name, self._leader(name)) for name in sorted(names)]
         return [(name, leader) for name, leader in leaders if leader is not None]
@@ -247,7 +248,7 @@ class Coordinator(HandleMembers):
 
     @command
     def forget(self, name: str) -> bool:
-        """Forget a ledger or a latch, unless somebody is at it. Return whether it is gone."""
+        """Delete a ledger or latch unless a ticket is using it. Return False if it is in use."""
         if any(place == name for tickets in self._tickets.values() for place, _ in tickets.values()):
             return False
         self._places.pop(name, None)
@@ -256,7 +257,7 @@ class Coordinator(HandleMembers):
 
     @command
     def meet(self, name: str, ticket: str, parties: int) -> int | None:
-        """Return the rank of the last one who comes to a barrier, or None if the ticket waits for others."""
+        """Arrive at a barrier. Return the ticket's rank if it is the last to arrive, or None if it must wait."""
         barrier = self._place(name, BarrierState, parties)
         if barrier.parties != parties:
             raise ValueError(f"{name!r} waits for {barrier.parties} parties, not {parties}: its users must agree")
@@ -267,12 +268,12 @@ class Coordinator(HandleMembers):
 
     @command
     def count_down(self, name: str, count: int, by: int = 1) -> int:
-        """Return what is left of the count."""
+        """Decrement a latch and return the remaining count."""
         return self._place(name, LatchState, count).count_down(by, self)
 
     @command
     def pass_by(self, name: str, ticket: str, count: int) -> bool | None:
-        """Return True if the count of a latch is 0, or None if the ticket waits for that."""
+        """Wait on a latch. Return True if its count is 0, or None if the ticket must wait."""
         open_now = self._place(name, LatchState, count).pass_by(ticket)
         if open_now is None:
             self._register(ticket, name)
@@ -291,9 +292,9 @@ class Coordinator(HandleMembers):
         ids: Sequence[str] = (),
         delay: float = 0.0,
     ) -> bool | list[int] | None:
-        """Return True if the jobs are in, None if the ticket waits for room, or False if it does not wait.
+        """Enqueue jobs. Return True on success. If the queue is full, return None to wait, or False without ``wait``.
 
-        With ``ids``, jobs that are known already are left out, and a list with the number of the others is returned.
+        With ``ids``, duplicate jobs are skipped, and success is a one-item list with the number of jobs added.
         """
         jobs = self._place(name, Jobs)
         jobs.maxsize = maxsize
@@ -314,10 +315,10 @@ class Coordinator(HandleMembers):
         finished: Iterable[str] = (),
         attempts: int | None = None,
     ) -> list[Any] | bool | None:
-        """Return a job and how often it was taken, None if the ticket waits for one, or False if it does not wait.
+        """Return a job and its attempt count. If there is none, return None to wait, or False without ``wait``.
 
-        ``finished`` are the tickets of jobs that are done. With ``attempts``, after how many failures the job is set
-        aside (0: never), its id is returned, too.
+        ``finished`` lists the tickets of completed jobs. ``attempts`` is the number of failures after which the job is
+        dead-lettered (0 for never). If it is given, the job's ID is also returned.
         """
         for each in finished:
             self.finish(each)
@@ -334,7 +335,7 @@ class Coordinator(HandleMembers):
 
     @command
     def plan(self, name: str, keys: list[Hashable], items: str = SHARED, size: int | None = None) -> None:
-        """Add the parts of a batch job that are not known yet. ``items`` names a list of them that has this size."""
+        """Add the new parts of a batch job. ``items`` names their work list, and ``size`` is that list's length."""
         self._place(name, Ledger).plan(keys, items, size, self)
 
     @command
@@ -348,12 +349,10 @@ class Coordinator(HandleMembers):
         attempts: int | None = None,
         items: str | None = None,
     ) -> list[Any] | bool | None:
-        """Return a part and how often it was begun, None if the ticket waits for one, or False.
+        """Return a part and its attempt count, None if the ticket must wait, or False.
 
-        That means that none is left, or that there is none now and the ticket does not ``wait``. ``items`` names the
-        list that the part must be on.
-
-        ``finished`` are the tickets of parts that are done.
+        False means that no parts remain, or that none is available and ``wait`` is False. ``items`` names the work list
+        to take from. ``finished`` lists the tickets of completed parts.
         """
         for each in finished:
             self.finish(each)
@@ -365,15 +364,15 @@ class Coordinator(HandleMembers):
 
     @query
     def counts(self, name: str, items: str | None = None) -> dict[str, int]:
-        """Return how many parts there are in each state, on one list or for those who have none."""
+        """Return the number of parts in each state, for one work list or for all current lists."""
         ledger = self._places.get(name)
         return ledger.counts(items) if isinstance(ledger, Ledger) else {}
 
-    # --- work that ends or fails --------------------------------------------------------------------------------------
+    # --- completing and failing work ----------------------------------------------------------------------------------
 
     @command
     def finish(self, ticket: str) -> bool:
-        """Note that a job or a part is done. Return False if somebody else has it by now."""
+        """Mark a job or part as done. Return False if the ticket no longer holds it."""
         name = self._where(ticket)
         place = self._places.get(name)
         if not isinstance(place, (Jobs, Ledger)):
@@ -384,17 +383,17 @@ class Coordinator(HandleMembers):
 
     @command
     def fail(self, ticket: str, error: str) -> bool:
-        """Give back a job or a part that has failed. Return whether the ticket was known."""
+        """Report that a job or part failed. Return whether the ticket was known."""
         return self._give_back(ticket, error)
 
     @command
     def put_back(self, ticket: str) -> bool:
-        """Leave. A job or a part that the ticket has goes back as if it had not been taken."""
+        """Like `leave`, but requeue the ticket's job or part without counting the attempt."""
         return self._give_back(ticket, None, begun=False) or self.leave(ticket)
 
     @command
     def decline(self, ticket: str) -> bool:
-        """Give back a job or a part, which goes to the end of the line. Return whether the ticket was known."""
+        """Requeue a job or part at the back of its queue. Return whether the ticket was known."""
         name = self._where(ticket)
         if not isinstance(jobs := self._places.get(name), Jobs):
             return self.leave(ticket)
@@ -403,7 +402,7 @@ class Coordinator(HandleMembers):
         return True
 
     def _give_back(self, ticket: str, error: str | None, *, begun: bool = True) -> bool:
-        """Return whether the ticket is that of a job, a part or a run."""
+        """Release a ticket's work. Return whether the ticket belongs to a job, a part or a run."""
         name = self._where(ticket)
         place = self._places.get(name)
         if not isinstance(place, Retrying):
@@ -414,17 +413,17 @@ class Coordinator(HandleMembers):
 
     @query
     def failed(self, prefix: str = "", limit: int = 1000) -> dict[str, list[list[Any]]]:
-        """Return what has failed, rests or was set aside, by place: of each at most so many.
+        """Return up to ``limit`` dead-lettered or backing-off items per primitive.
 
-        Each has its id, its value, how often it has failed, the last error, its process and its time, and in how many
-        seconds it is tried again.
+        Each item lists its ID, value, failure count, last error, that error's process and time, and the seconds until
+        its next attempt.
         """
         found = {name: place.failed()[:limit] for name, place in self._matching(prefix) if isinstance(place, Retrying)}
         return {name: failed for name, failed in found.items() if failed}
 
     @command
     def retry(self, name: str, ids: Sequence[Hashable] = (), items: str | None = None) -> int:
-        """Have jobs or parts tried again now: those with these ids, or all that have failed. Return how many."""
+        """Retry the jobs or parts with these IDs now, or all failed ones. Return how many were retried."""
         place = self._places.get(name)
         found = place.retry(ids, items, self) if isinstance(place, Retrying) else 0
         self._settle(name)
@@ -432,13 +431,13 @@ class Coordinator(HandleMembers):
 
     @command
     def drop(self, name: str, ids: Sequence[Hashable]) -> int:
-        """Have nobody do these jobs or parts any more. Return how many there were."""
+        """Discard these jobs or parts. Return how many existed."""
         place = self._places.get(name)
         found = sum([place.drop(each, self) for each in ids]) if isinstance(place, Retrying) else 0
         self._settle(name)
         return found
 
-    # --- runs; ``clock`` is the time of day of who calls --------------------------------------------------------------
+    # --- workflow runs; ``clock`` is the caller's wall-clock time -----------------------------------------------------
 
     def _flows(self, clock: float | None = None) -> Workflows:
         flows = self._place(RUNS, Workflows)
@@ -460,10 +459,10 @@ class Coordinator(HandleMembers):
         pool: str = SHARED_POOL,
         submission: Sequence[Any] = (),
     ) -> bool | str | None:
-        """Submit a run to a worker pool. Return whether that has workers; None if it is not known what to do.
+        """Submit a run to a worker pool. Return whether the pool has workers, or None for an unknown run without code.
 
-        A closed pool refuses it with `CLOSED`: a caller that dies before it creates workers must leave no run behind.
-        ``submission`` has the fields of a `Submission`; `Workflows.refusal` lists the other refusals.
+        A closed pool rejects the run with `CLOSED`, so a caller that crashes before creating workers leaves no run
+        behind. ``submission`` holds the fields of a `Submission`. `Workflows.refusal` lists the other rejections.
         """
         flows = self._flows(clock)
         if pool != SHARED_POOL and not flows.generation_of(pool):
@@ -475,7 +474,7 @@ class Coordinator(HandleMembers):
 
     @command
     def open_pool(self, pool: str, clock: float, replaces: Sequence[str] = ()) -> int:
-        """Open a worker pool unless it is open, and return its generation. See `Scheduling.open_pool`."""
+        """Open a worker pool if it is closed, and return its generation. See `Scheduling.open_pool`."""
         if pool == SHARED_POOL:
             raise ValueError("the key of a worker pool is a non-empty string: use rayraft.Flow(...).start()")
         return self._settled(self._flows(clock).open_pool(pool, replaces, self))
@@ -511,7 +510,7 @@ class Coordinator(HandleMembers):
 
     @query
     def worker_pools(self) -> dict[str, dict[str, int]]:
-        """Return a summary of each worker pool but the shared one."""
+        """Return a summary of each worker pool except the shared one."""
         flows = self._places.get(RUNS)
         return flows.pool_summaries() if isinstance(flows, Workflows) else {}
 
@@ -540,9 +539,10 @@ class Coordinator(HandleMembers):
         submission: Sequence[Any] = (),
         awaits_cleanup: bool = True,
     ) -> list[Any] | bool | str | None:
-        """Work on a run, or wait for its end. See `Scheduling.ask`, and `begin_run` for ``submission``.
+        """Execute a run, or wait for it to finish. See `Scheduling.ask`, and `begin_run` for ``submission``.
 
-        The answer is `CANCELLED` when the run is cancelled meanwhile, and without ``awaits_cleanup`` also if it was.
+        The response is `CANCELLED` if the run is canceled meanwhile. Without ``awaits_cleanup``, this also applies to a
+        run that was already canceled.
         """
         flows = self._flows(clock)
         if refusal := flows.refusal(run, code, details := Submission(*submission), keep=False):
@@ -558,7 +558,7 @@ class Coordinator(HandleMembers):
 
     @command
     def adopt_run(self, name: str, ticket: str, former: str, clock: float) -> list[Any] | bool:
-        """Take over the run of another ticket. Return False if that has none."""
+        """Take over the run of the ticket ``former``. Return False if it holds none."""
         self._register(ticket, name)
         answer = self._flows(clock).adopt(ticket, former, self)
         if answer is False:
@@ -567,13 +567,13 @@ class Coordinator(HandleMembers):
 
     @command
     def record_step(self, ticket: str, key: str, call: str, mark: bytes, well: bool, data: bytes) -> bool | str:
-        """Record an entry. Return False if the ticket has lost its run, as below, or why the run was cancelled."""
+        """Record a history entry. Return True, the run's cancellation reason, or False if the ticket lost its run."""
         flows = self._flows()
         return self._settled(flows.record(ticket, key, call, mark, well, data) and flows.acknowledgement(ticket, self))
 
     @command
     def read_in_run(self, name: str, ticket: str, own: str, key: str, call: str, mark: bytes) -> Any:
-        """Return the next message in a list, None if the ticket waits for it, or False if ``own`` has no run."""
+        """Return the next message in a list, None if the ticket must wait, or False if ``own`` holds no run."""
         self._register(ticket, name)
         message = self._flows().read(ticket, own, key, call, mark)
         if message is not None:
@@ -582,7 +582,7 @@ class Coordinator(HandleMembers):
 
     @command
     def note_steps(self, ticket: str, doing: list[str]) -> None:
-        """Note which steps take long."""
+        """Record which long-running steps are in progress."""
         flows = self._flows()
         if ticket in flows.taken:
             flows.runs[flows.taken[ticket]].doing = doing
@@ -592,7 +592,7 @@ class Coordinator(HandleMembers):
     def pause_run(
         self, ticket: str, until: float | None, listens: bool, clock: float, knows_cancel: bool = False
     ) -> bool:
-        """Suspend a run until a time of day, or until a message comes."""
+        """Suspend a run until a wall-clock time, or until a message arrives."""
         return self._settled(self._flows(clock).suspend(ticket, until, listens, knows_cancel, self))
 
     @command
@@ -611,14 +611,14 @@ class Coordinator(HandleMembers):
 
     @command
     def continue_run(self, ticket: str, arguments: bytes, read: Sequence[str]) -> bool:
-        """Restart a run with other arguments and an empty history. See `Workflows.continue_as_new`."""
+        """Restart a run with new arguments and an empty history. See `Workflows.continue_as_new`."""
         return self._settled(self._flows().continue_as_new(ticket, arguments, read, self))
 
     @command
     def send_from_run(
         self, ticket: str, run: str, message: bytes, key: str, call: str, mark: bytes, data: bytes
     ) -> Any:
-        """Send a message and record that in the sender's history, atomically. Return None if nobody will read it."""
+        """Send a message and record it in the sender's history, atomically. Return None if it is undeliverable."""
         flows = self._flows()
         if ticket in flows.taken and key not in flows.runs[flows.taken[ticket]].steps:
             if not flows.send(run, message, self):
@@ -628,32 +628,32 @@ class Coordinator(HandleMembers):
 
     @command
     def cancel_run(self, run: str, cleanup: bool) -> bool:
-        """Cancel a run and its descendants. Return False if it was done or cancelled."""
+        """Cancel a run and its descendants. Return False if it was already done or canceled."""
         return self._settled(self._flows().cancel(run, cleanup, self))
 
     def run_timed_out(self, run: str) -> None:
-        """Called by a run's timer. Stored timers name this method."""
+        """Cancel a run when its timer fires. Stored timers refer to this method by name."""
         self._settled(self._flows().cancel(run, True, self, TIMED_OUT))
 
     @command
     def rewind_run(self, run: str, entries: int) -> bool:
-        """Retry a failed or cancelled run with only its first history entries. Otherwise change nothing."""
+        """Retry a failed or canceled run, keeping only its first history entries. Other runs are unaffected."""
         return self._settled(self._flows().rewind(run, entries, self))
 
     @command
     def forget_runs(self, runs: Sequence[str], state: str) -> int:
-        """Forget those of these runs that are in this state. Return how many there were."""
+        """Delete those of ``runs`` that are in ``state``. Return how many were deleted."""
         flows = self._flows()
         return self._settled(sum(flows.forget(run, None, self) for run in runs if flows.is_in(run, [state])))
 
     @command
     def retain_runs(self, seconds: float | None) -> None:
-        """Set how long finished runs are kept. None: until they are forgotten."""
+        """Set how long finished runs are retained. None retains them until they are deleted."""
         self._flows().retain(seconds, self)
         self._settle(RUNS)
 
     def runs_expired(self) -> None:
-        """Called by the retention timer. Stored timers name this method."""
+        """Delete expired runs when the retention timer fires. Stored timers refer to this method by name."""
         self._flows().expire(self)
         self._settle(RUNS)
 
@@ -671,7 +671,7 @@ class Coordinator(HandleMembers):
 
     @query
     def run_outcome(self, run: str) -> list[Any] | None:
-        """Return a run's outcome if it has one, its last traceback, and why it was cancelled."""
+        """Return a run's outcome if it has one, its last traceback, and its cancellation reason."""
         flows = self._places.get(RUNS)
         if not isinstance(flows, Workflows) or run not in flows.runs:
             return None
@@ -691,17 +691,17 @@ class Coordinator(HandleMembers):
 
     @command
     def send_to_run(self, run: str, message: bytes) -> bool:
-        """Return whether somebody will read it: the run is there, and not over."""
+        """Send a message to a run. Return False if the run does not exist or has finished."""
         return self._settled(self._flows().send(run, message, self))
 
     @command
     def forget_run(self, run: str, steps: int | None = None) -> bool:
-        """Forget a run, or only its steps after the first ones. Return False if somebody works on it."""
+        """Delete a run, or truncate its history to ``steps`` entries. Return False if it is running."""
         return self._settled(self._flows().forget(run, steps, self))
 
     @query
     def runs(self, prefix: str = "", limit: int = 1000, exact: bool = False) -> dict[str, dict[str, Any]]:
-        """Return what there is to know of the newest runs whose names begin so, or of the one with this name."""
+        """Return the status of the newest runs whose names start with ``prefix``, or equal it if ``exact``."""
         flows = self._places.get(RUNS)
         if not isinstance(flows, Workflows):
             return {}
@@ -711,9 +711,9 @@ class Coordinator(HandleMembers):
 
     @query
     def run(self, name: str, start: int = 0) -> list[Any] | None:
-        """Return the function of a run, how it has ended, the last error in words, and how many steps it has done.
+        """Return a run's code, outcome, last error message, history length, and a page of its history.
 
-        The last item has these steps from ``start`` on, but not too many at once.
+        The page begins at entry ``start``.
         """
         flows = self._places.get(RUNS)
         if not isinstance(flows, Workflows) or name not in flows.runs:
@@ -721,17 +721,17 @@ class Coordinator(HandleMembers):
         run = flows.runs[name]
         return [run.code, run.outcome, flows.status(name)["error"], len(run.steps), run.page(start)]
 
-    # --- to look at ---------------------------------------------------------------------------------------------------
+    # --- inspection ---------------------------------------------------------------------------------------------------
 
     @query
     def look(self, name: str) -> dict[str, Any] | None:
-        """Return what there is to know of one place; None if it has nothing to remember."""
+        """Return a summary of one primitive, or None if it has no state."""
         place = self._places.get(name)
         return None if place is None else place.summary()
 
     @query
     def overview(self, prefix: str = "") -> dict[str, dict[str, Any]]:
-        """Return the same for all places whose names begin with ``prefix``."""
+        """Return a summary of each primitive whose name starts with ``prefix``."""
         return {name: place.summary() for name, place in self._matching(prefix)}
 
     def check(self) -> None:

@@ -1,4 +1,4 @@
-"""Runs of functions that go on after a crash: who works on which, and when it rests or is tried again."""
+"""The scheduling of workflow runs: assignment to workers, suspension and retries."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from rayraft.machine.moment import new_token, now
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
-DEATHS: Final = 10  # of workers at the same step, one after the other; then nobody else is sent there
-FAR: Final = 9e8  # seconds: for ever
-DRIFT: Final = 1.0  # seconds by which the end of a rest may be off before it is set right
+DEATHS: Final = 10  # consecutive worker crashes at one step before the run fails
+FAR: Final = 9e8  # seconds; effectively forever
+DRIFT: Final = 1.0  # seconds of clock drift tolerated before wake-up times are corrected
 
 
 class Scheduling(Pooling):
-    """The runs of a coordinator, by name.
+    """The workflow runs of a coordinator, by name.
 
-    1. A run is worked on under one ticket, waits for a worker that Ray keeps, is left to who asks for it, rests, or is
-       over. Only what Ray keeps no workers for is left.
-    2. Nobody waits to work on a run that waits or is left.
-    3. Nobody waits for a message that is there.
+    1. A run is held by one ticket, queued for a pool worker, unclaimed (`LEFT`), suspended or finished. Only a run that
+       is not served by a pool can be unclaimed.
+    2. No worker waits while a run that it could take is queued or unclaimed.
+    3. No ticket waits for a message that has already arrived.
     4. A worker gets only runs of its own pool, and only while that pool is open.
     """
 
-    ahead: float = 0.0  # of the log's time is the time of day, as a caller has last said
-    asking: dict[str, tuple[str, bool]] = {}  # who wants the end of a run, and whether they work for it
-    line: dict[str, None] = {}  # runs that wait
-    listeners: dict[str, tuple[str, str, str, bytes]] = {}  # for whose step they wait for a message
+    ahead: float = 0.0  # wall-clock time minus log time, as last reported by a caller
+    asking: dict[str, tuple[str, bool]] = {}  # ticket -> (the run it awaits, whether it can execute the run)
+    line: dict[str, None] = {}  # queued runs
+    listeners: dict[str, tuple[str, str, str, bytes]] = {}  # tickets that wait for a message, with the receiving step
     runs: dict[str, Run] = {}
-    taken: dict[str, str] = {}  # by ticket
-    workers: dict[str, str | None] = {}  # tickets of idle workers, with their pools; None is the shared pool
+    taken: dict[str, str] = {}  # ticket -> run
+    workers: dict[str, str | None] = {}  # idle worker ticket -> pool; None is the shared pool
 
     def state(self, name: str) -> str:
         run = self.runs[name]
@@ -48,7 +48,7 @@ class Scheduling(Pooling):
             return WORKING
         return RESTING if name in self.resting else WAITING if name in self.line else LEFT
 
-    # --- to ask for one -----------------------------------------------------------------------------------------------
+    # --- submitting and claiming runs ---------------------------------------------------------------------------------
 
     def plan(
         self,
@@ -60,9 +60,9 @@ class Scheduling(Pooling):
         pool: str = SHARED_POOL,
         retries: bool = True,
     ) -> bool:
-        """Make a run known, or let one that nobody works on go on with other code. Return whether it is known.
+        """Create a run, or replace the code of a run that is not executing. Return whether the run exists.
 
-        Without ``code``, one that was stopped by an edit goes on with what it had before. The ``pool`` changes
+        Without ``code``, a run that was stopped by an edit resumes with its previous code. The ``pool`` changes
         together with the code. With ``keep`` and ``retries``, a failed run is retried.
         """
         run = self.runs.get(name)
@@ -90,10 +90,9 @@ class Scheduling(Pooling):
         return True
 
     def ask(self, ticket: str, name: str, works: bool, again: bool, coord: Coordinator) -> list[Any] | bool | None:
-        """Return the `answer` to a ticket that is to work on a run, None if it waits, or False if the run is over.
+        """Return the `answer` if the ticket is to execute the run, None if it must wait, or False if the run is over.
 
-        What Ray keeps workers for is left to them; these come without a ``name``. ``again`` has one that has failed
-        tried again.
+        Runs served by a pool are left to its workers, which pass no ``name``. With ``again``, a failed run is retried.
         """
         if not name:
             return self.serve(ticket, SHARED_POOL, 0, coord)
@@ -117,7 +116,7 @@ class Scheduling(Pooling):
         return None
 
     def adopt(self, ticket: str, former: str, coord: Coordinator) -> list[Any] | bool:
-        """Give a ticket the run that ``former`` has and has not begun with. Return False if that has none."""
+        """Transfer a run that ``former`` holds but has not started to ``ticket``. Return False if it holds none."""
         if former not in self.taken:
             return False
         name = self._take_back(former, coord)
@@ -125,7 +124,7 @@ class Scheduling(Pooling):
         return self._give(ticket, name, coord)
 
     def _offer(self, name: str, coord: Coordinator) -> None:
-        """Have somebody work on a run that nobody works on."""
+        """Hand an unassigned run to a waiting worker, or queue it."""
         run = self.runs[name]
         run.since = now()
         if run.kept:
@@ -158,7 +157,7 @@ class Scheduling(Pooling):
     # --- worker pools -------------------------------------------------------------------------------------------------
 
     def open_pool(self, key: str, replaces: Sequence[str], coord: Coordinator) -> int:
-        """Open a pool and return its generation. It takes over the runs of ``replaces``, and gets its own back."""
+        """Open a pool and return its generation. It takes over the runs of ``replaces`` and reclaims its own."""
         generation = self._open(key)
         for name in [name for name, origin in self.displaced.items() if origin == key]:
             self._move(name, key, coord)
@@ -172,7 +171,8 @@ class Scheduling(Pooling):
     def close_pool(self, key: str, generation: int, idle_s: float, if_empty: bool, coord: Coordinator) -> bool:
         """Close a pool that has no work within ``idle_s`` of now. Return whether this generation is over.
 
-        With ``if_empty`` it stays open while it has any run; the dispatcher's, while there is any other pool.
+        With ``if_empty``, a pool stays open while it has any run, and the dispatcher's pool while any other pool
+        exists.
         """
         if not self.is_current(key, generation):
             return True
@@ -202,7 +202,7 @@ class Scheduling(Pooling):
         return len(names)
 
     def _move(self, name: str, key: str, coord: Coordinator) -> None:
-        """Assign a run to another pool. A worker that has it keeps it until it suspends or fails."""
+        """Assign a run to another pool. Its current worker keeps it until it suspends or fails."""
         is_queued = name in self.line and key != self.pool_of(name)
         if is_queued:
             self._leave_line(name)
@@ -211,7 +211,7 @@ class Scheduling(Pooling):
             self._offer(name, coord)
 
     def _unfinished(self) -> list[str]:
-        """Return the runs that may need a worker again: failed and cancelled ones can be retried."""
+        """Return the runs that may need a worker again, including failed and canceled ones, which can be retried."""
         return [name for name, run in self.runs.items() if run.kept and self.state(name) != DONE]
 
     def _idle_workers(self, key: str) -> Iterator[str]:
@@ -237,10 +237,10 @@ class Scheduling(Pooling):
             for key, pool in self.pools.items()
         }
 
-    # --- to work on one -----------------------------------------------------------------------------------------------
+    # --- executing runs -----------------------------------------------------------------------------------------------
 
     def record(self, ticket: str, key: str, call: str, mark: bytes, well: bool, data: bytes) -> bool:
-        """Note what a step has come to. Return False if somebody else may have the run."""
+        """Record a step's outcome. Return False if the ticket no longer holds the run."""
         if ticket not in self.taken:
             return False
         name = self.taken[ticket]
@@ -254,7 +254,7 @@ class Scheduling(Pooling):
         return True
 
     def read(self, ticket: str, own: str, key: str, call: str, mark: bytes) -> list[bytes] | bool | None:
-        """Have a step of the run that ``own`` has get the next message. Return that in a list, or None if it waits."""
+        """Deliver the next message to a step of ``own``'s run. Return it in a list, or None if the ticket must wait."""
         if own not in self.taken:
             return False
         run = self.runs[self.taken[own]]
@@ -266,12 +266,12 @@ class Scheduling(Pooling):
         return [run.steps[key][3]]
 
     def pause(self, ticket: str, until: float | None, listens: bool, coord: Coordinator) -> bool:
-        """Put a run down until a time of day, or until a message comes. Return False as `record` does."""
+        """Suspend a run until a wall-clock time or a message. Return False if the ticket no longer holds it."""
         if ticket not in self.taken:
             return False
         name = self._take_back(ticket, coord)
         self.failures.pop(name, None)
-        self.runs[name].begun = 0  # no step is under way
+        self.runs[name].begun = 0  # no step is in flight
         if listens and self.runs[name].mail:
             self._offer(name, coord)
         else:
@@ -300,7 +300,7 @@ class Scheduling(Pooling):
     def end(
         self, ticket: str, well: bool, data: bytes, error: str, again: tuple[Sequence[str], bool], coord: Coordinator
     ) -> bool:
-        """Note the end of a run. ``again`` are the steps to do again when it is tried again after a failure."""
+        """Record a run's outcome. ``again`` lists the steps to repeat if a failed run is retried."""
         if ticket not in self.taken:
             return False
         if not well:
@@ -345,7 +345,7 @@ class Scheduling(Pooling):
             self._offer(name, coord)
 
     def set_clock(self, clock: float) -> None:
-        """Set right when rests end: the log's time stands still while no node runs."""
+        """Correct the wake-up times of suspended runs, because log time pauses while all nodes are down."""
         if abs(clock - now() - self.ahead) > DRIFT:
             self.ahead = clock - now()
             for name in [*self.resting]:
@@ -354,10 +354,10 @@ class Scheduling(Pooling):
             valid = {name: (due, turn, name) for due, turn, name in self.deadlines if self.resting.get(name) == due}
             self.deadlines = sorted(valid.values())
 
-    # --- what people do -----------------------------------------------------------------------------------------------
+    # --- user operations ----------------------------------------------------------------------------------------------
 
     def send(self, name: str, message: bytes, coord: Coordinator) -> bool:
-        """Return whether somebody will read the message: the run is there, and not over."""
+        """Deliver a message to a run. Return False if the run does not exist or has finished."""
         run = self.runs.get(name)
         if run is None or run.outcome is not None:
             return False
@@ -386,7 +386,7 @@ class Scheduling(Pooling):
         self._offer(name, coord)
 
     def retry(self, names: Sequence[Any], items: str | None, coord: Coordinator) -> int:
-        """Have runs tried again that have failed or were cancelled; without ``names`` all that have failed."""
+        """Retry failed or canceled runs. Without ``names``, retry all failed runs."""
         names = [name for name in names if name in self.runs] if names else self._failed()
         found = [name for name in names if self._has_failed(name) or self.state(name) == CANCELLED]
         for name in found:
@@ -394,7 +394,7 @@ class Scheduling(Pooling):
         return len(found)
 
     def drop(self, name: Any, coord: Coordinator) -> bool:
-        """Cancel a run, also one that has failed. Who works on it is told."""
+        """Cancel a run, even a failed one, and notify its worker."""
         run = self.runs.get(name)
         if run is None or self.state(name) in (DONE, CANCELLED):
             return False
@@ -407,7 +407,9 @@ class Scheduling(Pooling):
         return True
 
     def forget(self, name: str, steps: int | None, coord: Coordinator) -> bool:
-        """Forget a run, or only its steps after the first ones. Return False if it is done, or somebody works on it."""
+        """Delete a run, or truncate its history to ``steps``. Return False if it is running, or is done and
+        truncated.
+        """
         run = self.runs.get(name)
         if run is None or run.ticket or (steps is not None and self.state(name) == DONE):
             return False
@@ -421,12 +423,12 @@ class Scheduling(Pooling):
         return True
 
     def status(self, name: str) -> dict[str, Any]:
-        """Return what people want to know of a run."""
+        """Return the user-facing status of a run."""
         run = self.runs[name]
         times, error, process, _ = self.failures.get(name, (0, "", "", 0.0))
         return {
             "state": self.shown_state(name),
-            "since": run.since + self.ahead,  # the time of day
+            "since": run.since + self.ahead,  # wall-clock time
             "ahead": self.ahead,
             "steps": len(run.steps) - run.internal,
             "last": run.first_call(reversed(run.steps)),
@@ -449,7 +451,7 @@ class Scheduling(Pooling):
         return ticket in self.workers or ticket in self.asking or ticket in self.listeners
 
     def answer(self, ticket: str) -> list[Any] | None:
-        """Return the name of a run, a token, and how many have worked at its next step."""
+        """Return the name of the ticket's run, its fencing token, and the attempt count of its next step."""
         name = self.taken.get(ticket)
         return None if name is None else [name, self.runs[name].token, self.runs[name].begun]
 

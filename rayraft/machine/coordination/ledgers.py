@@ -1,4 +1,4 @@
-"""Ledgers of batch jobs: which parts are done, and who works on the others."""
+"""The progress ledgers of batch jobs: which parts are done, and which workers hold the others."""
 
 from __future__ import annotations
 
@@ -14,36 +14,37 @@ from rayraft.machine.coordination.retries import Retrying
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
-Part: TypeAlias = tuple[Hashable, int]  # its key, and how often it was begun
-Todo: TypeAlias = "OrderedDict[Hashable, int]"  # the same of many; an ordinary dict is slow to give its first key away
-SHARED: Final = ""  # the list of those who give none, and of parts that are added one by one
-Worker: TypeAlias = tuple[float | None, str | None, int | None]  # its ttl, its list, and the limit of failures
-PATIENCE: Final = 8  # failures after which nobody waits for a part any more, though it is tried again
+Part: TypeAlias = tuple[Hashable, int]  # (key, attempt count)
+Todo: TypeAlias = "OrderedDict[Hashable, int]"  # key -> attempt count; a plain dict is slow to pop from the front
+SHARED: Final = ""  # the default work list, also used for parts that are added individually
+Worker: TypeAlias = tuple[float | None, str | None, int | None]  # (TTL, work list, failure limit)
+PATIENCE: Final = 8  # failures after which workers stop waiting for a part, though it is still retried
 
 
 class Ledger(Retrying):
     """The parts of one batch job.
 
-    Each program has a list of the parts that it wants done. There may be several lists at a time.
+    Each client has a work list of the parts that it needs done. Several lists can exist at once.
 
-    1. A part is to do, under way with one ticket, at rest, set aside, or done for good, and so it is for all lists.
-    2. Who has a list gets the parts on it, and no others. A part that was given up is begun again after all others.
-    3. Workers wait only while a part that they may get is under way or rests, unless it has failed too often.
-    4. Who has no list gets the parts of all lists but those that newer ones replace: with which they share a part.
+    1. A part is pending, held by one ticket, backing off, dead-lettered or done. Its state is the same in all lists.
+    2. A worker with a list gets only the parts on that list. A released part is retried after all others.
+    3. Workers wait only while a part that they could get is in progress or backing off, and has not failed too often.
+    4. A worker without a list gets parts from every list that is not superseded. A newer list supersedes those with
+       which it shares a part.
     """
 
     doing: dict[str, Part] = {}  # by ticket
-    done: dict[Hashable, str | None] = {}  # with one of the lists that had the part
+    done: dict[Hashable, str | None] = {}  # part -> one of the lists that contained it
     todo: dict[str, Todo] = {}  # by list
-    workers: dict[str, Worker] = {}  # those who wait
-    away: dict[Hashable, tuple[int, tuple[str, ...]]] = {}  # what is neither to do nor done: how often begun; its lists
-    replaced: dict[str, None] = {}  # lists
-    sizes: dict[str, int] = {}  # how many parts each list has
+    workers: dict[str, Worker] = {}  # waiting workers
+    away: dict[Hashable, tuple[int, tuple[str, ...]]] = {}  # neither pending nor done: (attempt count, lists)
+    replaced: dict[str, None] = {}  # superseded lists
+    sizes: dict[str, int] = {}  # the number of parts in each list
 
-    # --- lists --------------------------------------------------------------------------------------------------------
+    # --- work lists ---------------------------------------------------------------------------------------------------
 
     def plan(self, keys: list[Hashable], name: str, size: int | None, coord: Coordinator) -> None:
-        """Add parts to a list, those that are not done yet. ``size`` is that of the whole list if it is a new one."""
+        """Add the parts that are not done yet to a list. For a new list, ``size`` is its total length."""
         todo = self.todo.setdefault(name, OrderedDict())
         self.replaced.pop(name, None)
         others = {each for each in self._lists(None) if each != name} if size is not None else set()
@@ -74,11 +75,11 @@ class Ledger(Retrying):
         )
 
     def _lists(self, name: str | None) -> list[str]:
-        """Return the lists for a worker that has this one, or none."""
+        """Return the lists that a worker takes from: ``name``, or all current lists if it is None."""
         return [name] if name is not None else [each for each in self.sizes if each not in self.replaced]
 
     def _awaited(self, name: str | None) -> bool:
-        """Whether a worker with this list, or without one, may get a part yet."""
+        """Return whether a worker with this list, or without one, may still get a part."""
         lists = {*self._lists(name)}
         return any(
             key not in self.aside
@@ -87,7 +88,7 @@ class Ledger(Retrying):
             for key, (_, own) in self.away.items()
         )
 
-    # --- to take ------------------------------------------------------------------------------------------------------
+    # --- taking parts -------------------------------------------------------------------------------------------------
 
     def take(
         self,
@@ -98,7 +99,7 @@ class Ledger(Retrying):
         limit: int | None = None,
         name: str | None = None,
     ) -> list[Any] | bool | None:
-        """Return a part and how often it was begun, None if the ticket waits for one, or False if there is none."""
+        """Return a part and its attempt count, None if the ticket must wait, or False if there is none."""
         worker = ttl, name, limit
         if (part := self._give(ticket, worker, coord)) is not None:
             return part
@@ -137,7 +138,7 @@ class Ledger(Retrying):
                 todo.move_to_end(key, last=False)
 
     def _hand_out(self, coord: Coordinator) -> None:
-        """Give those who wait a part, or tell them that there will be none."""
+        """Give each waiting worker a part, or notify it that none remain."""
         if not self.workers:
             return
         awaited: dict[str | None, bool] = {}
@@ -155,10 +156,10 @@ class Ledger(Retrying):
                 coord.tell(ticket, False)
                 coord.end(ticket)
 
-    # --- to end -------------------------------------------------------------------------------------------------------
+    # --- finishing parts ----------------------------------------------------------------------------------------------
 
     def finish(self, ticket: str, coord: Coordinator) -> bool:
-        """Return whether the ticket still had its part, which is done now."""
+        """Mark the ticket's part as done. Return False if the ticket no longer holds it."""
         part = self.doing.pop(ticket, None)
         if part is None:
             return False
@@ -190,10 +191,10 @@ class Ledger(Retrying):
             self._come_back(key)
         self._hand_out(coord)
 
-    # --- what people do -----------------------------------------------------------------------------------------------
+    # --- user operations ----------------------------------------------------------------------------------------------
 
     def drop(self, key: Hashable, coord: Coordinator) -> bool:
-        """Have a part count as done. Who works on it is told. Return whether it was not done yet."""
+        """Mark a part as done and notify its worker. Return whether it was unfinished."""
         if key in self.away:
             self._clear(key)
             for ticket in [ticket for ticket, part in self.doing.items() if part[0] == key]:
@@ -210,9 +211,9 @@ class Ledger(Retrying):
         return True
 
     def retry(self, keys: Sequence[Hashable], name: str | None, coord: Coordinator) -> int:
-        """Have parts done anew, or begun now that rest or were set aside. Return how many there are.
+        """Requeue parts that are done, backing off or dead-lettered. Return how many were requeued.
 
-        Without ``keys``, these are all that have failed. ``name`` is the list of who wants this.
+        Without ``keys``, requeue all failed parts. ``name`` is the caller's work list.
         """
         found = 0
         for key in keys or self._failed():
@@ -237,12 +238,13 @@ class Ledger(Retrying):
         return None if part is None else [*part]
 
     def counts(self, name: str | None) -> dict[str, int]:
-        """Return how many parts there are in each state: on a list, or for those who have none."""
+        """Return the number of parts in each state, for one list or for all current lists."""
         lists = {*self._lists(name)}
         todo = {key for each in lists for key in self.todo.get(each, ())}
         away = [key for key, (_, own) in self.away.items() if not lists.isdisjoint(own)]
         resting, aside = (sum(key in state for key in away) for state in (self.resting, self.aside))
-        doing = len(self.doing) if name is None else len(away) - resting - aside  # whoever has it wants it
+        # A held part counts even if its list is superseded.
+        doing = len(self.doing) if name is None else len(away) - resting - aside
         found = {"todo": len(todo) + resting, "doing": doing}
         found["done"] = len(self.done) if name is None else max(0, self.sizes.get(name, 0) - len(todo) - len(away))
         return {**found, "failed": aside} if aside else found
@@ -256,7 +258,7 @@ class Ledger(Retrying):
     @classmethod
     def load(cls, values: tuple[Any, ...]) -> Ledger:
         made: Ledger = super().load(values)
-        if len(values) == 4:  # of the first version: one list, and only the ttl of workers
+        if len(values) == 4:  # the first stored format: one list, and only a TTL per worker
             made.todo = {SHARED: made.todo} if made.todo else {}  # type: ignore[dict-item]
             made.workers = {ticket: (ttl, None, None) for ticket, ttl in made.workers.items()}  # type: ignore[misc]
             made.away = {key: (begun, (SHARED,)) for key, begun in made.doing.values()}

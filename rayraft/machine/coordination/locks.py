@@ -1,4 +1,4 @@
-"""Locks, semaphores and elections: so much of something, and a line of those who want a part."""
+"""Locks, semaphores and elections, all modeled as a number of permits with a FIFO queue of waiters."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 class Wish(NamedTuple):
     amount: int = 1
     ttl: float | None = None
-    value: Any = None  # what others are to know of the holder
+    value: Any = None  # visible to other clients while this one holds the permits
 
 
 PLAIN = Wish()
@@ -27,22 +27,22 @@ class Turn(NamedTuple):
 
 
 class Line(NamedPlace):
-    """A lock, a semaphore or an election.
+    """A lock, a semaphore or an election. A `Wish` is a request for permits, and a `Turn` is a grant.
 
-    1. No more than ``size`` is held at a time. When it shrinks, nobody has to leave, so ``free`` may be below 0.
-    2. Wishes are granted in the order in which they came, so small ones never overtake a large one. Only those for more
-       than ``size`` are passed over, until it grows.
-    3. Each turn has a newer token than all before it.
+    1. At most ``size`` permits are held at a time. Shrinking evicts no holder, so ``free`` may be negative.
+    2. Requests are granted in arrival order, so small ones never overtake a large one. Only requests for more than
+       ``size`` are skipped, until the size grows.
+    3. Each grant has a newer fencing token than all earlier ones.
     """
 
     size: int
     free: int
     holding: dict[str, Turn] = {}
     waiting: dict[str, Wish] = {}
-    is_resized: bool = False  # the size is one to remember, whatever its users say
+    is_resized: bool = False  # the size was set explicitly and overrides the size that clients pass
 
     def enter(self, ticket: str, wish: Wish, wait: bool, coord: Coordinator) -> int | None:
-        """Return the token of a turn, None if the ticket waits, or 0 if it cannot have a turn and does not wait."""
+        """Return a fencing token, None if the ticket is queued, or 0 if it is unavailable and ``wait`` is False."""
         if wish.amount <= self.free and (not self.waiting or self._first() is None):
             return self._grant(ticket, wish, coord)
         if not wait:
@@ -58,7 +58,7 @@ class Line(NamedPlace):
         return token
 
     def _first(self) -> str | None:
-        """Return who is next in line."""
+        """Return the next eligible waiting ticket."""
         return next((ticket for ticket, wish in self.waiting.items() if wish.amount <= self.size), None)
 
     def resize(self, size: int, coord: Coordinator) -> None:
@@ -79,7 +79,7 @@ class Line(NamedPlace):
             coord.tell(first, self._grant(first, self.waiting.pop(first), coord))
 
     def dump(self) -> tuple[Any, ...]:
-        """Return a plain form, which is short for most locks: one has it, and nobody waits."""
+        """Return the stored form, which is compact for the common case of one holder and no waiters."""
         if self.size == len(self.holding) == 1 and not self.waiting and not self.is_resized:
             for ticket, turn in self.holding.items():
                 if turn.wish == PLAIN:

@@ -1,4 +1,4 @@
-"""What all things have in common for which processes queue up: locks, queues, ledgers, barriers, latches."""
+"""The base class of the named primitives: locks, queues, ledgers, barriers and latches."""
 
 from __future__ import annotations
 
@@ -12,39 +12,39 @@ if TYPE_CHECKING:
 
 
 class NamedPlace(Struct):
-    """A named thing. Each process that waits there, or has something of it, has a ticket of its own.
+    """A named primitive. Each request that waits on it or holds part of it has its own ticket.
 
-    1. The values of its fields are stored in their order, without names: a new one is the last of
-       ``__struct_fields__``, and has a default.
+    1. Field values are stored by position, without names. A new field must come last in ``__struct_fields__`` and have
+       a default.
     """
 
     def dump(self) -> tuple[Any, ...]:
-        """Return the plain form in which it is stored: only containers and values that pickle knows."""
+        """Return the stored form, which contains only built-in containers and values."""
         return astuple(self)
 
     @classmethod
     def load(cls, values: tuple[Any, ...]) -> Any:
-        """Make a place from its plain form, which has fewer values if an earlier version has stored it."""
+        """Build a primitive from its stored form, which may have fewer values if an earlier version wrote it."""
         return cls(**dict(zip(cls.__struct_fields__, values, strict=False)))
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing has to be remembered. What a ledger or a latch has counted always has to."""
+        """Whether the primitive has no state to keep. Ledgers and latches always have state."""
         return False
 
     def waits(self, ticket: str) -> bool:
         raise NotImplementedError
 
     def answer(self, ticket: str) -> Any:
-        """Return what the ticket has got, or None."""
+        """Return what the ticket was granted, or None."""
         return None
 
     def leave(self, ticket: str, coord: Coordinator) -> None:
-        """Take a ticket out of the line, or take back what it has. The next in line gets that."""
+        """Dequeue a ticket, or release what it holds to the next waiter."""
         raise NotImplementedError
 
     def summary(self) -> dict[str, Any]:
-        """Return what people want to know of it."""
+        """Return a user-facing summary."""
         raise NotImplementedError
 
     def check(self) -> None:

@@ -9,20 +9,20 @@ from msgspec import Struct
 from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.moment import new_token, now
 
-SHARED_POOL: Final = ""  # serves programs that name no pool; it is always open and has no `Pool`
+SHARED_POOL: Final = ""  # serves clients that name no pool; it is always open and has no `Pool`
 DISPATCHER: Final = "dispatcher"  # a pool without runs, for the actor that reopens the others
-CLOSED: Final = "closed"  # the answer to a run that is submitted to a closed pool
+CLOSED: Final = "closed"  # the response when a run is submitted to a closed pool
 
 
 class Pool(Struct):
-    """One worker pool. It is stored as a `NamedPlace` is.
+    """One worker pool. Like a `NamedPlace`, it is stored by field position.
 
-    Its actors have the generation in their names, so a new one is never confused with one that is exiting.
+    Its actors' names include the generation, so a new actor is never confused with one that is exiting.
     """
 
     generation: int = 0  # 0 while it is closed
     last_active: float = 0.0
-    line: dict[str, None] = {}  # its runs that wait for a worker
+    line: dict[str, None] = {}  # its queued runs
     size: int = 0  # how many runs are assigned to it
 
 
@@ -30,7 +30,7 @@ class Pooling(Retrying, kw_only=True):
     """Assigns runs to pools. A pool's key is a hash of its runtime environment, which is never stored here.
 
     1. A pool is kept while it is open or has runs.
-    2. A run is displaced while it is assigned to another pool than the one it was started in.
+    2. A run is displaced while it is assigned to a pool other than the one it was started in.
     """
 
     assigned: dict[str, str] = {}  # the pool of each unfinished run outside the shared pool
@@ -52,7 +52,7 @@ class Pooling(Retrying, kw_only=True):
         return pool.generation
 
     def _assign(self, name: str, key: str) -> None:
-        """Assign a run that is in no line."""
+        """Assign a run that is not queued."""
         former = self.assigned.pop(name, SHARED_POOL)
         self.displaced.pop(name, None)
         if key != SHARED_POOL:

@@ -1,4 +1,4 @@
-"""Queues and their order: each job goes to one worker, and comes back if that one does not finish it."""
+"""Job queues. Each job goes to one worker and is requeued if that worker does not finish it."""
 
 from __future__ import annotations
 
@@ -12,35 +12,36 @@ from rayraft.machine.coordination.retries import Retrying
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
-Job: TypeAlias = tuple[Any, int]  # its value, and how often it was taken
-# Whether the job comes back unless it is finished, its time to live, and perhaps the limit of its failures.
+Job: TypeAlias = tuple[Any, int]  # (value, attempt count)
+# Whether the job is requeued unless finished, its TTL, and optionally its failure limit.
 Taker: TypeAlias = tuple[Any, ...]
-REMEMBERED: Final = 100_000  # ids of jobs that are done; those of up to twice as many are known
+REMEMBERED: Final = 100_000  # completed job IDs kept for deduplication; up to twice as many may be known
 
 
 class Jobs(Retrying):
     """The jobs of one queue.
 
-    1. A job waits, rests, was set aside, is taken under one ticket, or is finished.
-    2. The oldest job is taken first. One that comes back has its old place; after a backoff or `decline` the last one.
-    3. Nobody waits for a job while there is one, nor for room while there is some.
-    4. An id is that of one job at a time, and of no job that was done lately.
+    1. A job is queued, delayed, dead-lettered, held by one ticket, or finished.
+    2. The oldest job is taken first. A requeued job keeps its position, but goes to the back after a backoff or
+       `decline`.
+    3. No consumer waits while a job is queued, and no producer waits while there is capacity.
+    4. An ID belongs to at most one job at a time, and never to a recently completed job.
     """
 
-    jobs: dict[int, Job] = {}  # by number, all of them
+    jobs: dict[int, Job] = {}  # all jobs, by number
     last: int = 0  # the newest number
-    maxsize: int = 0  # 0: no limit
-    order: list[int] = []  # a heap of the numbers that wait
-    putters: dict[str, list[Any]] = {}  # tickets that wait for room, with what they want to put
-    taken: dict[str, int] = {}  # by ticket
+    maxsize: int = 0  # 0 means no limit
+    order: list[int] = []  # a heap of the queued job numbers
+    putters: dict[str, list[Any]] = {}  # tickets that wait for capacity, with their values
+    taken: dict[str, int] = {}  # ticket -> job number
     takers: dict[str, Taker] = {}  # tickets that wait for a job
-    ids: dict[Hashable, int] = {}  # the numbers of jobs whose id is not their number
-    names: dict[int, Hashable] = {}  # the same the other way round
-    past: dict[str, None] = {}  # ids of jobs that are done
-    past_before: dict[str, None] = {}  # and of those before
-    wanted: dict[str, Sequence[str]] = {}  # the ids for what putters want to put, if they want any
+    ids: dict[Hashable, int] = {}  # ID -> number, for jobs whose ID is not their number
+    names: dict[int, Hashable] = {}  # the inverse of ``ids``
+    past: dict[str, None] = {}  # IDs of recently completed jobs
+    past_before: dict[str, None] = {}  # the previous generation of ``past``
+    wanted: dict[str, Sequence[str]] = {}  # the job IDs of each waiting producer, if it gave any
 
-    # --- to put -------------------------------------------------------------------------------------------------------
+    # --- adding jobs --------------------------------------------------------------------------------------------------
 
     def _has_room(self, more: int) -> bool:
         return not self.maxsize or len(self.order) + more <= self.maxsize or not self.order
@@ -54,9 +55,9 @@ class Jobs(Retrying):
         ids: Sequence[str] = (),
         delay: float = 0.0,
     ) -> bool | list[int] | None:
-        """Return True if the values are in, None if the ticket waits for room, or False if it does not wait.
+        """Enqueue values. Return True on success. If the queue is full, return None to wait, or False without ``wait``.
 
-        With ``ids``, those that are known already are left out, and a list with the number of the others is returned.
+        With ``ids``, duplicates are skipped, and success is a one-item list with the number of jobs added.
         """
         if ids:
             ids, values = self._new(ids, values)
@@ -106,10 +107,10 @@ class Jobs(Retrying):
             coord.tell(ticket, answer)
             coord.end(ticket)
 
-    # --- to take ------------------------------------------------------------------------------------------------------
+    # --- taking jobs --------------------------------------------------------------------------------------------------
 
     def take(self, ticket: str, taker: Taker, wait: bool, coord: Coordinator) -> list[Any] | bool | None:
-        """Return a job and how often it was taken, None if the ticket waits for one, or False if it does not wait."""
+        """Return a job and its attempt count. If there is none, return None to wait, or False without ``wait``."""
         if self.order:
             job = self._give(ticket, taker, coord)
             self._admit(coord)
@@ -138,10 +139,10 @@ class Jobs(Retrying):
             ticket = next(iter(self.takers))
             coord.tell(ticket, self._give(ticket, self.takers.pop(ticket), coord))
 
-    # --- to end -------------------------------------------------------------------------------------------------------
+    # --- finishing jobs -----------------------------------------------------------------------------------------------
 
     def finish(self, ticket: str, coord: Coordinator) -> bool:
-        """Return whether the ticket still had its job, which is done now."""
+        """Mark the ticket's job as done. Return False if the ticket no longer holds it."""
         number = self.taken.pop(ticket, None)
         if number is None:
             return False
@@ -177,7 +178,7 @@ class Jobs(Retrying):
         self._admit(coord)
 
     def decline(self, ticket: str, coord: Coordinator) -> None:
-        """Give a job back behind all others, so that a worker which cannot do it gets the next one."""
+        """Requeue a job at the back, so that a worker that cannot handle it gets the next one."""
         if ticket in self.taken:
             self.taken[ticket] = self._last_in_line(self.taken[ticket])
         self.leave(ticket, coord)
@@ -188,7 +189,7 @@ class Jobs(Retrying):
         self._hand_out(coord)
 
     def _last_in_line(self, number: int) -> int:
-        """Give a job a new number, behind all others. What people call it stays."""
+        """Renumber a job to put it at the back of the queue. Its ID is unchanged."""
         self.last += 1
         self.jobs[self.last] = self.jobs.pop(number)
         if number in self.failures:
@@ -196,7 +197,7 @@ class Jobs(Retrying):
         self._name(self.last, self.names.pop(number, number))
         return self.last
 
-    # --- what people do -----------------------------------------------------------------------------------------------
+    # --- user operations ----------------------------------------------------------------------------------------------
 
     def _number(self, name: Hashable) -> int | None:
         if isinstance(name, int) and name in self.jobs and name not in self.names:
@@ -223,7 +224,7 @@ class Jobs(Retrying):
         return True
 
     def retry(self, names: Sequence[Hashable], items: str | None, coord: Coordinator) -> int:
-        """Let jobs begin now that rest or were set aside; without ``names`` all that have failed. Return how many."""
+        """Requeue delayed or dead-lettered jobs now, or all failed jobs without ``names``. Return how many."""
         asked = [self._number(name) for name in names] if names else self._failed()
         numbers = [each for each in asked if each is not None and (each in self.resting or each in self.aside)]
         for number in numbers:
@@ -246,7 +247,7 @@ class Jobs(Retrying):
         number = self.taken.get(ticket)
         if number is None:
             return None
-        # Programs of the first version know no limits, and expect two values.
+        # Clients of the first version send no failure limit and expect two values.
         return [*self.jobs[number], *((self.names.get(number, number),) if ticket in self.limits else ())]
 
     def summary(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The places of a coordinator by name, in a form that is quick to save and to load."""
+"""A coordinator's primitives by name, in a form that is fast to save and load."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ KINDS: dict[str, type[NamedPlace]] = {
 
 
 class Places(dict[str, Any]):
-    """The places by name: ``KIND/NAME``.
+    """The primitives, keyed by ``KIND/NAME``.
 
-    1. A place stays in the plain form in which it was saved until somebody uses it. To make an object of each of
-       100,000 locks would take longer than to load them.
+    1. A primitive stays in its stored form until first use. Building objects for 100,000 locks would take longer than
+       loading them.
     """
 
     def get(self, name: str) -> NamedPlace | None:  # type: ignore[override]
@@ -42,7 +42,7 @@ class Places(dict[str, Any]):
         return found
 
     def tidy(self, name: str) -> None:
-        """Forget a place that has nothing to remember."""
+        """Delete a primitive if it has no state."""
         found = dict.get(self, name)
         if found is not None and type(found) is not tuple and found.is_idle:
             del self[name]

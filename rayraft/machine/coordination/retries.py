@@ -1,4 +1,4 @@
-"""Work that fails: how long it rests, when it is set aside, and what there is to know of it."""
+"""Retries of failed work: exponential backoff, dead-lettering and failure records."""
 
 from __future__ import annotations
 
@@ -12,52 +12,52 @@ from rayraft.machine.moment import now
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
-AT_ONCE: Final = 2  # so many failures are taken for accidents: the work comes back at once
-FIRST_REST, LONGEST_REST = 0.25, 600.0  # seconds; each rest is twice as long as the one before
-# How much is kept of an error: so many characters at its end, and of its last line alone where that many have failed.
+AT_ONCE: Final = 2  # this many failures are treated as transient and retried immediately
+FIRST_REST, LONGEST_REST = 0.25, 600.0  # backoff bounds in seconds; each backoff doubles the previous one
+# An error keeps its last MAX_ERROR characters. Once MANY items have failed, it keeps MAX_LINE of its last line.
 MAX_ERROR, MAX_LINE, MANY = 2_000, 200, 1_000
 
-Failure: TypeAlias = tuple[int, str, str, float]  # how often it has failed; the last error, its process and its time
+Failure: TypeAlias = tuple[int, str, str, float]  # (failure count, last error, its process, its time)
 
 
 def backoff(failures: int) -> float:
-    """Return for how many seconds work rests that has failed so often."""
+    """Return the backoff in seconds after this many failures."""
     return min(LONGEST_REST, FIRST_REST * 2 ** min(failures - AT_ONCE - 1, 30)) if failures > AT_ONCE else 0.0
 
 
-class Retrying(NamedPlace, kw_only=True):  # which puts these fields behind those of a subclass
-    """What queues, ledgers and runs have in common. An item is whatever names a piece of work there.
+class Retrying(NamedPlace, kw_only=True):  # kw_only puts these fields after those of a subclass
+    """The retry logic shared by queues, ledgers and runs. An item is the key of a unit of work.
 
-    1. Work that has failed more than `AT_ONCE` times steps aside: it rests, longer each time, and others go first.
-    2. Work that has failed as often as its worker allows is set aside, until somebody wants it tried again or dropped.
-    3. What rests has its time in ``deadlines``.
+    1. Work that has failed more than `AT_ONCE` times backs off exponentially (``resting``), and other work goes first.
+    2. Work that reaches its worker's failure limit is dead-lettered (``aside``) until it is retried or dropped.
+    3. Every delayed item has an entry in ``deadlines``.
     """
 
     aside: dict[Any, None] = {}
-    deadlines: list[tuple[float, int, Any]] = []  # a heap of ``resting``, and perhaps of some that rest no more
+    deadlines: list[tuple[float, int, Any]] = []  # a heap over ``resting``, possibly with stale entries
     failures: dict[Any, Failure] = {}
-    limits: dict[str, int] = {}  # by ticket: after how many failures to set the work aside; 0: never
-    resting: dict[Any, float] = {}  # until when
-    rests: int = 0  # numbers the deadlines, because items cannot always be compared
+    limits: dict[str, int] = {}  # ticket -> failures before its work is dead-lettered; 0 for never
+    resting: dict[Any, float] = {}  # item -> the end of its backoff or delay
+    rests: int = 0  # a tiebreaker for ``deadlines``, because items may not be comparable
 
     def leave(self, ticket: str, coord: Coordinator, error: str | None = None, *, begun: bool = True) -> None:
-        """Give up, or give work back, perhaps because of an error, or because nobody has begun with it."""
+        """Stop waiting, or release work. ``error`` counts a failure, and ``begun=False`` undoes the attempt."""
         raise NotImplementedError
 
     def wake(self, coord: Coordinator) -> None:
-        """Let what has rested long enough come back."""
+        """Requeue the items whose delay has elapsed."""
         raise NotImplementedError
 
     def retry(self, names: Sequence[Hashable], items: str | None, coord: Coordinator) -> int:
-        """Have work tried again now; without ``names`` all that has failed. Return how much there was."""
+        """Retry the named items now, or all failed items without ``names``. Return how many were retried."""
         raise NotImplementedError
 
     def drop(self, name: Hashable, coord: Coordinator) -> bool:
-        """Have nobody do a piece of work any more. Who works on it is told. Return whether it was there."""
+        """Discard an item and notify its worker. Return whether it existed."""
         raise NotImplementedError
 
     def _set_back(self, item: Any, ticket: str, error: str) -> bool:
-        """Note a failure. Return whether the work comes back at once."""
+        """Record a failure. Return whether the item should be requeued immediately."""
         times = self.failures[item][0] + 1 if item in self.failures else 1
         kept = error[-MAX_ERROR:] if len(self.failures) < MANY else error.rstrip().rpartition("\n")[2][:MAX_LINE]
         self.failures[item] = times, kept, process_of(ticket), now()
@@ -75,27 +75,27 @@ class Retrying(NamedPlace, kw_only=True):  # which puts these fields behind thos
         heappush(self.deadlines, (due, self.rests, item))
 
     def _rested(self) -> Iterator[Any]:
-        """Yield what has rested long enough, and does not rest any more."""
+        """Remove and yield the items whose delay has elapsed."""
         while (due := self.next_deadline) is not None and due <= now():
             item = heappop(self.deadlines)[2]
             del self.resting[item]
             yield item
 
     def _clear(self, item: Any) -> None:
-        """End the rest of an item, and forget that it has failed."""
+        """Clear an item's backoff, dead-letter status and failure record."""
         self.resting.pop(item, None)
         self.aside.pop(item, None)
         self.failures.pop(item, None)
 
     @property
     def next_deadline(self) -> float | None:
-        """When the next rest is over. This is for commands: it forgets rests that were ended before."""
+        """The earliest deadline. Use this only in commands, because it discards stale heap entries."""
         while self.deadlines and self.resting.get(self.deadlines[0][2]) != self.deadlines[0][0]:
             heappop(self.deadlines)
         return self.deadlines[0][0] if self.deadlines else None
 
     def failed(self) -> list[list[Any]]:
-        """Return what people want to know of work that has failed; last, in how many seconds it is tried again."""
+        """Return a record for each failed item. The last field is the number of seconds until its next attempt."""
         found = []
         for item in self._failed():
             rests = None if item in self.aside else max(0.0, self.resting[item] - now())
@@ -106,7 +106,7 @@ class Retrying(NamedPlace, kw_only=True):  # which puts these fields behind thos
         return item, item
 
     def _failed(self) -> list[Any]:
-        """Return the items that were set aside, and those that rest because they have failed."""
+        """Return the dead-lettered items, then those that are backing off after a failure."""
         return [*self.aside, *(item for item in self.resting if item in self.failures)]
 
     def check(self) -> None:

@@ -1,4 +1,4 @@
-"""What is stored of one run of a function, and the states that it can be in."""
+"""The stored record of a workflow run, and its possible states."""
 
 from __future__ import annotations
 
@@ -8,45 +8,45 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct
 
-# The call in words, and a hash of it; whether it has ended well, its result or error, and when that was.
+# (call description, call hash, whether it succeeded, result or error, completion time)
 Step: TypeAlias = tuple[str, bytes, bool, bytes, float]
 WORKING, WAITING, LEFT, RESTING = "working", "waiting", "left", "resting"
 DONE, FAILED, CANCELLED = "done", "failed", "cancelled"
-RUNS: Final = "flow/runs"  # the place of all runs
-PAGE: Final = 8 << 20  # bytes of results in one answer
+RUNS: Final = "flow/runs"  # the name of the primitive that holds all runs
+PAGE: Final = 8 << 20  # bytes of results per response
 # Keys of history entries that are not steps: timers, messages and other decisions that a replay must repeat.
 INTERNAL, CANCELLATION, ARGUMENTS, MAIL = "~", "~cancel", "~arguments", "~message:"
-REQUESTED, TIMED_OUT, BY_PARENT = "requested", "timeout", "parent"  # why a run was cancelled
-# Why a submission changes nothing: the run has other arguments, the caller must compare them, or must send its modules.
+REQUESTED, TIMED_OUT, BY_PARENT = "requested", "timeout", "parent"  # cancellation reasons
+# Why a submission is rejected: the run has different arguments, or the caller must compare them or send its modules.
 CONFLICT, UNSIGNED, NO_MODULES = "conflict", "unsigned", "no modules"
-STALE: Final = "stale"  # the same, because the workflow that makes it has lost its own run
-NOTIFIED: Final = "+"  # ends the tickets of workers that understand `Workflows.answer`
+STALE: Final = "stale"  # also a rejection: the submitting workflow has lost its own run
+NOTIFIED: Final = "+"  # the ticket suffix of workers that understand `Workflows.answer`
 
 
 class Run(Struct):
-    """One run. What callers keep here is pickled, and nodes never open it. It is stored as a `NamedPlace` is."""
+    """One workflow run. Nodes never unpickle its payloads. Like a `NamedPlace`, it is stored by field position."""
 
-    again: tuple[Sequence[str], bool] = (), True  # steps to do again after a failure; False: only if told to
-    begun: int = 0  # how many have worked on it since its last step was done
+    again: tuple[Sequence[str], bool] = (), True  # steps to repeat after a failure; if False, only on an explicit retry
+    begun: int = 0  # attempts since its last completed step
     code: bytes = b""  # the function with its arguments
-    doing: list[str] = []  # the steps under way, in words, if they take long
-    former: bytes = b""  # the code of before an edit
-    kept: bool = False  # whether Ray keeps workers for it
-    listens: bool = False  # whether it goes on when a message comes
+    doing: list[str] = []  # descriptions of the long-running steps in flight
+    former: bytes = b""  # the code before the last edit
+    kept: bool = False  # whether a worker pool serves it
+    listens: bool = False  # whether a message resumes it
     mail: list[bytes] = []
-    outcome: tuple[str, bytes] | None = None  # how it has ended, and with which result or error
-    since: float = 0.0  # when its last step was done, or it has changed hands
+    outcome: tuple[str, bytes] | None = None  # (final state, result or error)
+    since: float = 0.0  # when it last completed a step or changed workers
     steps: dict[str, Step] = {}
-    ticket: str = ""  # of who works on it
-    token: int = 0  # and the token of that one
-    until: float | None = None  # the time of day at which it goes on
+    ticket: str = ""  # the ticket of its current worker
+    token: int = 0  # that worker's fencing token
+    until: float | None = None  # the wall-clock time at which it resumes
     signature: bytes = b""  # a hash of its arguments
     modules: Sequence[str] = ()  # the hashes of the module sources that its code needs
     internal: int = 0  # how many of ``steps`` are `INTERNAL`
     parent: str = ""  # the run that created it and cancels it
     children: dict[str, None] = {}  # the runs that it has submitted
     again_children: Sequence[str] = ()  # the runs to retry together with ``again``
-    cancel: str = ""  # why it was cancelled; without an outcome its cleanup is pending
+    cancel: str = ""  # the cancellation reason; without an outcome, cleanup is pending
     resumes: bool = False  # whether it is retried as soon as its cleanup ends
     timeout: float = 0.0
     timer: int = 0  # enforces the timeout
@@ -60,7 +60,7 @@ class Run(Struct):
         return bool(self.cancel) and self.outcome is None
 
     def cancellations(self) -> list[str]:
-        """Return the keys of the entries that say where the function saw its cancellation."""
+        """Return the keys of the entries that record where the workflow observed its cancellation."""
         return [key for key in self.steps if key.startswith(CANCELLATION)]
 
     def first_call(self, keys: Iterable[str]) -> str:
@@ -68,7 +68,7 @@ class Run(Struct):
         return next((self.steps[key][0] for key in keys if key in self.steps and not key.startswith(INTERNAL)), "")
 
     def page(self, start: int) -> list[tuple[str, Step]]:
-        """Return the steps from ``start`` on, but not too many at once."""
+        """Return the history entries from ``start``, up to about `PAGE` bytes."""
         steps, size = list[tuple[str, Step]](), 0
         for key, step in islice(self.steps.items(), start, None):
             size += len(step[3])

@@ -32,7 +32,7 @@ EXPIRE_AT_ONCE: Final = 1000  # runs per command
 
 
 class Submission(NamedTuple):
-    """What a caller sends along with a run's code. Programs of earlier versions send none of it."""
+    """What a caller sends along with a run's code. Clients of earlier versions send none of it."""
 
     signature: bytes = b""
     compared: bool = False  # whether the caller has compared its arguments with those of an unsigned run
@@ -44,11 +44,11 @@ class Submission(NamedTuple):
 
 
 class Workflows(Scheduling, kw_only=True):
-    """Adds to `Scheduling` what relates runs to their arguments, to each other and to time.
+    """Extends `Scheduling` with argument checks, parent-child relationships, timeouts and retention.
 
-    1. The arguments of a run that Ray keeps workers for never change, except by continue-as-new.
-    2. A cancelled run stays schedulable until its cleanup ends, and can only end as cancelled.
-    3. With a retention period, ``finished`` has exactly the runs that have an outcome, oldest first.
+    1. The arguments of a run served by a worker pool never change, except by continue-as-new.
+    2. A canceled run stays schedulable until its cleanup ends, and can only end as canceled.
+    3. With a retention period, ``finished`` holds exactly the runs that have an outcome, oldest first.
     """
 
     modules: dict[str, bytes] = {}  # module sources by hash, shared by the runs that need them
@@ -81,7 +81,7 @@ class Workflows(Scheduling, kw_only=True):
         submitter = self.taken.get(submission.submitter, "")
         is_first = not submitter or name not in self.runs[submitter].children
         is_new = name not in self.runs
-        was_left_out = not code and not keep and submission.signature  # which must not bring back former code
+        was_left_out = not code and not keep and submission.signature  # omitted code must not restore the previous code
         if was_left_out or not self.plan(name, code, keep, delay, coord, pool, is_first):
             return is_first
         run = self.runs[name]
@@ -110,24 +110,24 @@ class Workflows(Scheduling, kw_only=True):
             run.timer = after(min(delay + run.timeout, 9e8), coord.run_timed_out, name)
 
     def answer(self, ticket: str) -> list[Any] | None:
-        """Add why the run was cancelled, and its code if that is all a worker needs to load."""
+        """Also return the cancellation reason, and the run's code if that is all a worker needs to load."""
         answer = super().answer(ticket)
         if answer is None or not ticket.endswith(NOTIFIED):
             return answer
         run = self.runs[answer[0]]
         return [*answer, run.cancel, run.code if not run.steps and len(run.code) <= INLINE_CODE else None]
 
-    # --- what workers do ----------------------------------------------------------------------------------------------
+    # --- worker operations --------------------------------------------------------------------------------------------
 
     def acknowledgement(self, ticket: str, coord: Coordinator) -> bool | str:
-        """Return True, or why the ticket's run was cancelled. A worker that cannot clean up loses the run instead."""
+        """Return True, or the run's cancellation reason. A worker that cannot clean up loses the run instead."""
         reason = self.runs[self.taken[ticket]].cancel if ticket in self.taken else ""
         if reason and not ticket.endswith(NOTIFIED):
             return not self.drop(self.taken[ticket], coord)
         return reason or True
 
     def suspend(self, ticket: str, until: float | None, listens: bool, knows_cancel: bool, coord: Coordinator) -> bool:
-        """As `pause`. The run is rescheduled at once if it was cancelled meanwhile."""
+        """Like `pause`, but reschedule the run immediately if it was canceled meanwhile."""
         name = self.taken.get(ticket, "")
         if not self.pause(ticket, until, listens, coord):
             return False
@@ -151,9 +151,9 @@ class Workflows(Scheduling, kw_only=True):
         children: Sequence[str] | None,
         coord: Coordinator,
     ) -> bool | str:
-        """As `end`, but return `CANCELLED` if the outcome does not count.
+        """Like `end`, but return `CANCELLED` if the outcome is discarded.
 
-        ``children`` is None if the function was stopped, as by an edit, and did not fail by itself.
+        ``children`` is None if the workflow did not fail by itself but was stopped, for example by an edit.
         """
         name = self.taken.get(ticket)
         if name is None:
@@ -216,14 +216,15 @@ class Workflows(Scheduling, kw_only=True):
         if run is None or self.state(name) in (DONE, CANCELLED) or (cleanup and self.shown_state(name) == CANCELLED):
             return False
         family = [name]
-        for member in family:  # grows meanwhile; parents come first, so they know before a child's end reaches them
+        for member in family:  # grows during iteration; parents are notified before their children end
             family += [each for each in self._children(member) if self.runs[each].outcome is None and each != name]
         for member in family:
             self.runs[member].cancel = self.runs[member].cancel or (reason if member == name else BY_PARENT)
             self.runs[member].resumes = False
         for member in family:
             run = self.runs[member]
-            can_clean_up = run.ticket.endswith(NOTIFIED) if run.ticket else run.token  # its function has begun
+            # Its workflow function has started.
+            can_clean_up = run.ticket.endswith(NOTIFIED) if run.ticket else run.token
             if not cleanup or run.outcome is not None or not can_clean_up:
                 self.drop(member, coord)
             elif run.ticket:
@@ -234,7 +235,7 @@ class Workflows(Scheduling, kw_only=True):
         for ticket in [
             each for each, (asked, _) in self.asking.items() if asked in members and each.endswith(NOTIFIED)
         ]:
-            del self.asking[ticket]  # its caller waits only so long for a cleanup
+            del self.asking[ticket]  # its caller waits only a limited time for the cleanup
             coord.tell(ticket, CANCELLED)
             coord.end(ticket)
         return True
@@ -250,9 +251,9 @@ class Workflows(Scheduling, kw_only=True):
         return len(pending) + super().retry(names, items, coord)
 
     def _try_again(self, name: str, coord: Coordinator, *, told: bool) -> None:
-        """Retry a run, with the children that made it fail and those that were cancelled with it."""
+        """Retry a run, with the children that made it fail and those that were canceled with it."""
         family = {name: None}
-        for member in (queue := [name]):  # grows meanwhile
+        for member in (queue := [name]):  # grows during iteration
             run = self.runs[member]
             if told or member != name or run.again[1]:
                 failed = [each for each in run.again_children if self.is_in(each, [FAILED])]
@@ -263,7 +264,7 @@ class Workflows(Scheduling, kw_only=True):
             self._retry_one(member, coord, told=told)
 
     def _retry_one(self, name: str, coord: Coordinator, *, told: bool) -> None:
-        """A cleanup that has begun runs to its end first: the history cannot be replayed without it."""
+        """Retry one run. A cleanup in progress finishes first, because the history cannot be replayed without it."""
         run = self.runs[name]
         if run.is_cleaning_up:
             run.resumes = bool(run.ticket or run.cancellations())
@@ -286,7 +287,7 @@ class Workflows(Scheduling, kw_only=True):
         return True
 
     def send(self, name: str, message: bytes, coord: Coordinator) -> bool:
-        """A cancelled run accepts messages only for a cleanup that has begun."""
+        """Deliver a message. A canceled run accepts messages only if its cleanup has started."""
         is_over = self.is_in(name, [CANCELLED]) and not self.runs[name].cancellations()
         return not is_over and super().send(name, message, coord)
 
@@ -332,7 +333,7 @@ class Workflows(Scheduling, kw_only=True):
             self.retention_timer = after(max(0.0, due - now()) + 0.001, coord.runs_expired)
 
     def expire(self, coord: Coordinator) -> None:
-        """Forget the runs whose retention period is over. A child stays while its parent may still read its result."""
+        """Delete the runs whose retention period is over. A child stays while its parent may still read its result."""
         self.retention_timer = 0
         for name, at in [*islice(self.finished.items(), EXPIRE_AT_ONCE)]:
             if self.retention is None or at + self.retention > now():

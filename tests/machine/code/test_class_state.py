@@ -87,7 +87,7 @@ def test_an_upgrade_takes_it_over_and_has_its_own_constants() -> None:
 
 def test_what_the_commands_certainly_change_is_told_with_the_lines_that_put_it_right() -> None:
     told = class_state_warning(ledger())
-    assert "Ledger keeps state in an attribute of the class (balance, squares)" in told
+    assert "Ledger keeps state in a class attribute (balance, squares)" in told
     assert told.endswith(
         "\n    def __init__(self):\n        self.balance = defaultdict(int)\n        self.squares = {}"
     )
@@ -97,6 +97,6 @@ def test_what_the_commands_certainly_change_is_told_with_the_lines_that_put_it_r
 def test_a_check_finds_state_in_the_class_and_lets_caches_and_constants_be() -> None:
     cls = ledger()
     check_determinism(cls, [("square", (3,)), ("square", (3,))])
-    with pytest.raises(StateDiverged, match=r"attribute of the class \(count, balance\)"):
+    with pytest.raises(StateDiverged, match=r"class attribute \(count, balance\)"):
         check_determinism(cls, [("deposit", ("ann", 1)), ("deposit", ("ann", 1))])
     assert (dict(cls.balance), cls.squares, cls.count) == ({}, {}, 0), "the caller's class is as it was"

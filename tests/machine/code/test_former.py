@@ -84,7 +84,7 @@ def test_a_class_is_found_by_its_former_name(program: Program) -> None:
     second = program("stock_new")
     assert machine.left_behind(pack_class(second.Stock)) == ["stock_old.Item"]
     assert not former.is_here("stock_old.Item")
-    with pytest.raises(Unreadable, match=r'formerly\("stock_old.Item"\)'):
+    with pytest.raises(Unreadable, match=r'renamed_from\("stock_old.Item"\)'):
         loads_result(sent)
     second = program("stock_new", '@rayraft.formerly("stock_old.Item")')
     packed = pack_class(second.Stock)

@@ -185,7 +185,7 @@ def test_a_command_that_is_not_deterministic_is_named_with_its_line(command: str
 def test_the_line_and_what_to_write_instead_are_told() -> None:
     line = Reads.by_module.__code__.co_firstlineno + 2
     assert f"line {line} of test_lint.py: time.time() reads the clock" in faults_warning(only("by_module"))
-    assert "use rayraft.now(), or pass the time in as an argument" in faults_warning(only("by_module"))
+    assert "use rayraft.now(), or pass the time as an argument" in faults_warning(only("by_module"))
     assert faults_warning(Reads).count("\n") == MOST + 1  # and how many more there are
 
 
