@@ -1,20 +1,21 @@
-"""Everything that calls Ray: a node's process, what carries its messages, and what starts and changes groups.
+"""All code that calls Ray: the node process, its transport, and the operations that start and change groups.
 
-From top to bottom:
+The layers, from top to bottom:
 
-| modules | what they do |
+| modules | purpose |
 | --- | --- |
-| `starting`, `connecting`, `restore`, `cluster` | what users call |
-| `supervisor`, `inspection`, `supervision` | the actor that moves and replaces nodes, and how it decides |
+| `starting`, `connecting`, `restore`, `cluster` | the public API |
+| `supervisor`, `reconcile`, `supervision` | the actor that moves and replaces nodes, and its policy |
 | `flows`, `workflows/` | workflow workers, their dispatcher and their runtime environments |
-| `spread/` | the same for an object in many groups |
-| `operate/` | to found, resume, change and repair a group |
-| `scheduling`, `autoscaler`, `draining`, `registry` | where auxiliary actors run, and what the head knows |
-| `surveying`, `survey`, `ground`, `ends` | tasks that ask each machine about its disks and processes |
-| `client/` | how a program reaches the nodes |
-| `node`, `founding`, `leases`, `process/` | the process of a node |
-| `spec`, `offers`, `placement`, `settings`, `names`, `wire` | what processes send each other, and what users choose |
-| `session`, `context`, `pending` | this process's connection to Ray, and its calls under way |
+| `spread/` | management of sharded objects |
+| `operate/` | bootstrapping, resuming, reconfiguring and repairing a group |
+| `scheduling`, `autoscaler`, `draining`, `registry` | placement of auxiliary actors, and state on the Ray head |
+| `survey_tasks`, `survey`, `ground`, `ends` | tasks that query each machine about its disks and processes |
+| `client/` | client connections to the nodes |
+| `node`, `founding`, `leases`, `process/` | the node process |
+| `spec`, `offers`, `placement`, `settings`, `names`, `wire` | inter-process records and user settings |
+| `session`, `context`, `pending` | this process's connection to Ray, and its in-flight calls |
 
-Stored pickles and processes of other versions name modules in this folder: `tests/releases/test_names.py` lists them.
+Stored pickles and other versions of rayraft refer to modules in this package by name. `tests/releases/test_names.py`
+lists them.
 """

@@ -1,7 +1,7 @@
-"""What Ray's autoscaler reports, and how to ask it for machines.
+"""Read the status of Ray's autoscaler, and request machines from it.
 
-Demand consists of placeholder actors. Unlike `request_resources`, they do not replace the user's own request, and
-they end with the process that created them.
+Demand is expressed as placeholder actors. Unlike `request_resources`, they do not overwrite the user's own request, and
+they exit with the process that created them.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from rayraft.ray.placement import HEAD_RESOURCE, NODE_GROUP_LABEL, NODE_ID_LABEL
 
 log = logging.getLogger("rayraft")
 ANSWER_SECONDS = 5.0
-# Every Ray node has one unit of any resource with this prefix, and both autoscalers know that.
+# Every Ray node has one unit of any resource with this prefix. Both autoscaler versions account for that.
 _ONE_PER_NODE = "node:__internal_implicit_resource_"
-# How long the autoscaler must ignore demand before it counts as refused. v1 reports less, and every five seconds.
+# How long the autoscaler must ignore demand before it counts as rejected. v1 reports less detail, every five seconds.
 REFUSAL_SECONDS = {1: 15.0, 2: 3.0}
 
 
 class AutoscalerStatus(NamedTuple):
-    version: int  # 0: the cluster is not autoscaled
-    refused: Mapping[str, int] = {}  # by resource, how many requests it launches no machine for
+    version: int  # 0 if the cluster has no autoscaler
+    refused: Mapping[str, int] = {}  # the number of unfulfilled requests per resource
 
 
 def autoscaler_status() -> AutoscalerStatus:
-    """Return what the autoscaler reports. Without Ray's private API, guess from the labels that launchers set."""
+    """Return the autoscaler's status. If Ray's private API is unavailable, infer it from the node labels."""
     try:
         if is_ray_client():
             task = ray.remote(num_cpus=0, resources={HEAD_RESOURCE: 0.001}, scheduling_strategy="DEFAULT")(_read_status)
@@ -44,12 +44,12 @@ def autoscaler_status() -> AutoscalerStatus:
         if status is not None:
             return status
     except Exception as error:
-        log.debug("Ray does not report on its autoscaler: %s", error)
+        log.debug("cannot read the status of Ray's autoscaler: %s", error)
     return AutoscalerStatus(int(any(NODE_GROUP_LABEL in (node.get("Labels") or {}) for node in ray.nodes())))
 
 
 def _read_status() -> AutoscalerStatus | None:
-    """Return None if the autoscaler has not reported yet."""
+    """Read the status from the Ray head. Return None if the autoscaler has not reported yet."""
     from ray.autoscaler.v2.utils import is_autoscaler_v2
     from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
 
@@ -65,7 +65,7 @@ def _read_status() -> AutoscalerStatus | None:
     report = status.get("autoscaler_report")
     if not report or not report["active_nodes"]:
         return AutoscalerStatus(1) if is_launched else None
-    # A cluster that was made by hand reports each machine as a node type of its own, named after its id.
+    # A manually started cluster reports each machine as its own node type, named after its ID.
     if all(kind.startswith("node_") and len(kind) > 50 for kind in report["active_nodes"]):
         return AutoscalerStatus(0)
     if report["pending_nodes"] or report["pending_launches"]:
@@ -76,14 +76,14 @@ def _read_status() -> AutoscalerStatus | None:
 
 
 class MachineRequest:
-    """Demand for machines beyond those that are up. It lasts until `withdraw`, or until this process ends."""
+    """A request for additional machines. It lasts until `withdraw` is called or this process exits."""
 
     def __init__(self) -> None:
         self._placeholders: list[Any] = []
         self._resource = ""
         self._version = 0
-        self.count = 0  # machines that were asked for
-        self._refused = (0, 0.0)  # how many of them, and since when
+        self.count = 0  # the number of machines requested
+        self._refused = (0, 0.0)  # how many were rejected, and since when
 
     def __enter__(self) -> MachineRequest:
         return self
@@ -92,9 +92,9 @@ class MachineRequest:
         self.withdraw()
 
     def ask(self, selectors: Sequence[Mapping[str, str]]) -> bool:
-        """Ask for one new machine for each label selector, in place of an earlier request.
+        """Request one new machine per label selector, replacing any earlier request.
 
-        Returns False if the cluster is not autoscaled. The v1 autoscaler ignores labels.
+        Return False if the cluster has no autoscaler. The v1 autoscaler ignores labels.
         """
         self.withdraw()
         self._version = autoscaler_status().version
@@ -102,11 +102,11 @@ class MachineRequest:
             return False
         self.count, self._resource = len(selectors), f"{_ONE_PER_NODE}rayraft_{secrets.token_hex(4)}"
         up = [node["NodeID"] for node in ray.nodes() if node["Alive"]]
-        if self._version == 1:  # it takes each machine that is up to have room for one, so none must ever run
+        if self._version == 1:  # v1 assumes that one placeholder fits on each live machine, so none may ever run
             selectors = [{"rayraft.io/nowhere": "true"}] * (len(up) + self.count)
         else:
             selectors = [{**selector, NODE_ID_LABEL: f"!in({','.join(up)})"} for selector in selectors]
-        # Defined here, so that a machine needs no rayraft to run it.
+        # Defined inline so that a machine can run it without rayraft installed.
         placeholder = ray.remote(num_cpus=0, resources={self._resource: 1})(type("RayraftMachineRequest", (), {}))
         for selector in selectors:
             self._placeholders.append(
@@ -115,7 +115,7 @@ class MachineRequest:
         return True
 
     def refused(self) -> int:
-        """Return for how many of the machines the autoscaler has lastingly launched nothing."""
+        """Return the number of requested machines that the autoscaler has persistently declined to launch."""
         if not self.count:
             return 0
         count, now = autoscaler_status().refused.get(self._resource, 0), time.monotonic()
@@ -125,22 +125,22 @@ class MachineRequest:
 
     def withdraw(self) -> None:
         while self._placeholders:
-            with contextlib.suppress(Exception):  # Ray's head is down; the actor ends with its last handle
+            with contextlib.suppress(Exception):  # the Ray head is down; the actor exits with its last handle
                 ray.kill(self._placeholders.pop())
         self.count, self._refused = 0, (0, 0.0)
 
 
 class SharedRequest:
-    """One request for all shards of an object: a machine that serves one of them serves the others, too."""
+    """One machine request for all shards of an object, since they can share a new machine."""
 
     def __init__(self) -> None:
         self._request = MachineRequest()
         self._lost: dict[str, Set[str]] = {}  # by group
-        self._covered: Set[str] = set()  # the lost machines that the request was made for
+        self._covered: Set[str] = set()  # the lost machines that the current request covers
         self._lock = threading.Lock()
 
     def update(self, group: str, lost: Set[str] = frozenset(), selectors: Sequence[Mapping[str, str]] = ()) -> None:
-        """Ask for ``selectors`` in place of the machines that ``group`` has ``lost``. Hold those until none has any."""
+        """Request ``selectors`` to replace the machines that ``group`` has ``lost``, until no shard lacks any."""
         with self._lock:
             self._lost[group] = lost
             if not any(self._lost.values()):

@@ -1,4 +1,4 @@
-"""Find, change and end groups: `Cluster`, through which an operator sees one group."""
+"""Find, reconfigure and shut down groups. `Cluster` is the admin interface to one group."""
 
 from __future__ import annotations
 
@@ -56,12 +56,12 @@ from rayraft.versions import stored_with
 if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
-LAST_LAP_SECONDS = 5.0  # for nodes that are behind to catch up before all are ended
-STOP_SECONDS = 10.0  # for a node to close its disk
+LAST_LAP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
+STOP_SECONDS = 10.0  # time allowed for a node to close its disk
 
 
 class Origin(enum.Enum):
-    """How `rayraft.start` came to a group."""
+    """Whether `rayraft.start` bootstrapped the group, found it running, or resumed it."""
 
     NEW = "a new group"
     RUNNING = "it runs already"
@@ -70,14 +70,14 @@ class Origin(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What `rayraft.start` found; printed, it is one sentence."""
+    """The result of `rayraft.start`. Its string form is a one-line summary."""
 
     origin: Origin
     places: Mapping[NodeId, Place]  # the machine of each node
-    lost: Mapping[NodeId, str]  # voters that did not start, and why
+    lost: Mapping[NodeId, str]  # voters that did not start, with reasons
     unfinished: Mapping[NodeId, str] = field(default_factory=dict)  # directories of nodes that never became members
     data_dir: str = ""
-    stuck: str = ""  # the command at which the group is stuck, if it is
+    stuck: str = ""  # the poison command that the group is stuck on, if any
 
     def __str__(self) -> str:
         machines = set(self.places.values())
@@ -89,17 +89,17 @@ class Found:
         if self.lost:
             text += "; without " + ", ".join(f"node {node} ({why})" for node, why in sorted(self.lost.items()))
         for node, directory in sorted(self.unfinished.items()):
-            text += f"; not node {node}, whose joining was interrupted: its directory {directory} is not needed"
+            text += f"; excluding node {node}, whose join was interrupted (its directory {directory} is not needed)"
         return text
 
 
 class Cluster(GroupActors):
-    """One group, to look at it and to change it while it serves: ``handle.cluster``."""
+    """The admin interface to inspect and reconfigure a running group. Available as ``handle.cluster``."""
 
     def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None) -> None:
         super().__init__(name, handles)
-        self.found: Found | None = None  # what `rayraft.start` found; None after `connect`
-        self.protocol = 0  # of its newest node; known once there is a handle
+        self.found: Found | None = None  # the result of `rayraft.start`; None after `connect`
+        self.protocol = 0  # the newest node's protocol version; set when a handle is created
         self.commands = self.queries = frozenset[str]()
         self.sealed: SealedArguments = {}
         self._clients: list[Client] = []
@@ -112,6 +112,10 @@ class Cluster(GroupActors):
         self.queries = frozenset(newest.methods) - self.commands
         self.sealed = newest.sealed
 
+    def refresh(self) -> None:
+        """Look up the group's nodes again, in case another client has changed the membership."""
+        self.look_again()
+
     def operator(self) -> Cluster:
         return self
 
@@ -120,9 +124,9 @@ class Cluster(GroupActors):
 
     @sets_deadline
     def supervision(self, timeout_s: float = 5.0) -> Supervision | Exception | None:
-        """Return what the supervisor of the group has done and what it waits for, or the error if it does not answer.
+        """Return the supervisor's recent actions and what it is waiting for, or the error if it does not respond.
 
-        None if the group has no supervisor.
+        Return None if the group has no supervisor.
         """
         supervisor = find_supervisor(self._name)
         if supervisor is None:
@@ -132,15 +136,17 @@ class Cluster(GroupActors):
 
     @sets_deadline
     def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> BackupHeader:
-        """Write the object to the file ``path`` on this machine, while the group serves, and return what is in it.
+        """Back up the object to the local file ``path`` without downtime, and return the backup's header.
 
-        The file has every command that was answered before this call. `rayraft.restore` starts a new group from it.
-        Raises BadConfiguration if ``path`` is a directory, NoQuorum, and DiskFull or DiskFailed if it cannot be
-        written; no half file is left then.
+        The file contains every command that was acknowledged before this call. `rayraft.restore` starts a new group
+        from it.
+
+        Raises BadConfiguration if ``path`` is a directory, NoQuorum, or DiskFull or DiskFailed if the file cannot be
+        written. No partial file is left behind.
         """
         return take_backup(self, path, timeout_s=timeout_s)
 
-    # --- members and leadership ---------------------------------------------------------------------------------------
+    # --- membership and leadership ------------------------------------------------------------------------------------
 
     @sets_deadline
     def add_node(
@@ -152,25 +158,26 @@ class Cluster(GroupActors):
         learner: bool = False,
         timeout_s: float = 120.0,
     ) -> NodeId:
-        """Start another node, give it a vote once it has caught up, and return its number.
+        """Start a new node, promote it to voter once it has caught up, and return its ID.
 
         Args:
-            directory: Where its data goes, if not to ``data_dir/node-NUMBER``, which then becomes a link.
-            machine: Where it lives: a label, address or host name. Default: a machine without a node of this group.
-            witness: It votes and stores no data.
-            learner: It stores everything and does not vote.
-            timeout_s: How long it may take.
+            directory: A custom data directory. ``data_dir/node-ID`` then becomes a symlink to it.
+            machine: The label, address or hostname of its machine. Defaults to a machine with no node of this group.
+            witness: Add a witness, which votes but stores no data.
+            learner: Add a learner, which stores all data but does not vote.
+            timeout_s: The time limit in seconds.
 
-        Raises NotEnoughMachines, MembershipRefused, NoQuorum, or a StorageError for the directory. A number is never
-        used twice, nor is the directory of an attempt that failed.
+        Raises NotEnoughMachines, MembershipRefused, NoQuorum, or a StorageError for the directory. Node IDs are never
+        reused, and neither is the directory of a failed attempt.
         """
         return members.add(self, members.NewNode(directory, machine), witness=witness, learner=learner)
 
     @sets_deadline
     def remove_node(self, node: NodeId, *, timeout_s: float = 60.0) -> None:
-        """Remove ``node`` from the group, also if it is dead or leads. Its directory stays and cannot be used again.
+        """Remove ``node`` from the group, even if it is down or is the leader.
 
-        Raises MembershipRefused, also if too few of the others answer, and NoQuorum.
+        Its directory is kept but cannot be reused. Raises NoQuorum, or MembershipRefused, for example if too few of the
+        other nodes respond.
         """
         members.remove(self, node)
 
@@ -183,10 +190,11 @@ class Cluster(GroupActors):
         machine: str | None = None,
         timeout_s: float = 120.0,
     ) -> NodeId:
-        """Put a new node in the place of ``node``, which may be dead, and return its number. Raises as `add_node`.
+        """Replace ``node``, which may be down, with a new node, and return the new ID.
 
-        It lives on another machine if one is free, else on that of ``node``. If this is interrupted, call it again, or
-        leave it to the supervisor, which finishes it after a minute.
+        The new node runs on another machine if one is free, and otherwise on the machine of ``node``. If the
+        replacement is interrupted, call this again, or let the supervisor finish it after a minute. Raises the same
+        errors as `add_node`.
         """
         return members.replace(self, members.NewNode(directory, machine, replaces=node, ordered=True))
 
@@ -194,38 +202,38 @@ class Cluster(GroupActors):
     def set_members(
         self, voters: Sequence[NodeId], *, learners: Sequence[NodeId] = (), timeout_s: float = 120.0
     ) -> None:
-        """Make exactly these nodes the members, in one step. Others are removed.
+        """Set the membership to exactly these nodes in a single change. All other nodes are removed.
 
-        Raises MembershipRefused, NoQuorum.
+        Raises MembershipRefused or NoQuorum.
         """
         members.set_members(self, voters, learners)
 
     @sets_deadline
     def transfer_leadership(self, to: NodeId, *, timeout_s: float = 30.0) -> None:
-        """Make node ``to`` the leader, once it has everything. Raises MembershipRefused, NoQuorum."""
+        """Transfer leadership to node ``to`` once it has caught up. Raises MembershipRefused or NoQuorum."""
         members.transfer(self, to)
 
     @sets_deadline
     def prefer_leader(self, *nodes: NodeId, timeout_s: float = 30.0) -> None:
-        """Have the first of ``nodes`` that is well lead from now on. Without arguments any node may lead."""
+        """Keep leadership on the first healthy node in ``nodes``. With no arguments, clear the preference."""
         members.order(self, PreferLeaders(list(nodes)))
 
-    # --- the class, and the size --------------------------------------------------------------------------------------
+    # --- upgrades, repair and scaling ---------------------------------------------------------------------------------
 
     @sets_deadline
     def upgrade(self, machine: ClassOf[Any], *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
-        """Replace the class while the group serves, and return its version: 1 after the first upgrade.
+        """Replace the class without downtime, and return its version, which is 1 after the first upgrade.
 
-        Calls that were made before run on the old class, later ones on the new one, on every node alike. The new class
-        takes over the attributes of the object, unless it has a class method ``__rayraft_migrate__(cls, old)``, which
-        returns the new object and must be as deterministic as a command. Every node tries that on a copy first. To call
-        new methods, `connect` again. To go back, upgrade to the old class.
+        On every node, earlier calls run on the old class and later calls on the new one. The new class inherits the
+        object's attributes, unless it defines the class method ``__rayraft_migrate__(cls, old)``, which returns the new
+        object and must be deterministic like a command. Every node first tests the migration on a copy of its state. To
+        call new methods, `connect` again. To roll back, upgrade to the old class.
 
-        If the group is stuck at a command that ends its processes, the new class applies that command.
+        If the group is stuck on a poison command, the new class applies that command.
 
-        Raises UpgradeFailed if the class cannot be loaded, its migration raises, somebody else upgrades at the same
-        time, or a node does not answer and ``without_absent`` is False. Nothing was changed then. After a
-        CommandTimeout the upgrade may still take effect.
+        Raises UpgradeFailed, with nothing changed, if the class cannot be loaded, its migration raises, another upgrade
+        is in progress, or a node is unreachable and ``without_absent`` is False. After a CommandTimeout, the upgrade
+        may still take effect.
         """
         self.look_again()
         upgrade = repairing.upgrade_stuck if repairing.is_stuck(self.quick_reports()) else upgrades.upgrade
@@ -237,18 +245,17 @@ class Cluster(GroupActors):
     def skip_command(
         self, *, without_absent: bool = False, although_answered: bool = False, timeout_s: float = 120.0
     ) -> str:
-        """Go on without the command at which the group is stuck, because it ends the nodes' processes. Return which it
-        was.
+        """Skip the poison command that the group is stuck on, and return its description.
 
-        The command changes nothing, on any node, and its caller gets a CommandFailed. Every node is asked first whether
-        it has applied the command.
+        The command has no effect on any node, and its caller gets CommandFailed. Every node is first checked for
+        whether it has applied the command.
 
         Args:
-            without_absent: Go on without nodes that do not answer. If one of them has applied it, that is undone.
-            although_answered: Skip it even if it was applied before, so that its caller may have had an answer.
-            timeout_s: How long it may take.
+            without_absent: Ignore unreachable nodes. If one of them has applied the command, that is undone.
+            although_answered: Skip the command even if it was applied before and may have been acknowledged.
+            timeout_s: The time limit in seconds.
 
-        Raises RayraftError if the group is not stuck or has applied the command meanwhile, and NoQuorum.
+        Raises NoQuorum, or RayraftError if the group is not stuck or has applied the command in the meantime.
         """
         stuck = repairing.skip_command(
             self, without_absent=without_absent, although_answered=although_answered, timeout_s=timeout_s
@@ -257,33 +264,36 @@ class Cluster(GroupActors):
 
     @sets_deadline
     def retry_command(self, *, timeout_s: float = 120.0) -> str:
-        """Apply the command at which the group is stuck once more, after a library or a machine was repaired.
+        """Retry the poison command that the group is stuck on, and return its description.
 
-        Return which it was. Raises RayraftError if the group is not stuck or has skipped it meanwhile, and NoQuorum.
+        Use this after repairing a library or a machine. Raises NoQuorum, or RayraftError if the group is not stuck or
+        has skipped the command in the meantime.
         """
         return repairing.retry_command(self, timeout_s=timeout_s).command
 
     @sets_deadline
     def scale(self, nodes: int, *, timeout_s: float = 600.0, on_progress: Progress = ignore) -> Configuration:
-        """Give the group 1, 3, 5, 7 or 9 voters while it serves, and return its configuration then.
+        """Resize the group to 1, 3, 5, 7 or 9 voters without downtime, and return the new configuration.
 
-        New nodes first catch up, then all changes are made in one step. Learners become voters before new nodes are
-        started. Of too many nodes those leave first that do not answer, then those that share a machine; the leader
-        stays if it can. If it is interrupted, call it again.
+        New nodes catch up first, and then the membership changes atomically. Learners are promoted before new nodes are
+        started. When scaling down, unreachable nodes are removed first, then nodes that share a machine. The leader is
+        kept if possible. If scaling is interrupted, call this again.
 
-        Raises BadConfiguration, NoQuorum, and MembershipRefused if a majority of the new voters would not answer.
+        Raises BadConfiguration, NoQuorum, or MembershipRefused if a majority of the new voters would be unreachable.
         """
         self.look_again()
         return rolling.scale(self, nodes, on_progress)
 
     def reshard(self, shards: int, **options: Any) -> NoReturn:
-        """Raise BadConfiguration, which says what to do: only an object started with ``shards`` can do this."""
+        """Raise BadConfiguration with instructions. Only an object started with ``shards`` can be resharded."""
         whole = whole_of(self._name)
         if is_shard(self._name):
-            raise BadConfiguration(f"{self._name!r} is a part of {whole!r}: rayraft.connect({whole!r}).cluster.reshard")
+            raise BadConfiguration(
+                f"{self._name!r} is a shard of {whole!r}. Use rayraft.connect({whole!r}).cluster.reshard"
+            )
         raise BadConfiguration(
-            f"{whole!r} is one group. To spread it over {shards}, back it up, and restore that with shards={shards} "
-            f"(or --shards {shards}) under another name"
+            f"{whole!r} is not sharded. To shard it, back it up and restore the backup under another name with "
+            f"shards={shards} (or --shards {shards})"
         )
 
     @sets_deadline
@@ -295,12 +305,12 @@ class Cluster(GroupActors):
         on_progress: Progress = ignore,
         runtime_env: Mapping[str, Any] | None = None,
     ) -> None:
-        """Restart the process of every node while the group serves, one at a time, the leader last.
+        """Perform a rolling restart: restart the node processes one at a time, the leader last.
 
-        The next node is restarted only when the last one is back and has caught up. Raises NoQuorum before a step that
-        would leave too few nodes, unless ``allow_downtime`` is True: groups of one or two nodes have no other way.
+        Each node must be back and caught up before the next one restarts. Raises NoQuorum before a restart that would
+        break the quorum, unless ``allow_downtime`` is True, which groups of one or two nodes require.
 
-        With ``runtime_env`` the group moves to the runtime environment of the calling job, updated with these fields.
+        With ``runtime_env``, the group moves to the calling job's runtime environment, updated with these fields.
         Raises BadConfiguration if a node cannot run in it.
         """
         self.look_again()
@@ -308,29 +318,30 @@ class Cluster(GroupActors):
         rolling.restart_nodes(self, allow_downtime, on_progress, set(), environment)
         rolling.restart_supervisor(self, environment)
 
-    @own_deadline()  # it also undoes a start whose time is over
+    @own_deadline()  # also cleans up after a start that has timed out
     def shutdown(self, timeout_s: float = 30.0) -> None:
-        """End the group. Its data stays, and `rayraft.start` resumes from it.
+        """Shut down the group. Its data is kept, and `rayraft.start` resumes from it.
 
-        Nodes that are behind get what they lack first, if that takes no more than some seconds. Raises GroupExists if a
-        part of the group is still there after ``timeout_s`` seconds.
+        Lagging nodes get a few seconds to catch up first. Raises GroupExists if any of the group's actors remain after
+        ``timeout_s`` seconds.
         """
         for client in self._clients:
             client.close()
         close_shared(self._name)
-        end_supervisor(self._name)  # first: it would bring the nodes back
+        end_supervisor(self._name)  # first, or it would restart the nodes
         self.look_again()
-        with contextlib.suppress(WrongVersion):  # to start it again with this one
+        # An incompatible group must be stoppable, to restart it on this version.
+        with contextlib.suppress(WrongVersion):
             self.wait_until_all_have(min(timeout_s, LAST_LAP_SECONDS))
         record_members(self)
         gather({node: handle.stop.remote() for node, handle in self._handles.items()}, min(timeout_s, STOP_SECONDS))
         for _ in poll(timeout_s):
-            there = _end_all(self._name)  # also what somebody else has started meanwhile
+            there = _end_all(self._name)  # includes actors that another client has started meanwhile
             if not there:
                 return
         raise GroupExists(
-            f"{self._name!r} is not shut down, {' and '.join(there)} is there still or again: see that nobody "
-            "starts or changes the group meanwhile, and repeat it"
+            f"{self._name!r} did not shut down. Still running or restarted: {' and '.join(there)}. Make sure that no "
+            "other client is starting or reconfiguring the group, then try again"
         )
 
     def handle(self, config: ClientConfig, timeout_s: float) -> Handle:
@@ -347,7 +358,7 @@ class Cluster(GroupActors):
 @stored_with(4)
 @dataclass(frozen=True, slots=True)
 class Passed:
-    """What a handle that came from another process knows of its group. It asks nobody until it is used."""
+    """The group metadata in a handle passed from another process. It makes no calls until the handle is used."""
 
     name: str
     commands: frozenset[str]
@@ -366,7 +377,7 @@ class Passed:
 
 
 def _reduce_for_child(passed: Passed) -> tuple[Any, ...]:
-    """Send the address of this Ray cluster along to a child process. Stored handles must not have it."""
+    """Pickle a handle for a child process, with this Ray cluster's address. Stored handles must not include it."""
     address = ray.get_runtime_context().gcs_address if ray_is_up() and not is_ray_client() else ""
     return _from_parent, (pickle.dumps(passed), address)
 
@@ -380,7 +391,7 @@ ForkingPickler.register(Passed, _reduce_for_child)
 
 
 def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
-    """Return a handle to one group. `rayraft.connect` also finds objects that are spread over several."""
+    """Return a handle to a single group. `rayraft.connect` also handles sharded objects."""
     cluster = find_cluster(name)
     with deadline(max(timeout_s, ANSWER_SECONDS)):
         handle = cluster.handle(config or ClientConfig(), timeout_s)
@@ -388,9 +399,9 @@ def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientCo
 
 
 def find_cluster(name: str, running: Groups | None = None) -> Cluster:
-    """Return a group that runs in this Ray cluster, to look at it and to change it. Raises NoSuchGroup.
+    """Return the admin interface to a group running in this Ray cluster. Raises NoSuchGroup.
 
-    ``running`` is what `list_groups` has returned just now.
+    ``running`` is a recent result of `list_groups`.
     """
     check_group_name(name, of_shard=True)
     find_ray(name)
@@ -398,7 +409,7 @@ def find_cluster(name: str, running: Groups | None = None) -> Cluster:
 
 
 def shut_down(name: str, timeout_s: float = 30.0) -> None:
-    """End a group, also if only its supervisor is left. Raises NoSuchGroup."""
+    """Shut down a group, even if only its supervisor is left. Raises NoSuchGroup."""
     check_group_name(name, of_shard=True)
     find_ray(name)
     try:
@@ -411,19 +422,19 @@ def shut_down(name: str, timeout_s: float = 30.0) -> None:
 
 
 def forget(name: str) -> bool:
-    """Make the Ray cluster forget where an object had its data, so that `start` may bootstrap it again.
+    """Delete the Ray cluster's record of an object's data location, so that `start` can bootstrap it again.
 
-    No data is deleted. Returns whether there was a record. Raises GroupExists while the object runs.
+    No data is deleted. Return whether a record existed. Raises GroupExists while the object is running.
     """
     check_group_name(name)
     find_ray(name)
     if any(whole_of(group) == name for group in list_groups()):
-        raise GroupExists(f"{name!r} is running: shut it down first, with `rayraft shutdown {name}`")
+        raise GroupExists(f"{name!r} is running. Shut it down first with `rayraft shutdown {name}`")
     return bool(forget_records(name))
 
 
 def end_supervisor(name: str) -> None:
-    """End the supervisor of a group or of a spread object. That of one of its groups looks after the others only."""
+    """Stop the supervisor of a group or sharded object. For a single shard, only stop supervising that shard."""
     supervisor = find_supervisor(name)
     if supervisor is None:
         return
@@ -433,12 +444,12 @@ def end_supervisor(name: str) -> None:
 
 
 def _shard_argument(name: str) -> tuple[str, ...]:
-    """Return what to tell a supervisor besides the order: the group, if it looks after several."""
+    """Return the extra arguments for a supervisor call: the group name if the group is a shard."""
     return (name,) if is_shard(name) else ()
 
 
 def _end_all(name: str) -> list[str]:
-    """Have Ray end all actors of a group, and return what they were. The group is gone when there is none left."""
+    """Kill all of a group's actors, and return their descriptions. An empty list means that none were left."""
     found: dict[str, Any] = {}
     if not is_shard(name) and (supervisor := find_supervisor(name)) is not None:
         found["its supervisor"] = supervisor

@@ -1,4 +1,4 @@
-"""Connect to an object that runs: in one group, or spread over several."""
+"""Connect to a running object, sharded or not."""
 
 from __future__ import annotations
 
@@ -28,27 +28,28 @@ def connect(
 def connect(
     name: str, machine: Any = None, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None
 ) -> Any:
-    """Return a handle to an object that runs, from any program, task, actor or notebook of the Ray cluster.
+    """Return a handle to a running object, from any driver, task, actor or notebook in the Ray cluster.
 
     If this process is not connected to Ray, it connects to the cluster at RAY_ADDRESS or to one on this machine. It
-    never starts one.
+    never starts a Ray cluster.
 
     Args:
-        name: The name that `rayraft.start` was given.
-        machine: The group's class, which gives the handle its type. It is not sent to the group.
-        timeout_s: How long calls of the handle wait at most.
+        name: The name passed to `rayraft.start`.
+        machine: The object's class, used to type the handle. It is not sent to the group.
+        timeout_s: The timeout for calls on the handle, in seconds.
         config: See `ClientConfig`.
 
-    Raises NoSuchGroup, NoQuorum if none of its nodes answers, and BadConfiguration if ``machine`` is another class.
+    Raises NoSuchGroup, NoQuorum if no node responds, or BadConfiguration if the group runs a different class than
+    ``machine``.
     """
     cls = None if machine is None else plain_class(machine)
     return checked_as(cls, _find(name, timeout_s, config))
 
 
 def checked_as(cls: type | None, handle: Handle) -> Handle:
-    """Return the handle, unless its group has no command in common with the class.
+    """Return the handle, or raise BadConfiguration if its group has no command in common with ``cls``.
 
-    Other differences are allowed: during a deployment a client may be newer or older than its group.
+    Other differences are allowed, because a client may be newer or older than its group during a deployment.
     """
     if cls is not None and handle._group.commands.isdisjoint(marked_methods(cls)):
         handle.close()

@@ -1,4 +1,4 @@
-"""Whether this process can call Ray."""
+"""Track whether this process can call Ray."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ _ending = _was_connected = False
 
 
 def refuse_a_fork() -> None:
-    """Raise ClientClosed in a forked child of a process that used Ray: the connections belong to the parent."""
+    """Raise ClientClosed in a forked child of a process that used Ray, since the connections are the parent's."""
     if _forked:
         raise ClientClosed(FORKED)
 
 
 def is_ray_client() -> bool:
-    """Return whether this process uses Ray Client (``ray://``): then it has neither a Ray nor Ray's shared memory."""
+    """Return whether this process uses Ray Client (``ray://``), and so has no raylet or Ray shared memory."""
     return bool(ray.util.client.ray.is_connected())
 
 
 def ray_is_up() -> bool:
-    """Return whether Ray can be called.
+    """Return whether it is safe to call Ray.
 
-    While Ray shuts down, `ray.is_initialized` is still true for a moment; a call may then quietly start another
+    `ray.is_initialized` briefly stays true while Ray shuts down, and a call at that point may silently start another
     cluster.
     """
     return ray.is_initialized() and not _ending
 
 
 def ray_goes_down(*, over: bool = False) -> None:
-    """Note that Ray's shutdown begins in this process, or that it is over: then Ray may be started again."""
+    """Record that Ray's shutdown has begun in this process, or that it has finished and Ray may be restarted."""
     global _ending, _was_connected
     _ending, _was_connected = not over, True
 
@@ -48,21 +48,22 @@ def was_connected() -> bool:
 
 
 def shut_down() -> ClientClosed:
-    """Return the error of a call that needs Ray after its end."""
+    """Return the error for a call that needs Ray after it was shut down."""
     return ClientClosed(
-        "Ray was shut down in this process. If the group still runs, call ray.init(...), then rayraft.connect(name)"
+        "Ray was shut down in this process. If the group is still running, call ray.init(...), then "
+        "rayraft.connect(name)"
     )
 
 
 def require_ray() -> None:
-    """Raise ClientClosed where a call of Ray would wait for ever, or quietly start another Ray cluster."""
+    """Raise ClientClosed if a Ray call would hang forever or silently start another Ray cluster."""
     refuse_a_fork()
     if not ray.is_initialized():
-        raise ClientClosed("Ray is not initialised in this process: call ray.init(...) first")
+        raise ClientClosed("Ray is not initialized in this process. Call ray.init(...) first")
 
 
 def check_reachable(address: str) -> None:
-    """Raise OSError if nothing listens at ``address``: Ray would take minutes to find out."""
+    """Raise OSError if nothing is listening at ``address``. Ray would take minutes to detect that."""
     host, _, port = address.rpartition(":")
     if host and port.isdigit() and "/" not in host:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_SECONDS).close()

@@ -1,4 +1,4 @@
-"""The machines that Ray is about to lose: spot machines that have their notice, and those that an operator drains."""
+"""Detect draining machines: spot instances with a preemption notice, and machines drained by an operator."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ ANSWER_SECONDS = 5.0
 
 
 def leaving() -> dict[str, float]:
-    """Return the ids of Ray's nodes that are drained, and the time of day at which each ends (inf: not known).
+    """Return the IDs of the draining Ray nodes, each with its wall-clock deadline (inf if unknown).
 
-    They still run what is there, and get no new task or actor. `ray.nodes()` shows them like the others. Returns
-    nothing if this version of Ray does not say it.
+    A draining Ray node keeps running its work but gets no new tasks or actors, and `ray.nodes()` does not distinguish
+    it. The result is empty if this version of Ray does not report draining.
     """
     try:
         if is_ray_client():
@@ -27,9 +27,9 @@ def leaving() -> dict[str, float]:
         head = ray._private.worker.global_worker.gcs_client
         if hasattr(head, "get_draining_nodes"):
             drained = head.get_draining_nodes(timeout=ANSWER_SECONDS)
-        else:  # before Ray 2.60, and without a timeout
+        else:  # before Ray 2.60; has no timeout
             drained = ray._private.state.state.get_draining_nodes()
         return {str(node): deadline / 1000 if deadline else math.inf for node, deadline in drained.items()}
     except Exception as error:
-        log.debug("Ray does not say which machines are drained: %s", error)
+        log.debug("cannot list the draining Ray nodes: %s", error)
         return {}

@@ -1,4 +1,4 @@
-"""Connects to Ray on behalf of a host program, and gives that program its process-wide state back."""
+"""Connect to Ray from inside an application, and restore the process-wide state that Ray changes."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from typing import Any
 
 import ray
 
-_SIGACTION_BYTES = 512  # more than the struct has on any platform; it is saved and restored without being read
-connecting = threading.RLock()  # request threads of a server may all connect at once
+_SIGACTION_BYTES = 512  # larger than the struct on any platform; it is treated as opaque
+connecting = threading.RLock()  # a server's request threads may all connect at once
 
 
 def init_ray(**options: Any) -> None:
-    """Call `ray.init`, which also takes SIGTERM, ``breakpoint()``, the fault handler and the level of its logger."""
+    """Call `ray.init`, but preserve the SIGTERM handler, ``breakpoint()``, the fault handler and the log level."""
     ray_log = logging.getLogger("ray")
     level = logging.ERROR if ray_log.level in (logging.NOTSET, logging.INFO) else ray_log.level  # INFO is Ray's default
     had_faulthandler = faulthandler.is_enabled()
@@ -33,7 +33,7 @@ def init_ray(**options: Any) -> None:
 
 @contextlib.contextmanager
 def keeping_variables(names: Iterable[str]) -> Iterator[None]:
-    """Restore these environment variables when the context ends."""
+    """Restore these environment variables on exit."""
     before = {name: os.environ.get(name) for name in names}
     try:
         yield
@@ -44,9 +44,9 @@ def keeping_variables(names: Iterable[str]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _keeping_sigterm() -> Iterator[None]:
-    """Restore the program's own handler. Without one Ray's stays: it exits in order, so open commands are awaited.
+    """Restore the application's SIGTERM handler. If it has none, keep Ray's, which lets pending commands drain.
 
-    Ray replaces the handler twice, in Python and in C++. Only ``sigaction`` undoes the latter from any thread.
+    Ray replaces the handler twice, in Python and in C++. Only ``sigaction`` can undo the latter from any thread.
     """
     handler, is_main = signal.getsignal(signal.SIGTERM), threading.current_thread() is threading.main_thread()
     libc, action = ctypes.CDLL(None), ctypes.create_string_buffer(_SIGACTION_BYTES)

@@ -1,4 +1,4 @@
-"""Asks other machines whether processes have ended there."""
+"""Process exit checks: query other machines for whether client processes have exited."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.names import node_handle
 from rayraft.ray.placement import Place
 
-NODES_SECONDS = 0.5  # for nodes of the group, which answer within milliseconds
-TASKS_SECONDS = 8.0  # for a worker to start and to answer
+NODES_SECONDS = 0.5  # timeout for the group's nodes, which reply within milliseconds
+TASKS_SECONDS = 8.0  # timeout for a Ray worker to start and reply
 
 
 def ask_machines(group: str, nodes: Iterable[NodeId], processes: Collection[str]) -> dict[str, bool]:
-    """Return for each process whether it has ended. It is left out if nobody can say that.
+    """Return whether each process has exited. Processes with an unknown status are omitted.
 
-    A node of the group on the same machine knows it at once. Elsewhere Ray first has to start a worker.
+    A node on the same machine as the process replies at once. On other machines, Ray must start a worker first.
     """
     questions = []
     for node in nodes:
-        with contextlib.suppress(Exception):  # it is away, or of an older version
+        with contextlib.suppress(Exception):  # the node is down or runs an older version
             questions.append(node_handle(group, node).which_ended.remote(list(processes)))
     found = _answers(questions, len(processes), NODES_SECONDS)
     hosts = {host_of(process) for process in processes if process not in found}
@@ -40,7 +40,7 @@ def ask_machines(group: str, nodes: Iterable[NodeId], processes: Collection[str]
 
 
 def _answers(questions: Iterable[Any], count: int, timeout_s: float) -> dict[str, bool]:
-    """Return the first ``count`` answers."""
+    """Collect replies until ``count`` processes have a known status or the timeout expires."""
     found: dict[str, bool] = {}
     with contextlib.suppress(TimeoutError):
         for future in as_completed([question.future() for question in questions], timeout_s):
@@ -52,5 +52,5 @@ def _answers(questions: Iterable[Any], count: int, timeout_s: float) -> dict[str
 
 
 def which_ended(processes: Collection[str]) -> dict[str, bool | None]:
-    """Return for each process whether it has ended; None for those that did not run on this machine."""
+    """Return whether each process has exited, or None for a process that did not run on this machine."""
     return {process: has_ended(process) for process in processes}

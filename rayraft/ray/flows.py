@@ -1,8 +1,8 @@
-"""Workflow workers: one pool of detached actors per runtime environment, and the dispatcher that reopens idle pools.
+"""Workflow workers: one pool of detached actors per runtime environment, and a dispatcher that reopens pools.
 
-The program that starts a run creates its pool's workers, which inherit its environment. They exit when the pool is
-idle. The dispatcher, one actor per coordinator, stays while any run is unfinished and creates workers again on demand.
-Programs and coordinators of earlier versions use one shared pool, whose workers never exit.
+The client that starts a run creates the pool's workers, which inherit its environment and exit when the pool is idle.
+The dispatcher, one actor per coordinator, stays up while any run is unfinished and recreates workers on demand. Clients
+and coordinators from earlier versions use one shared pool, whose workers never exit.
 """
 
 from __future__ import annotations
@@ -41,30 +41,31 @@ from rayraft.ray.workflows.tasks import block, externalize, launch
 
 log = logging.getLogger("rayraft")
 
-AT_ONCE = 64  # runs that one worker has under way
-BATCH, LINGER_SECONDS = 32, 0.04  # under load, runs that start together share the commits of their steps
-SUSPECT = 4  # the attempt at a step from which a run gets a process of its own
-APART, ONE_MORE_SECONDS = 4, 10.0  # such processes of a worker, and until one more: they may wait for other runs
-ASK_SECONDS = 600.0  # after which a worker of the shared pool asks anew, and tells the group the time of day
+AT_ONCE = 64  # concurrent runs per worker
+BATCH, LINGER_SECONDS = 32, 0.04  # under load, runs that start together share step commits
+SUSPECT = 4  # from this attempt at a step onward, a run is isolated in its own process
+# Isolated processes per worker, and the wait before exceeding that limit, because they may be waiting on other runs.
+APART, ONE_MORE_SECONDS = 4, 10.0
+ASK_SECONDS = 600.0  # how often a shared-pool worker renews its long poll and sends the wall-clock time
 IDLE_VARIABLE, IDLE_SECONDS = "RAYRAFT_WORKER_IDLE_S", 15.0  # the idle timeout of a pool
-POLL_SECONDS, MAINTENANCE_SECONDS = 0.5, 60.0  # of the dispatcher
-MODULES = "+"  # in the key of a pool, between the hash of its environment and that of its modules
+POLL_SECONDS, MAINTENANCE_SECONDS = 0.5, 60.0  # dispatcher intervals
+MODULES = "+"  # separates the environment hash from the modules hash in a pool key
 _hosting = threading.Lock()
 GROUP_AWAY = (CommandTimeout, LockLost, Overloaded, SessionExpired)
 
 
 class FlowWorker:
-    """An actor that works on the runs of the shared pool. Actors of released versions name exactly these methods.
+    """An actor that executes the runs in the shared pool. Released versions require exactly these methods.
 
-    1. It lives as long as the group has actors, however long that does not serve.
-    2. A run that may have killed its workers gets a process of its own, so that others do not fail with it.
-    3. So does a run that needs another version of the user's modules than the worker's pool has.
+    1. It lives as long as the group has actors, however long the group is unavailable.
+    2. A run that may have crashed earlier workers is isolated in its own process, so other runs do not fail with it.
+    3. A run that needs a different version of the user's modules than the pool's is also isolated.
     """
 
     _pool = SHARED_POOL
 
     def __init__(self, group: str) -> None:
-        gc.freeze()  # each run leaves cycles, and a collection need not visit Ray's modules for them
+        gc.freeze()  # each run leaves cycles, and collecting them need not scan Ray's modules
         self._group = group
         self._slots, self._processes = threading.Semaphore(AT_ONCE), threading.Semaphore(APART)
         self._next_apart = threading.Lock()
@@ -80,11 +81,11 @@ class FlowWorker:
     def _work(self, run: TakenRun) -> None:
         is_freed = threading.Lock()
 
-        def free_slot() -> None:  # in any thread, any number of times
+        def free_slot() -> None:  # thread-safe and idempotent
             if is_freed.acquire(blocking=False):
                 self._slots.release()
 
-        with contextlib.suppress(Exception), contextlib.ExitStack() as slot:  # the group has the run's error
+        with contextlib.suppress(Exception), contextlib.ExitStack() as slot:  # the group stores the run's error
             slot.callback(free_slot)
             FREE_SLOT.set(free_slot)
             if run.begun < SUSPECT and _host_modules(run, self._pool.partition(MODULES)[2]):
@@ -97,11 +98,12 @@ class FlowWorker:
             try:
                 ray.get(_apart.options(**beside_nodes(self._group, run.begun)).remote(self._group, run.ticket))
             finally:
-                run._end("fail", "Ray has started no process for it")  # which does nothing if that has taken it over
+                # A no-op if the isolated process has taken the run over.
+                run._end("fail", "Ray did not start a process for this run")
 
 
 def _host_modules(run: TakenRun, allowed: str | None = None) -> bool:
-    """Make imports find the run's version of the user's modules. Return False if that is not the ``allowed`` one."""
+    """Make the run's version of the user's modules importable. Return False if it is not the ``allowed`` one."""
     digest = code.modules_digest(run.load())
     if not digest or not has_lifecycle(run.coordinator):
         return True
@@ -116,7 +118,7 @@ def _host_modules(run: TakenRun, allowed: str | None = None) -> bool:
 
 
 def _start_next_run(worker: FlowWorker, take: Callable[[], TakenRun | None]) -> threading.Thread | None:
-    """Wait for a free slot, take a run, and return the thread that works on it; None if there is no run."""
+    """Wait for a free slot, claim a run, and return the thread that executes it, or None if there is no run."""
     run = None
     with contextlib.suppress(*GROUP_AWAY), worker._slots:
         run = take()
@@ -127,7 +129,7 @@ def _start_next_run(worker: FlowWorker, take: Callable[[], TakenRun | None]) -> 
 
 
 def _start_queued_runs(worker: PoolWorker, coordinator: Handle) -> list[threading.Thread]:
-    """Take queued runs into the free slots, and return their threads."""
+    """Claim queued runs for the free slots, and return their threads."""
     slots, runs = sum(worker._slots.acquire(blocking=False) for _ in range(BATCH)), []
     try:
         with contextlib.suppress(*GROUP_AWAY):
@@ -145,9 +147,9 @@ def _start(worker: FlowWorker, run: TakenRun) -> threading.Thread:
 
 
 class PoolWorker(FlowWorker):
-    """An actor that works on the runs of one runtime environment.
+    """An actor that executes the runs of one runtime environment.
 
-    1. It exits when its pool is closed and its threads have ended, or when it was restarted outside the placement.
+    1. It exits when its pool is closed and its threads have finished, or when it is restarted outside the placement.
     2. It closes a pool with unfinished runs only if the dispatcher exists and can recreate the environment.
     """
 
@@ -177,7 +179,7 @@ class PoolWorker(FlowWorker):
             with contextlib.suppress(*GROUP_AWAY):
                 if self._close(coordinator):
                     break
-        for thread in self._threads:  # a cancelled run finishes its step
+        for thread in self._threads:  # a canceled run finishes its step
             thread.join()
 
     def _close(self, coordinator: Handle) -> bool:
@@ -191,13 +193,13 @@ class PoolWorker(FlowWorker):
         return bool(coordinator.close_pool(self._pool, self._generation, self._idle_s, not is_replaceable))
 
     def _hand_over(self, coordinator: Handle) -> bool:
-        """Let the dispatcher replace this worker. Return whether it can."""
+        """Prepare for the dispatcher to replace this worker, and return whether it can."""
         ensure_dispatcher(coordinator)
         return preserve(self._group, self._pool, self._environment)
 
 
 def work_apart(group: str, ticket: str) -> None:
-    """Take over a worker's run."""
+    """Take over a worker's run and execute it in this isolated process."""
     if (run := serve(connect(group), None, ticket)) is not None:
         _host_modules(run)
         work(run)
@@ -207,11 +209,11 @@ _apart = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(work_apart)
 
 
 def idle_timeout(setting: str | None) -> float:
-    """Return the seconds that this value of `IDLE_VARIABLE` stands for. Raises BadConfiguration."""
+    """Parse a value of `IDLE_VARIABLE` as seconds. Raises BadConfiguration."""
     with contextlib.suppress(ValueError):
         if 1 <= (seconds := float(setting or IDLE_SECONDS)) <= 1e6:
             return seconds
-    raise BadConfiguration(f"{IDLE_VARIABLE} is {setting!r}: set it to a number of seconds from 1 to 1000000")
+    raise BadConfiguration(f"{IDLE_VARIABLE} is {setting!r}. Set it to a number of seconds from 1 to 1000000")
 
 
 class FlowDispatcher:
@@ -228,14 +230,14 @@ class FlowDispatcher:
             with contextlib.suppress(*GROUP_AWAY):
                 pools = coordinator.worker_pools()
                 if pools.get(DISPATCHER, {}).get("generation") != self._generation:
-                    restore_workers(coordinator)  # its successor, if it has moved
+                    restore_workers(coordinator)  # creates the next dispatcher if this one is moving
                     return
                 dispatching.reconcile(pools)
                 if len(pools) == 1:
                     dispatching.maintain_environments()
                     coordinator.close_pool(DISPATCHER, self._generation, 0.0, True)
                     continue
-                if time.monotonic() >= next_clock:  # the log's time stands still while there is no majority
+                if time.monotonic() >= next_clock:  # log time does not advance without a quorum
                     coordinator.open_pool(DISPATCHER, time.time())
                     next_clock = time.monotonic() + ASK_SECONDS
                 if time.monotonic() >= next_maintenance:
@@ -246,7 +248,7 @@ class FlowDispatcher:
             time.sleep(POLL_SECONDS)
 
 
-# --- creating them ----------------------------------------------------------------------------------------------------
+# --- creating workers -------------------------------------------------------------------------------------------------
 
 
 def create_workers(group: str, pool: str, generation: int = 0, runtime_env: dict[str, Any] | None = None) -> None:
@@ -263,10 +265,10 @@ def ensure_dispatcher(coordinator: Handle) -> None:
 
 
 def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[str] = ()) -> str:
-    """Open the pool of this process's runtime environment, create its missing workers, and return its key.
+    """Open the pool for this process's runtime environment, create its missing workers, and return its key.
 
-    A process can import only one version of a module, so each hash of ``modules`` has a pool of its own.
-    It takes over the runs of the pools in ``replaces``.
+    A process can import only one version of a module, so each ``modules`` hash has its own pool. The pool takes over
+    the runs of the pools in ``replaces``.
     """
     require_ray()
     group = coordinator.name
@@ -291,7 +293,7 @@ def ensure_workers(coordinator: Handle, modules: str = "", replaces: Sequence[st
 
 
 def restore_workers(coordinator: Handle) -> None:
-    """Create the dispatcher if any pool needs one. It creates the workers."""
+    """Create the dispatcher if any pool needs it. The dispatcher then creates the workers."""
     require_ray()
     if has_pools(coordinator) and coordinator.worker_pools().keys() - {DISPATCHER}:
         ensure_dispatcher(coordinator)
@@ -324,28 +326,29 @@ def resume_workers(coordinator: Handle) -> None:
     restore_workers(coordinator)
     if count := sum(runs for key, runs in lost.items() if key.partition(MODULES)[0] != own):
         log.warning(
-            f"{count} unfinished workflow run(s) of {group!r} continue in the runtime environment of this program: "
-            f"this Ray cluster does not have the one they were started in. `rayraft flows list {group}` marks them. "
-            "They move back when a program with their own environment calls rayraft.start or starts a workflow"
+            f"{count} unfinished workflow run(s) of {group!r} continue in the runtime environment of this program, "
+            f"because this Ray cluster does not have the one they were started in. `rayraft flows list {group}` "
+            "marks them. They move back when a client with their original environment calls rayraft.start or starts "
+            "a workflow"
         )
 
 
 class WorkerKeeper:
-    """The part of a group's supervisor that restores its workflow actors: after ``ray.kill`` Ray does not."""
+    """The part of a supervisor that restores workflow actors, which Ray does not restart after ``ray.kill``."""
 
     def __init__(self, group: str) -> None:
         self._group = group
         self._seen: set[str] = set()
 
     def reconcile(self, groups: Groups) -> None:
-        """Called at each inspection of the group."""
+        """Recreate missing workflow actors. Called on each of the supervisor's passes."""
         actors = {name for name in groups.actors if is_worker_of(self._group, name)}
         self._seen |= actors
         shared = {*worker_names(self._group)}
         if self._seen & shared and not shared <= actors:
             create_workers(self._group, SHARED_POOL)
         if gone := self._seen - actors - shared:
-            # A group that does not serve is tried again later: the supervisor must go on to repair it.
+            # Retry later if the group is unavailable, because the supervisor must go on to repair it.
             with contextlib.suppress(RayraftError), connect(self._group, timeout_s=ANSWER_SECONDS) as coordinator:
                 restore_workers(coordinator)
                 self._seen -= gone

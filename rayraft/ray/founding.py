@@ -1,8 +1,8 @@
-"""The founding class of a group: the class that the log of each node begins with.
+"""Bootstrap: store and load a group's initial class, the class that each node's log starts with.
 
-A node that starts again applies its log again, and must reach the same state. So before its identity is sealed, every
-node stores the class, its arguments and the text of the user's modules. It runs this copy, whatever the files contain
-by then, and whichever class `start` is given. The identity describes the class.
+A restarted node replays its log and must reach the same state. Every node therefore stores the class, its arguments and
+the source of the user's modules before its identity is sealed. The node runs this stored code, regardless of later
+edits to the files or the class passed to `start`. The identity describes the class.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ from rayraft.storage.identity import FoundingClass, Identity
 
 log = logging.getLogger("rayraft")
 CLASS_FILE = "class"
-FOUNDING_FILE = "founding-class"  # the name after the first upgrade, when `start` may be given another class
+FOUNDING_FILE = "founding-class"  # renamed to this at the first upgrade, after which `start` may get another class
 
 
 class NodeMachine(ObjectMachine):
-    """The object of a node's process, where an import finds the modules of the object's class."""
+    """The state machine in a node process, which makes the modules of its class importable."""
 
     def live_object(self) -> Any:
-        """Return the object itself, not a copy: read it only in the thread that applies commands."""
+        """Return the object itself, not a copy. Read it only on the thread that applies commands."""
         return self._object
 
     def serve_only_upgraded(self, reason: str) -> None:
-        """Refuse all calls with ``reason`` until an upgrade is applied.
+        """Reject all calls with ``reason`` until an upgrade is applied.
 
-        The founding class cannot run here. That does not matter where the log begins after an upgrade.
+        Use this when the initial class cannot run here, which is harmless if the log starts after an upgrade.
         """
 
         def refuse(*_: object) -> bytes:
@@ -69,19 +69,19 @@ class NodeMachine(ObjectMachine):
 
 
 def open_founding(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
-    """Return the same as `load_founding`. Raises ClassNotLoadable."""
+    """Call `load_founding`, and raise ClassNotLoadable if it fails."""
     try:
         return load_founding(founding)
     except Exception as error:
         raise ClassNotLoadable(
             f"the group's class or its arguments cannot be loaded on machine {os.uname().nodename} "
-            f"({type(error).__name__}: {error}): install their modules on every machine, or have Ray send them, with "
+            f"({type(error).__name__}: {error}). Install their modules on every machine, or let Ray ship them with "
             'ray.init(runtime_env={"working_dir": "."}) or {"py_modules": [...]}'
         ) from error
 
 
 def make_founding(founding: bytes) -> NodeMachine:
-    """Create the object that the log begins with. Raises ClassNotLoadable, BadConfiguration."""
+    """Create the initial object. Raises ClassNotLoadable or BadConfiguration."""
     cls, args, kwargs, names = open_founding(founding)
     try:
         return NodeMachine(cls, args, kwargs, names)
@@ -89,18 +89,18 @@ def make_founding(founding: bytes) -> NodeMachine:
         raise
     except Exception as error:
         raise BadConfiguration(
-            f"{cls.__name__} cannot be created from the args and kwargs that start was given: "
-            f"{type(error).__name__}: {error}"
+            f"{cls.__name__} cannot be created from the args and kwargs passed to start: {type(error).__name__}: "
+            f"{error}"
         ) from error
 
 
-# --- on the disk ------------------------------------------------------------------------------------------------------
+# --- storage ----------------------------------------------------------------------------------------------------------
 
 
 def store_founding(directory: str, founding: bytes) -> bytes:
-    """Store ``founding`` durably, unless the directory has a founding class already. Returns the one that is stored.
+    """Durably store ``founding`` unless the directory already has an initial class. Return the stored class.
 
-    ``founding`` is the pickle of (class, args, kwargs); the text of their modules is added if it lacks that. Raises
+    ``founding`` is the pickle of (class, args, kwargs). The source of their modules is attached if missing. Raises
     StorageError.
     """
     stored = founding_machine(directory)
@@ -123,12 +123,12 @@ def with_sources(founding: bytes) -> bytes:
 
 
 def forget_founding(directory: str) -> None:
-    """Delete the class that an unsuccessful attempt to found the group has stored. Raises OSError."""
+    """Delete the class stored by a failed bootstrap attempt. Raises OSError."""
     (Path(directory) / CLASS_FILE).unlink(missing_ok=True)
 
 
 def expect_upgrades(directory: str) -> None:
-    """Note on disk that the group may have another class than the founding one from now on. Raises DiskFailed."""
+    """Record on disk that the group's class may now differ from its initial class. Raises DiskFailed."""
     path = Path(directory) / CLASS_FILE
     try:
         if path.exists():
@@ -139,9 +139,9 @@ def expect_upgrades(directory: str) -> None:
 
 
 def founding_machine(directory: str) -> bytes | None:
-    """Return the founding class that a node has stored.
+    """Return the initial class stored in a node's directory.
 
-    None where it has stored none, or where an old version of rayraft stored it under another version of Python. Raises
+    Return None if there is none, or if an old version of rayraft stored it under a different Python version. Raises
     StorageError.
     """
     for name in (CLASS_FILE, FOUNDING_FILE):
@@ -153,17 +153,17 @@ def founding_machine(directory: str) -> bytes | None:
         except (OSError, UpgradeFailed) as error:
             raise StorageError(f"{path} cannot be read: {error}") from error
         founding = found.pickle
-        if sources_attached(founding) is None:  # an old version has stored the class without the text of its modules
+        if sources_attached(founding) is None:  # stored by an old version, without module sources
             return with_attached(founding, first_keyvalue()) if found.python == PYTHON else None
         return founding
     return None
 
 
 def stand_in(stored: bytes, given: bytes) -> tuple[bytes, str]:
-    """Return the class that `start` was given, in place of a founding class that is bytecode of another Python.
+    """Substitute the class passed to `start` for an initial class compiled for a different Python version.
 
-    Also returns why it must not be used: an empty text where the source of both classes is the same, or where there is
-    no source to compare, as in a notebook.
+    Also return the reason why the substitute must not be used. The reason is empty if both classes have the same
+    source, or if there is no source to compare, as in a notebook.
     """
     cls, *_ = cloudpickle.loads(given)
     old, new = sources_attached(stored), sources_attached(with_sources(given))
@@ -177,10 +177,10 @@ def stand_in(stored: bytes, given: bytes) -> tuple[bytes, str]:
 
 
 def guess_founding(given: bytes, identity: Identity) -> tuple[bytes, bool]:
-    """Return what to run on a node whose group was founded by a version that kept no class.
+    """Return the class to run for a group bootstrapped by a version that did not store its class.
 
-    It is ``given``, which `start` was given, with `rayraft.KeyValue` as it was then. Also returns whether that is
-    known to be the founding class.
+    The result is ``given``, the class passed to `start`, with that version's `rayraft.KeyValue`. Also return whether it
+    is known to be the initial class.
     """
     given = with_sources(given)
     attached = sources_attached(given)
@@ -193,7 +193,7 @@ def guess_founding(given: bytes, identity: Identity) -> tuple[bytes, bool]:
     return given, (cls.__name__, code_digest(cls)) == (founding.name, founding.code)
 
 
-# --- which class it was -----------------------------------------------------------------------------------------------
+# --- identifying the initial class ------------------------------------------------------------------------------------
 
 
 def describe(cls: type) -> FoundingClass:
@@ -210,10 +210,10 @@ def describe(cls: type) -> FoundingClass:
 def check_founding(group: str, given: FoundingClass, founded: Iterable[FoundingClass]) -> bool:
     """Return whether a group that was never upgraded may be started with the class ``given``.
 
-    ``founded`` are the classes that its disks name. Returns False if only some nodes have kept the class, and ``given``
-    differs from it. Raises BadConfiguration if ``given`` has another name, or if it lacks a command that the log of a
-    node without a kept class may contain. Warns if nodes without a kept class would apply their logs with edited code,
-    as far as `code_digest` notices.
+    ``recorded`` lists the initial classes described on the group's disks. Return False if only some nodes have stored
+    the class and ``given`` differs from it. Raises BadConfiguration if ``given`` has a different name, or lacks a
+    command that may be in the log of a node with no stored class. Warn if `code_digest` shows that such nodes would
+    replay their logs with edited code.
     """
     founded = list(founded)
     for known in founded:
@@ -229,11 +229,10 @@ def check_founding(group: str, given: FoundingClass, founded: Iterable[FoundingC
             continue
         if known.code != given.code:
             log.warning(
-                f"the code of {given.name} was edited since {group!r} was founded, and the version of rayraft that "
-                "founded it kept no copy: the edited code now applies the group's log again, and may reach another "
-                "state. If you still have the old code, shut the group down, start it once with the old code, and then "
-                "with the new: from then on the group keeps its code. If the old code is gone, call "
-                f"handle.cluster.upgrade({given.name}) instead"
+                f"the code of {given.name} was edited since {group!r} was bootstrapped by a version of rayraft that "
+                "did not store it. The edited code now replays the group's log and may reach a different state. If "
+                "you still have the old code, shut the group down, start it once with the old code so that it is "
+                f"stored, and then start it with the new code. Otherwise, call handle.cluster.upgrade({given.name})"
             )
             break
     return True
@@ -241,8 +240,8 @@ def check_founding(group: str, given: FoundingClass, founded: Iterable[FoundingC
 
 def _is_another(group: str, known: FoundingClass, given: FoundingClass) -> BadConfiguration:
     return BadConfiguration(
-        f"{group!r} was founded with the class {_shown(known)}, not with {_shown(given)}: start it with the class that "
-        "it was founded with, then change the class with handle.cluster.upgrade(NewClass)"
+        f"{group!r} was bootstrapped with the class {_shown(known)}, not {_shown(given)}. Start it with its initial "
+        "class, then change the class with handle.cluster.upgrade(NewClass)"
     )
 
 

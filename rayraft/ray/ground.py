@@ -1,7 +1,6 @@
-"""What a machine reports about a data directory: whether it lasts, who else can write there, and who uses it.
+"""Storage checks for a data directory: whether it is durable, who else can write to it, and who is using it.
 
-This runs on the machines where the nodes live. It only informs people: where the system cannot tell, nothing is
-reported.
+These checks run on the nodes' machines. They are advisory, and report nothing if the system cannot tell.
 """
 
 from __future__ import annotations
@@ -18,25 +17,25 @@ import msgspec
 
 from rayraft.versions import between_versions, pickled_as
 
-_JOB = ("runtime_resources", "working_dir_files")  # below Ray's session folder: what `working_dir` is unpacked to
+_JOB = ("runtime_resources", "working_dir_files")  # where Ray unpacks `working_dir` in its session directory
 SESSION = re.compile(r"session_\d{4}-\d\d-\d\d_.*")
 MOUNTS, MOUNT_SOURCES = Path("/proc/self/mounts"), Path("/proc/self/mountinfo")
 _IN_MEMORY = {"tmpfs", "ramfs"}
-# File systems that only one kernel mounts at a time. Any other may be shared with other hosts.
+# File systems that only one kernel mounts at a time. Any other type may be shared with other hosts.
 _LOCAL = {"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "overlay", *_IN_MEMORY}
 IN_CONTAINER = "it is in the container's own layer, which ends with the container: mount a volume"
-# In the command line of a raylet, whose children are the workers of that Ray node.
+# These match the command line of a raylet, the parent process of a Ray node's workers.
 _CLUSTER = re.compile(r"--gcs-address=(\S+)")
 _CLUSTER_SESSION = re.compile(r"--session-name=(\S+)")
 
 
 @between_versions
 class Ground(msgspec.Struct, frozen=True):
-    """What a machine reports about a data directory; empty where there is nothing to report."""
+    """The results of the storage checks for a data directory. A field is empty if its check found no problem."""
 
-    volatile: str = ""  # why what is stored there will be lost one day
-    writable: str = ""  # a directory to which others can write
-    instance_disk: bool = False  # it is on a disk that belongs to this machine, not on a Kubernetes or network volume
+    volatile: str = ""  # why the storage is not durable
+    writable: str = ""  # a directory that other users can write to
+    instance_disk: bool = False  # on a local disk rather than a Kubernetes or network volume
 
     @property
     def is_volume(self) -> bool:
@@ -53,7 +52,7 @@ class DirectoryUser(msgspec.Struct, frozen=True):
 
 
 def ground_of(data_dir: str, nodes: Iterable[str]) -> Ground:
-    """Examine the directories of ``nodes``, which exist, and ``data_dir``, where others would be created."""
+    """Check the existing directories in ``nodes``, and ``data_dir``, where new ones would be created."""
     there = list(nodes)
     volatile = (reason for path in there or [data_dir] if (reason := why_volatile(path)))
     writable = (path for path in [data_dir, *there] if is_open_to_others(path))
@@ -62,28 +61,28 @@ def ground_of(data_dir: str, nodes: Iterable[str]) -> Ground:
 
 
 def is_in_job(path: str | Path) -> bool:
-    """Return whether Ray has unpacked a job's ``working_dir`` there: each version of the code gets a new folder."""
+    """Return whether ``path`` is in a job's unpacked ``working_dir``, which changes with every code version."""
     parts = Path(path).parts
     return _JOB in itertools.pairwise(parts)
 
 
 def why_volatile(path: str | Path) -> str:
-    """Return why what is stored at ``path`` will not last; an empty text where no reason is known."""
+    """Return why storage at ``path`` is not durable, or an empty string if no reason is known."""
     real = Path(path).resolve()
     if is_in_job(real):
-        return "Ray unpacks a job's working_dir there, into a new folder for every version of the code"
+        return "Ray unpacks a job's working_dir there, into a new directory for every version of the code"
     if any(SESSION.fullmatch(part) for part in real.parts):
-        return "it is in the folder of one Ray session"
+        return "it is in the temporary directory of a Ray session"
     kind, mount = file_system(real)
     if kind == "overlay":
         return IN_CONTAINER
     if _is_empty_dir(mount):
-        return f"{mount} is an emptyDir volume, which is deleted with its pod: mount a persistent volume"
+        return f"{mount} is an emptyDir volume, which is deleted with its pod. Mount a persistent volume"
     return f"{mount} is a {kind}, kept in memory until the machine restarts" if kind in _IN_MEMORY else ""
 
 
 def _is_empty_dir(mount: str) -> bool:
-    """Return whether Kubernetes has mounted an emptyDir volume there. Its source is in the kubelet's directory."""
+    """Return whether ``mount`` is a Kubernetes emptyDir volume, judging by its source in the kubelet directory."""
     with contextlib.suppress(OSError, IndexError):
         mounts = [line.split(" ") for line in MOUNT_SOURCES.read_text().splitlines()]
         sources = [fields[3] for fields in mounts if fields[4].replace("\\040", " ") == mount]
@@ -92,13 +91,13 @@ def _is_empty_dir(mount: str) -> bool:
 
 
 def file_system(path: Path) -> tuple[str, str]:
-    """Return the kind of the file system that holds, or would hold, ``path``, and where it is mounted."""
+    """Return the type and mount point of the file system that holds, or would hold, ``path``."""
     found = ("unknown", "")
     with contextlib.suppress(OSError, ValueError):
         for line in MOUNTS.read_text().splitlines():
             _, mount, kind, *_ = line.split(" ")
             mount = mount.replace("\\040", " ")
-            if path.is_relative_to(mount) and len(mount) >= len(found[1]):  # of several at one place, the last counts
+            if path.is_relative_to(mount) and len(mount) >= len(found[1]):  # the last mount at a path wins
                 found = (kind, mount)
     return found
 
@@ -109,7 +108,7 @@ def is_local_disk(path: str | Path) -> bool:
 
 
 def is_open_to_others(path: str | Path) -> bool:
-    """Return whether others can create files there. A group with the user's own number counts as the user's alone."""
+    """Return whether other users can create files in ``path``. A group whose ID equals the owner's is private."""
     with contextlib.suppress(OSError):
         found = os.stat(path)
         group = bool(found.st_mode & stat.S_IWGRP) and found.st_gid != found.st_uid
@@ -118,7 +117,7 @@ def is_open_to_others(path: str | Path) -> bool:
 
 
 def directory_user(directory: str | Path) -> DirectoryUser | None:
-    """Return the Ray cluster one of whose processes has the log in ``directory`` open; None where that is not known."""
+    """Return the Ray cluster whose process has the log in ``directory`` open, or None if unknown."""
     lock = Path(directory) / "log" / "rocksdb" / "LOCK"
     with contextlib.suppress(OSError, ValueError, IndexError):
         inode = str(lock.stat().st_ino)
@@ -130,7 +129,7 @@ def directory_user(directory: str | Path) -> DirectoryUser | None:
 
 
 def _has_open(process: str, file: Path) -> bool:
-    """Return whether ``process`` has ``file`` open. The lock's number may also be that of a file elsewhere."""
+    """Return whether ``process`` has ``file`` open. An inode number alone may match a file on another device."""
     real = str(file.resolve())
     with contextlib.suppress(OSError):
         return any(os.path.realpath(link) == real for link in Path(f"/proc/{process}/fd").iterdir())
@@ -138,7 +137,7 @@ def _has_open(process: str, file: Path) -> bool:
 
 
 def ray_cluster_of(process: str) -> DirectoryUser | None:
-    """Return the Ray cluster of a node's process, found by the raylet that started it or the actor above it."""
+    """Return the Ray cluster of a node process, identified by the raylet among its ancestors."""
     with contextlib.suppress(OSError, ValueError, IndexError):
         while int(process) > 1:
             process = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1]

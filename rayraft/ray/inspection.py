@@ -1,4 +1,4 @@
-"""One inspection of a group by its supervisor, and the steps that it may lead to."""
+"""One reconciliation pass of the supervisor: observe the group, and execute the resulting operations."""
 
 from __future__ import annotations
 
@@ -26,30 +26,30 @@ from rayraft.ray.supervision import Action, GroupView, Health, Member, Rules, Si
 from rayraft.ray.survey import Disk, alive_machines
 from rayraft.ray.surveying import BackgroundSurvey, mark_removed
 
-ANSWER_SECONDS = 5.0  # a node that takes longer to report counts as away
+ANSWER_SECONDS = 5.0  # a node that takes longer to report counts as down
 JOIN_SECONDS = 120.0
 HAND_OVER_SECONDS = 600.0  # a snapshot may have to be sent first
-HEAD_SECONDS = 60.0  # for a worker to come, before a node of a group that serves moves to the head
+HEAD_SECONDS = 60.0  # how long to wait for a worker machine before a node of a serving group moves to the head
 _DAMAGE = (LostDisk, DamagedLog, DamagedSnapshot)
 
 
 @dataclass(slots=True)
 class Knowledge:
-    """What a supervisor keeps from one look to the next; all of it can be found out again."""
+    """State that a supervisor caches between passes. All of it can be rediscovered."""
 
     since: dict[NodeId, tuple[str, float]] = field(default_factory=dict)
     specs: dict[NodeId, NodeSpec] = field(default_factory=dict)
     configuration: Configuration | None = None
-    examined: set[tuple[str, ...]] = field(default_factory=set)  # the Ray nodes of machines whose disks are known
-    unusable: set[tuple[str, ...]] = field(default_factory=set)  # those of machines without rayraft
+    examined: set[tuple[str, ...]] = field(default_factory=set)  # the Ray nodes of surveyed machines
+    unusable: set[tuple[str, ...]] = field(default_factory=set)  # the Ray nodes of machines without rayraft
     volumes: dict[Place, bool] = field(default_factory=dict)  # whether the data there outlives the machine
     survey: BackgroundSurvey = field(default_factory=BackgroundSurvey)
     finder: DiskFinder = field(default_factory=DiskFinder)
-    unmarked: dict[NodeId, Disk] = field(default_factory=dict)  # of nodes that were removed
+    unmarked: dict[NodeId, Disk] = field(default_factory=dict)  # disks of removed nodes
     silent: dict[NodeId, Silence] = field(default_factory=dict)
 
     def seen(self, node: NodeId, condition: str, now: float) -> float:
-        """Return since when ``node`` has been in this ``condition``."""
+        """Return the time since which ``node`` has been in ``condition``."""
         if self.since.get(node, ("", 0.0))[0] != condition:
             self.since[node] = (condition, now)
         return self.since[node][1]
@@ -62,7 +62,7 @@ class Knowledge:
 
 
 class Inspection:
-    """One look at the group, and the steps that it may lead to."""
+    """One observation of the group, and the operations that may follow from it."""
 
     def __init__(self, cluster: Cluster, knowledge: Knowledge) -> None:
         self._cluster, self._knowledge = cluster, knowledge
@@ -75,19 +75,19 @@ class Inspection:
             knowledge.configuration = leader.configuration
         elif knowledge.configuration is None and newest is not None:
             knowledge.configuration = newest.configuration
-        # When no node is left, only the record says who the members are.
+        # When no node is left, the record is the only source of the membership.
         recorded = Configuration(voters=tuple(sorted(stored.places))) if stored is not None else None
         configuration = knowledge.configuration or recorded
         template = next(iter(knowledge.specs.values()), stored.template if stored is not None else None)
         if configuration is None or template is None:
-            raise NoQuorum(f"no node of {cluster.name!r} reports who its members are")
+            raise NoQuorum(f"no node of {cluster.name!r} reports the group's membership")
         self.configuration, self._template = configuration, template
         self._machines = alive_machines(template.placement.label)
         self._leader = leader.leader if leader is not None else NO_NODE
         self._record = self._make_record(stored)
         now = time.monotonic()
         self._moves = self._find_moves()
-        if not self._moves:  # those are urgent
+        if not self._moves:  # moves are urgent
             self._examine_new_machines()
         self.view = self._view(now)
         if leader is not None and self._record is not None and self._record != stored and self._is_complete():
@@ -98,7 +98,7 @@ class Inspection:
             publish_places(cluster, {})
 
     def _learn_specs(self) -> None:
-        """Ask each node what it was started with: once, and again after it has moved."""
+        """Fetch each node's spec once, and again after the node has moved."""
         specs = self._knowledge.specs
         for node in [node for node, spec in specs.items() if spec.home != self._places.get(node, spec.home)]:
             del specs[node]
@@ -107,7 +107,7 @@ class Inspection:
         specs |= {node: spec for node, spec in found.items() if isinstance(spec, NodeSpec)}
 
     def _make_record(self, stored: GroupRecord | None) -> GroupRecord | None:
-        """Return the record as it should be; None if nobody knows the group's id."""
+        """Return the up-to-date group record, or None if the group's ID is unknown."""
         identities = (report.identity.cluster_id for report in self._reports.values() if report.identity is not None)
         cluster_id = next(identities, stored.cluster_id if stored is not None else "")
         homes = {node: home for node in self.configuration.members() if (home := self._home(node)) is not None}
@@ -115,11 +115,11 @@ class Inspection:
         return make_record(template, cluster_id, homes, self._machines) if cluster_id else None
 
     def _is_complete(self) -> bool:
-        """Return whether all members answer. Otherwise another process may be moving one, and record that first."""
+        """Return whether all members respond. If not, another process may be moving one and record that first."""
         return self._reports.keys() >= {*self.configuration.members()}
 
     def _find_moves(self) -> dict[NodeId, NodeSpec]:
-        """Return the new specs of the members whose disks other machines have."""
+        """Return new specs for the members whose disks have appeared on other machines."""
         if self._record is None:
             return {}
         record = replace(self._record, template=self._template)
@@ -134,7 +134,7 @@ class Inspection:
         return not to_head or self._leader == NO_NODE or waited >= HEAD_SECONDS
 
     def _examine_new_machines(self) -> None:
-        """Find the disks of removed nodes that are not marked as such, and the machines without rayraft."""
+        """Find the unmarked disks of removed nodes, and the machines without rayraft."""
         knowledge, homes = self._knowledge, self._places.values()
         allowed = eligible(self._machines, self._template.placement)
         knowledge.examined &= {machine.ray_nodes for machine in self._machines}
@@ -160,7 +160,7 @@ class Inspection:
         }
 
     def request_machines(self, request: SharedRequest, rules: Rules) -> None:
-        """Ask the autoscaler for a machine for each member that has lost its own."""
+        """Request a machine from the autoscaler for each member that has lost its machine."""
         homeless = [member.node for member in self.view.members if not member.machine_up and not member.can_move]
         if self.view.led and rules.replace_after is None:  # the machine might never be used
             homeless = []
@@ -211,20 +211,20 @@ class Inspection:
             on_volume=home is not None and self._knowledge.volumes.get(home, False),
             may_lead=node not in self.configuration.witnesses,
             retired=node in self._reports and self._reports[node].state is NodeState.REMOVED,
-            trouble="is on a machine that is taken away" if leaves else self._trouble(node, health, machine_up),
+            trouble="is on a draining machine" if leaves else self._trouble(node, health, machine_up),
         )
 
     def _trouble(self, node: NodeId, health: Health, machine_up: bool) -> str:
         if health is Health.DAMAGED:
-            return "has lost its disk, or part of it"
+            return "has a lost or damaged disk"
         if not machine_up:
             return "is on a machine that is down"
-        return "does not answer" if node not in self._reports else "cannot serve"
+        return "is not responding" if node not in self._reports else "cannot serve"
 
     def _is_silent(self, node: NodeId) -> bool:
-        """Return whether the node has an actor, but answers neither the supervisor nor any other node.
+        """Return whether the node has an actor but responds to neither the supervisor nor any peer.
 
-        Where another node hears it, only the supervisor may be cut off from it.
+        If a peer can reach the node, only the supervisor may be partitioned from it.
         """
         heard = any(node == other.leader or node in other.answering for other in running(self._reports).values())
         return node in self._cluster.nodes and node not in self._reports and not heard
@@ -251,7 +251,7 @@ class Inspection:
         )
 
     def _avoided(self, node: NodeId) -> Place | None:
-        """Return where a new node for ``node`` cannot live: on a silent machine, which may be away unnoticed."""
+        """Return the machine that a replacement for ``node`` must avoid, because it may be down undetected."""
         return None if self._health(node) is Health.DAMAGED else self._home(node)
 
     def _has_room(self, node: NodeId) -> bool:
@@ -261,10 +261,10 @@ class Inspection:
         machines = [machine for machine in self._usable_machines() if avoided is None or not machine.is_at(avoided)]
         return bool(free_machines(machines, self._template.placement, others.values()))
 
-    # --- the steps ----------------------------------------------------------------------------------------------------
+    # --- operations ---------------------------------------------------------------------------------------------------
 
     def carry_out(self, step: Step) -> None:
-        """Take the step. One that fails is decided anew at the next look."""
+        """Execute the operation. After a failure, the next pass decides again."""
         cluster, node = self._cluster, step.node
         match step.action:
             case Action.REVIVE:
@@ -276,7 +276,7 @@ class Inspection:
                 self._knowledge.silent[node] = Silence(time.monotonic(), self._knowledge.silent[node].ended + 1)
                 renew_process(cluster.actor(node))
             case Action.TRANSFER:
-                if self.configuration.preferred[:1] == (node,):  # it would get the lead back
+                if self.configuration.preferred[:1] == (node,):  # it would regain leadership
                     cluster.prefer_leader(step.successor, timeout_s=ANSWER_SECONDS)
                 cluster.transfer_leadership(step.successor, timeout_s=JOIN_SECONDS)
             case Action.BEGIN:
@@ -297,7 +297,7 @@ class Inspection:
 
     def _move(self, record: GroupRecord, node: NodeId) -> None:
         spec, known = self._moves[node], self._knowledge.specs.get(node)
-        if known is not None:  # it may be half way through a replacement
+        if known is not None:  # it may be in the middle of a replacement
             spec = replace(spec, replaces=known.replaces, ordered=known.ordered)
         self._knowledge.silent.pop(node, None)  # its new process gets the full time to start
         with deadline(JOIN_SECONDS):
@@ -310,6 +310,6 @@ class Inspection:
             if home is None:
                 raise NoQuorum(f"no node knows the machine of node {node}")
             spec = spec_like(self._template, node, home)
-        if node not in list_groups().get(self._cluster.name, ()):  # else it was only between two actors
+        if node not in list_groups().get(self._cluster.name, ()):  # otherwise its actor was just being replaced
             with contextlib.suppress(NameTaken):
                 self._cluster.admit(node, in_group_environment(self._cluster, create_actor, spec))

@@ -1,4 +1,4 @@
-"""Takes the lease on a node's directory in the name of this process and its Ray cluster."""
+"""Acquire the lease on a node's directory for this process and its Ray cluster."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from rayraft.storage.lease import DirectoryLease, LeaseOwner
 
 
 def acquire_lease(directory: str | Path) -> DirectoryLease:
-    """Return the lease on ``directory``. Raises DirectoryInUse, DiskFailed."""
+    """Acquire and return the lease on ``directory``. Raises DirectoryInUse or DiskFailed."""
     lease = _lease_on(directory)
     lease.acquire()
     return lease
 
 
 def refuse_if_leased(directory: str | Path) -> None:
-    """Raise DirectoryInUse if a node on another host runs on ``directory``. Nothing is written."""
-    if (lease := _lease_on(directory)).shared:  # RocksDB's lock shows the others
+    """Raise DirectoryInUse if a node on another host is using ``directory``. Nothing is written."""
+    if (lease := _lease_on(directory)).shared:  # on a local disk, RocksDB's lock is enough
         with contextlib.suppress(OSError):
             lease.wait_until_silent()
 

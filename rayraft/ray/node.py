@@ -1,4 +1,4 @@
-"""The node actor: what other nodes, clients and operators can ask of one node."""
+"""The node actor: the remote interface that peers, clients and operators call."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 WATCH_SECONDS = 30.0
 PRESENCE_SECONDS = 60.0
 SMALL_STATE = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
-DIGEST_SECONDS = 120.0  # a copy waits for its turn on the machine, for up to `forked.LONGEST_WAIT`
+DIGEST_SECONDS = 120.0  # a forked child may queue for up to `forked.LONGEST_WAIT`
 
 
 def concurrency_groups(links: bool) -> dict[str, int]:
-    """Return how many threads each kind of remote call gets; calls that may wait have threads of their own.
+    """Return the number of threads for each kind of remote call. Calls that may block get their own threads.
 
-    Keep the numbers low: every hundred threads delay the end of a killed process, and so its detection, by 2 ms.
+    Keep the numbers low. Every hundred threads delay the exit of a killed process, and so its detection, by 2 ms.
     """
     if links:
         return {"peer": 8, "client": 24, "watch": 16, "presence": 4}
@@ -59,7 +59,7 @@ def concurrency_groups(links: bool) -> dict[str, int]:
 
 
 def answered_in(threads: str) -> Callable[[Method], Method]:
-    """Mark a method whose calls get threads of their own, among those of `concurrency_groups`."""
+    """Assign a method to one of the `concurrency_groups`."""
 
     def mark(method: Method) -> Method:
         method.threads = threads  # type: ignore[attr-defined]
@@ -70,60 +70,60 @@ def answered_in(threads: str) -> Callable[[Method], Method]:
 
 
 class Node(Lifecycle):
-    """The remote interface. Every wait has a time limit, and no wait holds a slot that is needed to end it."""
+    """A node's remote interface. Every wait has a timeout, and no wait holds a slot that is needed to end it."""
 
     def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
-        """``machine`` is ``spec.machine`` in parts, see `rayraft.ray.operate.actors.create_actor`."""
+        """``machine`` is ``spec.machine`` in chunks. See `rayraft.ray.operate.actors.create_actor`."""
         self._watchers = 0
-        # With more watches than this, answer new ones at once, so that the slots never run out.
+        # Beyond this many watches, new ones return immediately so that the slots never run out.
         self._max_watchers = concurrency_groups(spec.links)["watch"] * 3 // 4
         self._watch_lock = threading.Lock()
         super().__init__(replace(spec, machine=join(machine)) if machine else spec, runtime or InRay())
 
-    # --- calls of other nodes -----------------------------------------------------------------------------------------
+    # --- calls from peers ---------------------------------------------------------------------------------------------
 
     @answered_in("peer")
     def deliver(self, *parts: bytes) -> bytes:
-        """Receive messages from a node that has no link to this one. Returns messages for it."""
+        """Receive messages from a peer that has no link to this node, and return the messages for that peer."""
         if self._loop is None:
             if self._state is NodeState.BLANK:
-                self._fail_without_disk()  # the sender takes this node for a member
+                self._fail_without_disk()  # the sender considers this node a member
             return b""
         return self._loop.deliver(join(parts))
 
     @answered_in("peer")
     def greet(self, node: NodeId, offer: Offer | None) -> Offer | None:
-        """Exchange offers with a node whose process is new, or has lost its link to this one."""
+        """Exchange offers with a peer that has restarted or has lost its link to this node."""
         return self._loop.greeted(node, offer) if self._loop is not None else None
 
     @answered_in("presence")
     def presence(self) -> None:
-        """Wait. Followers hold this call open: when it breaks, they know at once that this process is gone."""
+        """Block. Followers keep this call pending, and its failure signals at once that this process has died."""
         if self._loop is not None:
             self._loop.stopped.wait(PRESENCE_SECONDS)
             if self._state is NodeState.FAILED and self._error is not None:
-                raise self._error  # the process is about to end
+                raise self._error  # the process is about to exit
 
-    # --- calls of clients ---------------------------------------------------------------------------------------------
+    # --- calls from clients -------------------------------------------------------------------------------------------
 
     @answered_in("peer")
     def offer_link(self) -> Offer | None:
-        """Return where this process accepts links; None where all calls are remote calls."""
+        """Return the address and key for opening a link to this process, or None if links are unavailable."""
         return self._loop.offer if self._loop is not None else None
 
     @answered_in("client")
     def submit(self, *parts: bytes) -> bytes:
-        """Carry out one encoded request of commands. Returns the encoded reply."""
+        """Handle an encoded batch of commands, and return the encoded reply."""
         return self._ask("submit", join(parts))
 
     @answered_in("client")
     def query(self, *parts: bytes) -> bytes:
-        """Answer encoded queries. Returns the encoded reply."""
+        """Handle an encoded batch of queries, and return the encoded reply."""
         return self._ask("query", join(parts))
 
     @answered_in("client")
     def order(self, data: bytes) -> bytes:
-        """Carry out an operator's order (`rayraft.replica.administration`), then return the encoded reply."""
+        """Handle an admin request (`rayraft.replica.administration`), and return the encoded reply."""
         return self._ask("order", data)
 
     def _ask(self, kind: str, data: bytes) -> bytes:
@@ -133,9 +133,9 @@ class Node(Lifecycle):
 
     @answered_in("watch")
     def watch(self, term: int, leader: NodeId) -> bytes:
-        """Wait until this node knows another leader or term than the caller, or other members than now.
+        """Wait until the leader or term differs from the caller's, or the membership changes.
 
-        Waits for at most `WATCH_SECONDS`, then returns what it knows.
+        Return this node's view, after at most `WATCH_SECONDS`.
         """
         if self._loop is None:
             return View().encode()
@@ -146,7 +146,7 @@ class Node(Lifecycle):
 
     @answered_in("watch")
     def poll(self, data: bytes) -> bytes:
-        """Wait for events of the feed (`rayraft.machine.feed`). Returns the encoded reply."""
+        """Long-poll the event feed (`rayraft.machine.feed`), and return the encoded reply."""
         with self._room_to_wait() as has_room:
             return self._ask("watch", data) if has_room else reply(Status.BUSY)
 
@@ -161,16 +161,16 @@ class Node(Lifecycle):
             with self._watch_lock:
                 self._watchers -= has_room
 
-    # --- calls of operators -------------------------------------------------------------------------------------------
+    # --- admin calls --------------------------------------------------------------------------------------------------
 
     def upgraded_class(self) -> bytes:
-        """Return the present class as an upgrade has brought it. Empty: it is the founding one."""
+        """Return the packed class from the latest upgrade, or empty bytes if the initial class is in use."""
         return self._machine.upgraded_class if self._machine is not None else b""
 
     def sharding(self) -> tuple[dict[str, Any], bytes]:
-        """Return which part of a spread object this group has, and the pickled routes of its methods.
+        """Return this group's shard information and its pickled method routes.
 
-        The first group also knows the ``table`` (`rayraft.machine.table`), if keys were ever moved.
+        If keys have ever moved, the first shard also includes the routing ``table`` (`rayraft.machine.table`).
         """
         machine = self._machine
         if machine is None:
@@ -180,15 +180,15 @@ class Node(Lifecycle):
         return known, cloudpickle.dumps(machine.routes)
 
     def prepare_upgrade(self, packed: bytes) -> int:
-        """Try to upgrade a copy of the state to the class in ``packed``. Returns the current version of the class.
+        """Test an upgrade to the class in ``packed`` on a copy of the state, and return the current class version.
 
-        Raises UpgradeFailed, ClassNotLoadable.
+        Raises UpgradeFailed or ClassNotLoadable.
         """
         machine = self._state_machine()
         stores = self._identity is None or self._spec.node_id not in self._identity.witnesses
 
         def between_turns(_: Replica) -> tuple[bytes, int]:
-            if stores:  # in this thread: meanwhile imports find the new modules, and no other thread may notice
+            if stores:  # on this thread, because the new modules become importable and no other thread may see them
                 load_class(packed, machine.cls)
             return machine.pickled_state(), machine.version
 
@@ -204,9 +204,9 @@ class Node(Lifecycle):
         return int(version)
 
     def new_attributes(self, packed: bytes) -> NewAttributes:
-        """Return the attributes that the constructor of the class in ``packed`` sets and the state lacks.
+        """Return the attributes that the constructor of the class in ``packed`` sets but the state lacks.
 
-        Raises ClassNotLoadable, UpgradeFailed.
+        Raises ClassNotLoadable or UpgradeFailed.
         """
         machine = self._state_machine()
         _check_upgrade_fits(self, 0)
@@ -217,7 +217,7 @@ class Node(Lifecycle):
         return _when_not_paused(self, between_turns)
 
     def left_behind(self, packed: bytes) -> list[str]:
-        """Return the classes of stored objects that the code of the class in ``packed`` does not have."""
+        """Return the classes of stored objects that the code in ``packed`` does not define."""
         machine = self._machine
         if machine is None:
             return []
@@ -225,14 +225,15 @@ class Node(Lifecycle):
         return _when_not_paused(self, lambda _: machine.left_behind(packed))
 
     def code(self, modules: Collection[str]) -> Code:
-        """Return the code of this node's class. ``modules`` are those that the caller's class uses."""
+        """Return the code of this node's class. ``modules`` lists the modules that the caller's class uses."""
         cls = self._state_machine().cls
         return code_of(cls, modules, sources_with(cls))
 
     def digest(self) -> tuple[int, bytes]:
-        """Return the applied index and the digest of the object's state there, without the clients' sessions.
+        """Return the applied index and the digest of the object's state at that index.
 
-        So a copy that was made from a backup has the same digest. A witness has no state, and an empty digest.
+        Client sessions are excluded, so a group restored from a backup has the same digest. A witness has no state and
+        returns an empty digest.
         """
         try:
             with contextlib.suppress(OutOfHeadroom):
@@ -244,31 +245,31 @@ class Node(Lifecycle):
             ) from None
 
     def spec(self) -> NodeSpec:
-        """Return what this node was started with: the pattern for another node."""
+        """Return the spec that this node was started with, which serves as a template for new nodes."""
         return self._spec
 
     def events(self) -> list[tuple[float, str, bool]]:
-        """Return what this node has noted of the last week."""
+        """Return the events that this node recorded during the last week."""
         return [tuple(event) for event in read_events(self._spec.directory)]  # type: ignore[misc]
 
     @answered_in("peer")
     def which_ended(self, processes: Collection[str]) -> dict[str, bool | None]:
-        """Return for each process whether it has ended; None for those that did not run on this machine."""
+        """Return whether each process has exited, or None for a process that did not run on this machine."""
         return which_ended(processes)
 
     def silent_processes(self) -> dict[str, float]:
-        """Answer a supervisor of an earlier version: nodes ask about silent processes themselves."""
+        """Return nothing. Supervisors from earlier versions call this, but nodes probe silent processes themselves."""
         return {}
 
     def processes_ended(self, processes: Collection[str]) -> None:
-        """Take what a supervisor of an earlier version tells. Nothing follows from it, for the same reason."""
+        """Do nothing. Like `silent_processes`, this exists for supervisors from earlier versions."""
 
     def campaign(self) -> None:
-        """Stand for election now, not after the timeout. Does nothing where there is a leader."""
+        """Start an election without waiting for the timeout. Do nothing if there is a leader."""
         self._running().run(lambda replica: replica.raft.campaign() if not replica.raft.leader else None)
 
     def take_snapshot(self) -> int:
-        """Have the state saved soon. Returns the lowest index that the snapshot may have."""
+        """Request a snapshot, and return the lowest index that it can have."""
 
         def order(replica: Replica) -> int:
             replica.compaction.order()
@@ -278,9 +279,9 @@ class Node(Lifecycle):
         return index
 
     def backup_begin(self) -> str:
-        """Begin to save the state for a backup (`rayraft.ray.operate.backup`).
+        """Start saving the state for a backup (`rayraft.ray.operate.backup`).
 
-        Returns the ticket for the three calls below.
+        Return the ticket for the other three backup calls.
         """
         self._running()
         return self._backup().begin()
@@ -301,28 +302,28 @@ class Node(Lifecycle):
 
 
 def _check_upgrade_fits(node: Node, pickled: int) -> None:
-    """Raise UpgradeFailed unless there is headroom for an upgrade: in the log, it would get every node killed.
+    """Raise UpgradeFailed if memory is too low for an upgrade, which once logged would get every node killed.
 
-    A migration holds the old object, the new one, and a pickle and a memo of each. Colocated nodes migrate at the
-    same time. ``pickled`` is the size of the pickle that this process holds already, or 0 before there is one.
+    A migration holds the old object, the new object, and a pickle and a memo of each. Colocated nodes migrate at the
+    same time. ``pickled`` is the size of the pickle that this process already holds, or 0 if it has none yet.
     """
     size = state_bytes() - pickled
     if size < SMALL_STATE:
         return
     witnesses = node._identity.witnesses if node._identity is not None else ()
     here = sum(place == node._spec.home and other not in witnesses for other, place in node._places.items())
-    # Until the pickle exists, the object's size stands in for that of both pickles.
+    # Until the pickle exists, use the object's size as an estimate for both pickles.
     needed, free = max(1, here) * (size + (2 * pickled or size) + 2 * memo_bytes()), headroom() + pickled
     if needed > free:
         raise UpgradeFailed(
-            f"node {node._spec.node_id} has too little memory for an upgrade, which copies the object: its machine "
-            f"needs about {megabytes(needed)} free and has {megabytes(free)}. Nothing was changed. Give it more "
-            "memory, or make the object smaller first"
+            f"node {node._spec.node_id} has too little memory for an upgrade, which copies the object. Its machine "
+            f"needs about {megabytes(needed)} free and has {megabytes(free)}. Nothing was changed. Add memory, or "
+            "shrink the object first"
         )
 
 
 def _when_not_paused(node: Node, function: Callable[[Replica], Result]) -> Result:
-    """Run ``function`` between two turns while no thread reads the state: loading a class would disturb that."""
+    """Run ``function`` between iterations when no thread is reading the state, which loading a class disturbs."""
     while True:
         done: list[Result] = node._running().run(lambda replica: [] if replica.pause.readers else [function(replica)])
         if done:
@@ -336,9 +337,9 @@ def _digest(node: Node, *, may_fork: bool) -> tuple[int, bytes]:
 
 
 def _begin_digest(replica: Replica, *, may_fork: bool) -> tuple[int, Copy | Reader | None]:
-    """Compute the digest in a forked copy of the process if one fits, else in a thread while the node pauses.
+    """Compute the digest in a forked child if memory allows, or else on a thread while the node pauses.
 
-    With a million keys it takes a second. A leader that stands still for so long is deposed.
+    A million keys take a second, and a leader that stalls for that long is deposed.
     """
     index, digest = replica.raft.log.applied, replica.machine.machine.digest
     if replica.raft.is_witness:

@@ -1,4 +1,4 @@
-"""How to connect to a node: its address and key, which others get through Ray."""
+"""Link endpoints: a node's address and key, which peers and clients obtain through Ray."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CONNECT_SECONDS = 2.0
 @between_versions
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """Where a node accepts links. ``key`` is secret: send an offer through Ray only."""
+    """The endpoint at which a node accepts links. ``key`` is secret, so send an offer only through Ray."""
 
     host: str
     port: int
@@ -29,9 +29,9 @@ class Offer:
     def accept(
         self, node: NodeId = NO_NODE, timeout_s: float = CONNECT_SECONDS, *, is_peer: bool = False
     ) -> tuple[socket.socket, int]:
-        """Connect to that node, as ``node`` or as a client. Returns the connection and the protocol version to speak.
+        """Connect to this endpoint, as ``node`` or as a client. Return the socket and the protocol version.
 
-        ``is_peer`` exempts a connection without ``node`` from the limit on clients. Raises OSError.
+        ``is_peer`` exempts a connection without ``node`` from the client limit. Raises OSError.
         """
         return connect((self.host, self.port), self.key, replace(speaker(node), is_peer=is_peer), timeout_s)
 
@@ -41,15 +41,15 @@ def speaker(node: NodeId = NO_NODE) -> Speaker:
 
 
 def make_offer(host: str, ports: tuple[int, int] | None) -> tuple[Offer, socket.socket] | None:
-    """Listen for links on ``host``, the address of this machine. Returns None where there are only remote calls.
+    """Listen for links on ``host``, this machine's address. Return None if only remote calls can be used.
 
-    There are no links where Ray encrypts its connections: links are not encrypted, and would expose the same data.
+    Links are disabled when Ray uses TLS, because they are unencrypted and would expose the same data.
     """
     if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
         return None
     try:
         listener = listen(host, range(1) if ports is None else range(ports[0], ports[1] + 1))
     except OSError as error:
-        log.warning("this node cannot listen for links, so others reach it by Ray's slower remote calls: %s", error)
+        log.warning("this node cannot listen for links, so it falls back to Ray's slower remote calls: %s", error)
         return None
     return Offer(host, listener.getsockname()[1], new_key()), listener

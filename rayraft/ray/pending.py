@@ -1,7 +1,7 @@
-"""Remote calls under way, and the thread that takes their answers: one that waits for them, or one of Ray's own.
+"""In-flight remote calls, whose replies are handled by the waiting thread or by a Ray thread.
 
-A thread that waits in Ray itself gets the answer 0.1 ms sooner than one that a thread of Ray's wakes: that is a tenth
-of a whole call.
+A thread that waits inside Ray gets the reply 0.1 ms sooner than one that a Ray thread wakes, which is a tenth of the
+call's latency.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from ray.exceptions import GetTimeoutError
 
 from rayraft.ray.context import is_ray_client
 
-OnEnd: TypeAlias = Callable[[Any], None]  # gets the answer or the error
+OnEnd: TypeAlias = Callable[[Any], None]  # receives the reply or the error
 
-# After so long a thread of Ray's takes the answer: one that waits in Ray learns of nothing else meanwhile.
+# After this long, a Ray thread takes over, because a thread that is blocked in Ray cannot react to anything else.
 WAIT_SECONDS = 0.02
 
 
 class PendingCall:
-    """One remote call. ``on_end`` gets its answer once, after `wait` or `detach` was called."""
+    """One remote call. ``on_end`` receives the reply exactly once, after `wait` or `detach` is called."""
 
     __slots__ = ("_on_end", "_reference")
 
@@ -33,21 +33,21 @@ class PendingCall:
         self._on_end = on_end
 
     def detach(self) -> None:
-        """Have the answer taken in a thread of Ray's when it comes."""
+        """Handle the reply on a Ray thread when it arrives."""
         on_end = self._on_end
         try:
             future = self._reference.future()
         except Exception as error:  # Ray is shutting down
             on_end(error)
             return
-        if is_ray_client():  # its thread must stay free: ``on_end`` may wait for something that comes through it
+        if is_ray_client():  # keep its thread free, because ``on_end`` may wait for another reply
             future.add_done_callback(lambda ended: _answers().put((on_end, ended)))
         else:
             future.add_done_callback(lambda ended: on_end(_outcome(ended)))
 
     def wait(self, timeout_s: float = WAIT_SECONDS) -> None:
-        """Take the answer in this thread if it comes within ``timeout_s`` and `WAIT_SECONDS`; else as `detach`."""
-        if not ray.is_initialized():  # waiting would quietly start a new Ray cluster
+        """Handle the reply on this thread if it arrives within ``timeout_s`` and `WAIT_SECONDS`, or else `detach`."""
+        if not ray.is_initialized():  # waiting would silently start a new Ray cluster
             self._on_end(ConnectionError("Ray was shut down in this process"))
             return
         try:
@@ -57,7 +57,7 @@ class PendingCall:
             return
         except Exception as error:
             answer = error
-        except BaseException:  # Ctrl-C: another thread may wait for the answer, too
+        except BaseException:  # Ctrl-C; another thread may also be waiting for the reply
             self.detach()
             raise
         self._on_end(answer)
@@ -65,9 +65,9 @@ class PendingCall:
 
 @functools.cache
 def _answers() -> SimpleQueue[tuple[OnEnd, Any]]:
-    """Start a thread that takes answers for Ray Client, and return its queue.
+    """Start a thread that handles Ray Client replies, and return its queue.
 
-    An executor would refuse those that come while the process ends, which waits for them.
+    An executor would reject the replies that arrive during interpreter shutdown, while the process is waiting for them.
     """
     queue: SimpleQueue[tuple[OnEnd, Any]] = SimpleQueue()
 

@@ -1,12 +1,12 @@
-"""On which machine each node lives. This module is pure: it plans from what Ray reports.
+"""Choose a machine for each node. This module is pure and plans from the data that Ray reports.
 
-A node's actor is pinned to a machine by a `Place`. It moves only with its disk. Invariants:
+A `Place` pins a node's actor to a machine, and the node moves only with its disk. Invariants:
 
-1. A place names something that a restart of the machine does not change: a label that the user gave it, or else its
-   address. Never Ray's node id, which changes at every restart: an actor bound to it would wait for ever.
-2. Two nodes of a group share a machine only where `Placement.allow_colocated` allows it.
-3. A node whose disk is known is placed on a machine that has this disk, and nowhere else. If there is none, the node
-   waits (`rayraft.ray.operate.start_plan`, `rayraft.ray.operate.relocation`).
+1. A `Place` survives a machine restart. It is a user-assigned label, or else the machine's address. It is never a Ray
+   node ID, which changes at every restart and would leave the actor pending forever.
+2. Two nodes of a group share a machine only if `Placement.allow_colocated` is set.
+3. A node whose disk is known is placed only on a machine that has that disk. If there is none, the node waits
+   (`rayraft.ray.operate.start_plan`, `rayraft.ray.operate.relocation`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from rayraft.raft.types import NodeId
 from rayraft.versions import between_versions
 
 MACHINE_LABEL = "rayraft.io/machine"  # ray start --labels rayraft.io/machine=NAME
-MACHINE_FIELD = "{machine}"  # stands for the machine's name in a data directory
+MACHINE_FIELD = "{machine}"  # placeholder for the machine's name in a data directory
 NODE_ID_LABEL, NODE_GROUP_LABEL = "ray.io/node-id", "ray.io/node-group"
 ZONE_LABEL, MARKET_LABEL, ACCELERATOR_LABEL = (
     "ray.io/availability-zone",
@@ -40,16 +40,16 @@ _LABEL = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")  # a name 
 
 @between_versions
 class Place(msgspec.Struct, frozen=True):
-    """What a node is bound to: a label of its machine, or the machine's address (then ``key`` is empty)."""
+    """A node's location: a label of its machine, or the machine's address if ``key`` is empty."""
 
     key: str
     value: str
 
     def options(self) -> dict[str, Any]:
-        """Return the options of an actor or task that runs only there, outside the caller's placement group."""
+        """Return Ray options that pin an actor or task to this location, outside the caller's placement group."""
         if self.key:
             return {"label_selector": {self.key: self.value}, "scheduling_strategy": "DEFAULT"}
-        # Ray gives each address a resource of its own.
+        # Ray defines a resource for each address.
         return {"resources": {f"node:{self.value}": 0.001}, "scheduling_strategy": "DEFAULT"}
 
     def __str__(self) -> str:
@@ -60,15 +60,15 @@ NOWHERE = Place("", "")
 
 
 class Placement(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a group's nodes may live."""
+    """Constraints on the machines that a group's nodes may run on."""
 
-    # The label that names a machine. Machines without it go by their address.
+    # The label that names a machine. Machines without it are named by their address.
     label: str = MACHINE_LABEL
-    # Only machines with these labels: values as in Ray's label selectors, "a", "!a", "in(a, b)", "!in(a, b)".
+    # Use only machines with these labels. Values use Ray's selector syntax: "a", "!a", "in(a, b)", "!in(a, b)".
     where: dict[str, str] = {}
-    # Only these machines, in this order, each by its label, address or host name; empty: any.
+    # Use only these machines, in this order, each given by label, address or hostname. Empty means any machine.
     machines: tuple[str, ...] = ()
-    # False: a machine has at most one node of the group, so that losing it costs one vote.
+    # Whether nodes may share a machine. If False, losing a machine costs the group at most one vote.
     allow_colocated: bool = False
 
 
@@ -78,14 +78,14 @@ PlacementLike: TypeAlias = Placement | Mapping[str, str] | Sequence[str] | None
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A machine that is up: one or several of Ray's nodes with the same place."""
+    """A live machine: one or more Ray nodes with the same location."""
 
     place: Place
     address: str
     host: str
     labels: Mapping[str, str]
-    ray_nodes: tuple[str, ...]  # ids, valid until the next restart
-    leaves: float | None = None  # the time of day at which it is taken away (inf: soon); None: it stays
+    ray_nodes: tuple[str, ...]  # Ray node IDs, valid until the next restart
+    leaves: float | None = None  # its wall-clock drain deadline (inf if unknown), or None if it is not draining
     is_head: bool = False
     has_gpu: bool = False  # or another accelerator
 
@@ -95,7 +95,7 @@ class Machine:
 
     @property
     def cost(self) -> tuple[bool, bool, bool]:
-        """Lower is better for a node, which keeps its machine from being scaled down."""
+        """A sort key for placement, lowest first. A node keeps its machine from being scaled down."""
         return self.has_gpu, self.labels.get(MARKET_LABEL, "").lower() in ("spot", "preemptible"), self.is_head
 
     @property
@@ -104,7 +104,7 @@ class Machine:
 
     @property
     def names(self) -> set[str]:
-        """All names that a user may call it by."""
+        """All names by which a user may refer to this machine."""
         return {self.name, self.address, self.host}
 
     def is_at(self, place: Place) -> bool:
@@ -121,19 +121,19 @@ def placement_of(given: PlacementLike, *, allow_colocated: bool = False) -> Plac
     if isinstance(given, Mapping):
         if not all(isinstance(item, str) for pair in given.items() for item in pair):
             raise BadConfiguration(
-                f"placement must map labels to values as in Ray's label selectors, both strings, not {given!r}: "
+                f"placement must map label names to Ray label selectors, both strings, not {given!r}. For example: "
                 'placement={"disk": "ssd"}'
             )
         return Placement(where=dict(given), allow_colocated=allow_colocated)
     if isinstance(given, str) or not isinstance(given, Iterable) or not all(isinstance(name, str) for name in given):
         raise BadConfiguration(
-            f"placement must be a label selector or a list of machines by their labels, addresses or host names, not "
-            f'{given!r}: placement={{"disk": "ssd"}}, or placement=["m1", "m2", "m3"]'
+            "placement must be a label selector or a list of machine labels, addresses or hostnames, not "
+            f'{given!r}. For example: placement={{"disk": "ssd"}} or placement=["m1", "m2", "m3"]'
         )
     return Placement(machines=tuple(dict.fromkeys(given)), allow_colocated=allow_colocated)
 
 
-# --- the machines there are -------------------------------------------------------------------------------------------
+# --- available machines -----------------------------------------------------------------------------------------------
 
 
 def machines_of(
@@ -141,9 +141,8 @@ def machines_of(
 ) -> list[Machine]:
     """Return the machines whose Ray nodes (`ray.nodes()`) are alive, sorted by name.
 
-    ``leaving`` has the Ray nodes that are about to end, and when.
-
-    Raises BadConfiguration if two hosts have one name: a node bound to it could start on the wrong disk.
+    ``leaving`` maps the draining Ray nodes to their deadlines. Raises BadConfiguration if two hosts have the same name,
+    because a node bound to that name could start on the wrong disk.
     """
     found: dict[Place, Machine] = {}
     for node in ray_nodes:
@@ -154,8 +153,9 @@ def machines_of(
         known = found.get(place)
         if known is not None and known.address != address and known.host != host:
             raise BadConfiguration(
-                f"two machines carry the label {label}={place.value}: {known.host} ({known.address}) and {host} "
-                f"({address}). A node bound to it could start on the other machine's disk: give each its own label"
+                f"two machines have the label {label}={place.value}: {known.host} ({known.address}) and {host} "
+                f"({address}). A node bound to it could start on the wrong machine's disk. Give each machine its own "
+                "label"
             )
         ids = (*(known.ray_nodes if known is not None else ()), node["NodeID"])
         leaves = max(leaving[each] for each in ids) if leaving.keys() >= set(ids) else None
@@ -167,9 +167,9 @@ def machines_of(
 
 
 def eligible(machines: Iterable[Machine], rules: Placement) -> list[Machine]:
-    """Return those of ``machines`` where the group's nodes may live, in the order that the rules list them.
+    """Return the ``machines`` that the placement allows, in the order that it lists them.
 
-    A machine that is about to be taken away gets no new node: Ray would not start it.
+    Draining machines are excluded, because Ray would not start a node on them.
     """
     fitting = [
         machine
@@ -185,15 +185,15 @@ def eligible(machines: Iterable[Machine], rules: Placement) -> list[Machine]:
 
 
 def free_machines(machines: Iterable[Machine], rules: Placement, homes: Iterable[Place]) -> list[Machine]:
-    """Return the eligible machines that can take another node, beside those that live at ``homes``."""
+    """Return the eligible machines that can take another node, given existing nodes at ``homes``."""
     homes = [] if rules.allow_colocated else list(homes)
     return [machine for machine in eligible(machines, rules) if not any(map(machine.is_at, homes))]
 
 
 def preferred(machines: Iterable[Machine], rules: Placement, size: int) -> list[Machine]:
-    """Return the eligible machines that the shards of an object should share, if each has ``size`` nodes.
+    """Return the eligible machines that an object's shards should share, if each shard has ``size`` nodes.
 
-    Costlier machines count only if there are too few others, or if they are the cheapest of a zone that is needed.
+    A costlier machine is included only if there are too few others, or if it is the cheapest in a required zone.
     """
     candidates = eligible(machines, rules)
     if rules.machines or len(candidates) <= size:
@@ -207,7 +207,7 @@ def preferred(machines: Iterable[Machine], rules: Placement, size: int) -> list[
 
 
 def label_selector(rules: Placement, machines: Iterable[Machine]) -> dict[str, str]:
-    """Return as much of ``rules`` as Ray's label selectors can express. Addresses and host names are not labels."""
+    """Return as much of ``rules`` as Ray's label selectors can express. Addresses and hostnames are not labels."""
     terms = {key: _parse(selector) for key, selector in rules.where.items()}
     named = [machine for machine in machines if not machine.names.isdisjoint(rules.machines)]
     if rules.machines and all(machine.place.key and machine.name in rules.machines for machine in named):
@@ -227,12 +227,12 @@ def _selects(selector: str, value: str | None) -> bool:
 def _parse(selector: str) -> tuple[bool, set[str]]:
     """Return whether a selector is negated, and its values."""
     parts = _SELECTOR.fullmatch(selector)
-    assert parts is not None  # it matches any text
+    assert parts is not None  # the pattern matches any string
     negated, several, single = parts.groups()
     return bool(negated), {item.strip() for item in several.split(",")} if several is not None else {single}
 
 
-# --- who lives where --------------------------------------------------------------------------------------------------
+# --- assigning nodes to machines --------------------------------------------------------------------------------------
 
 
 def plan(
@@ -243,12 +243,12 @@ def plan(
     homes: Mapping[NodeId, Place],
     others: Iterable[Machine] = (),
 ) -> dict[NodeId, Place]:
-    """Choose places for new ``nodes``, beside those that live at ``homes``. Raises NotEnoughMachines.
+    """Choose locations for new ``nodes``, given existing nodes at ``homes``. Raises NotEnoughMachines.
 
-    Nodes spread over machines, then over zones, and then take the machines of the lowest `Machine.cost`; a list of
-    machines is used in its own order. Each group begins with a different machine, so that several groups do not all
-    crowd the first ones. The shards of one object go on where the one before has ended: so each machine has as many of
-    their nodes as any other, or one more. ``others`` are machines that cannot be chosen, for the zones of ``homes``.
+    Nodes are spread over machines, then over zones, and then prefer the lowest `Machine.cost`. An explicit list of
+    machines is used in order. Each group starts at a different machine, so groups do not crowd the first few. Each
+    shard continues where the previous shard left off, so node counts per machine differ by at most one. ``others``
+    lists machines that cannot be chosen but provide the zones of ``homes``.
     """
     machines = list(machines)
     candidates = eligible(machines, rules)
@@ -267,7 +267,7 @@ def plan(
     def rank(machine: Machine) -> tuple[Any, ...]:
         if rules.machines:
             return (load[machine.place],)
-        # A machine of an unknown zone may be in the most crowded one.
+        # A machine in an unknown zone may be in the most crowded one.
         crowd = zones[machine.zone] if machine.zone else max(zones.values(), default=0)
         return load[machine.place], crowd, () if machine in pool else machine.cost
 
@@ -284,19 +284,19 @@ def plan(
 
 
 def zones_of(homes: Mapping[NodeId, Place], machines: Iterable[Machine]) -> dict[NodeId, str]:
-    """Return the zone of each node, as far as it is known."""
+    """Return the zone of each node whose zone is known."""
     zoned = [machine for machine in machines if machine.zone]
     return {node: machine.zone for node, home in homes.items() for machine in zoned if machine.is_at(home)}
 
 
 def majority_zone(voters: Collection[NodeId], zones: Mapping[NodeId, str]) -> str:
-    """Return the zone whose loss would leave no majority of ``voters``; empty if there is none, or only one voter."""
+    """Return the zone whose loss would break the quorum. Return "" if there is none, or only one voter."""
     counts = Counter(zones[node] for node in voters if node in zones)
     return next((zone for zone, count in counts.items() if 2 * count >= len(voters) > 1), "")
 
 
 def leaders_apart(places: Mapping[int, Mapping[NodeId, Place]]) -> dict[int, NodeId]:
-    """Choose who should lead each group of an object, so that no machine has many more leaders than another."""
+    """Choose a leader for each shard, balancing the number of leaders per machine."""
     led: Counter[Place] = Counter()
     found: dict[int, NodeId] = {}
     for group, homes in places.items():
@@ -310,10 +310,10 @@ def evening_out(
     machines: Sequence[Place],
     zones: Mapping[Place, str] = MappingProxyType({}),
 ) -> Iterator[tuple[int, NodeId, Place]]:
-    """Yield the moves after which each of ``machines`` has as many nodes as any other, or one more.
+    """Yield moves that balance ``machines`` until their node counts differ by at most one.
 
-    A move is a group, its node and the new machine. No group gets two nodes on a machine by it, or is spread
-    less evenly over ``zones``. Nodes on other machines move first.
+    A move is a (shard, node, target machine) tuple. No move colocates two nodes of a shard or worsens its spread over
+    ``zones``. Nodes on unlisted machines move first.
     """
 
     def keeps_zones(nodes: Mapping[NodeId, Place], source: Place, target: Place) -> bool:
@@ -357,18 +357,18 @@ def _not_enough(
 ) -> NotEnoughMachines:
     fitting = " that placement allows" if rules.machines or rules.where else ""
     names = ", ".join(machine.name for machine in candidates) or "none"
-    used = f", of which its other nodes use {', '.join(sorted(map(str, set(homes.values()))))}" if homes else ""
+    used = f", of which its existing nodes use {', '.join(sorted(map(str, set(homes.values()))))}" if homes else ""
     what = f"{wanted} more" if homes else f"{wanted}"
     if not candidates:
-        there = ", ".join(f"{each.name}{' (is taken away)' * (each.leaves is not None)}" for each in up) or "none"
+        there = ", ".join(f"{each.name}{' (draining)' * (each.leaves is not None)}" for each in up) or "none"
         return NotEnoughMachines(
-            f"group {group!r} finds no machine{fitting}: there are {there}. Name machines by their label, address or "
-            "host name; `ray status` shows which are up"
+            f"group {group!r} found no machine{fitting} (machines: {there}). Name machines by label, address or "
+            "hostname. `ray status` shows which are up"
         )
     first = "shut the group down and " if homes else ""
     return NotEnoughMachines(
-        f"group {group!r} needs {what} machine{'s' if wanted > 1 else ''} of its own, one for each node, and this Ray "
-        f"cluster has {len(candidates)}{fitting} ({names}){used}: add machines with `ray start`, ask for fewer nodes, "
-        f"or {first}start it with allow_colocated=True to let several nodes share one (losing it then costs several "
-        "votes)"
+        f"group {group!r} needs {what} machine{'s' if wanted > 1 else ''}, one per node, but this Ray cluster has "
+        f"{len(candidates)}{fitting} ({names}){used}. Add machines with `ray start`, request fewer nodes, or "
+        f"{first}start it with allow_colocated=True to let nodes share a machine (losing that machine then costs "
+        "several votes)"
     )

@@ -1,7 +1,7 @@
-"""What the Ray cluster remembers of each group, also after it was shut down or all its machines are gone.
+"""The Ray cluster's record of each group, which survives a shutdown or the loss of all the group's machines.
 
-The records live in the key-value store of Ray's head. That API is private: without it nothing is remembered, and
-callers rely on the nodes and their disks alone.
+Records are kept in the Ray head's key-value store. That API is private. Without it, nothing is recorded, and callers
+rely on the nodes and their disks alone.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ log = logging.getLogger("rayraft")
 class GroupRecord:
     """Where the members of a group last ran."""
 
-    template: NodeSpec  # of any member, without its class: each disk has that
+    template: NodeSpec  # any member's spec, without the class, which every disk stores
     cluster_id: str
     places: Mapping[NodeId, Place]
-    ray_nodes: Mapping[NodeId, tuple[str, ...]]  # Ray's ids of each member's machine; they change when it restarts
+    ray_nodes: Mapping[NodeId, tuple[str, ...]]  # the Ray node IDs of each member's machine; they change on restart
 
 
 def make_record(
@@ -49,14 +49,14 @@ def save_record(record: GroupRecord) -> None:
 
 
 def find_record(group: str, data_dir: str = "") -> GroupRecord | None:
-    """Return the record of the group that used ``data_dir``; by default that of the latest group of this name."""
+    """Return the record of the group that used ``data_dir``, or by default of the latest group with this name."""
     data = _store("get", _key(group, data_dir))
     record: GroupRecord | None = pickle.loads(data) if data else None
     return record
 
 
 def forget_records(name: str) -> int:
-    """Delete the records of the object ``name`` and of its shards. Returns how many there were."""
+    """Delete the records of the object ``name`` and its shards, and return how many were deleted."""
     keys = [key for key in _store("list", name.encode()) or () if whole_of(key.decode().partition(":")[0]) == name]
     for key in keys:
         _store("del", key)

@@ -1,4 +1,4 @@
-"""Keeps the handle of a node's actor current: a node that changes machines gets a new actor of the same name."""
+"""Keep a node's actor handle current. A node that changes machines gets a new actor with the same name."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ from collections.abc import Callable
 from typing import Any
 
 log = logging.getLogger("rayraft")
-FIRST_BACKOFF, LONGEST_BACKOFF = 0.1, 5.0  # seconds between two lookups while calls keep failing
+FIRST_BACKOFF, LONGEST_BACKOFF = 0.1, 5.0  # seconds between lookups while calls keep failing
 
 
 class ActorResolver:
-    """The last known handle of one actor. Any thread may use it.
+    """The last known handle of one actor. Thread-safe.
 
-    1. Lookups run in the background, one at a time, and the old handle stays in use meanwhile: Ray's head may be away.
+    1. Lookups run in the background, one at a time. The old handle stays in use meanwhile, because the Ray head may be
+       down.
     """
 
     def __init__(self, find: Callable[[], Any], on_change: Callable[[], None], handle: Any = None) -> None:
-        """``find`` looks the actor up, or raises. ``on_change`` is called after `handle` has changed."""
+        """``find`` looks up the actor or raises. ``on_change`` is called after `handle` changes."""
         self.handle = handle
         self._find, self._on_change = find, on_change
         self._lock = threading.Lock()
@@ -33,7 +34,7 @@ class ActorResolver:
             self._on_change()
 
     def suspect(self) -> None:
-        """Look the actor up because a call has failed, with exponential backoff."""
+        """Look up the actor after a failed call, with exponential backoff."""
         now = time.monotonic()
         if now < self._next_lookup:
             return
@@ -43,7 +44,7 @@ class ActorResolver:
         self._request()
 
     def refresh(self) -> None:
-        """Look the actor up now, because it is known to have a new process."""
+        """Look up the actor immediately, because it is known to have a new process."""
         self._next_lookup, self._backoff = 0.0, FIRST_BACKOFF
         self._request()
 
@@ -53,7 +54,7 @@ class ActorResolver:
             if not self._running:
                 try:
                     threading.Thread(target=self._run, name="rayraft-resolve", daemon=True).start()
-                except RuntimeError:  # no more threads, as at the end of a process: the next failure tries again
+                except RuntimeError:  # cannot start a thread, as at exit; the next failure retries
                     return
                 self._running = True
 
@@ -61,7 +62,7 @@ class ActorResolver:
         while self._take_request():
             try:
                 self.update(self._find())
-            except Exception as error:  # the next failed call tries again
+            except Exception as error:  # the next failed call retries
                 log.debug("could not look up an actor: %s", error)
 
     def _take_request(self) -> bool:

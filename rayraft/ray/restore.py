@@ -54,18 +54,18 @@ def restore(
     timeout_s: float = DEFAULT_TIMEOUT_S,
     start_timeout_s: float = 120.0,
 ) -> Handle:
-    """Start a new object with the state of the backup at ``path``. Returns a handle when it serves.
+    """Start a new object from the backup at ``path``, and return a handle once it is serving.
 
-    The backup of an object that is spread over groups is a directory. It is restored to as many groups, or to
-    ``shards``. So can the backup of one group be, if its methods say where calls go (`command`). With ``shards=1`` the
-    new object is one group, and can be spread over more later.
+    The backup of a sharded object is a directory. It is restored to the same number of shards, or to ``shards``. An
+    unsharded backup can also be restored to ``shards`` if its methods declare their routing (see `command`). With
+    ``shards=1``, the new object has one shard and can be resharded later.
 
-    The arguments are those of `start`; without ``machine``, the class and its arguments are taken from the file.
-    **Unpickling runs code: restore only files that you trust.** The group gets a new id. Clients of the old group find
-    their sessions gone, so none of their commands is applied twice. The directories ``data_dir/node-i`` must be missing
-    or empty.
+    The arguments are the same as for `start`. Without ``machine``, the class and its arguments are read from the file.
+    **Unpickling runs code, so restore only files that you trust.** The group gets a new ID. Sessions of the old group's
+    clients are not restored, so none of their commands is applied twice. The directories ``data_dir/node-i`` must be
+    missing or empty.
 
-    Raises DamagedBackup if the backup is damaged or lacks a shard, GroupExists, WrongDirectory, BadConfiguration,
+    Raises DamagedBackup if the backup is damaged or lacks a shard, GroupExists, WrongDirectory, BadConfiguration or
     NoQuorum.
     """
     path = Path(path).expanduser()
@@ -98,9 +98,9 @@ def restore(
 
 
 def _require_all_keys(cluster: Cluster, path: Path, header: BackupHeader) -> None:
-    """Shut the restored group down and raise DamagedBackup if it is the first of several shards.
+    """Shut down the restored group and raise DamagedBackup if it is the first of several shards.
 
-    Only the state says so when the file was renamed.
+    If the file was renamed, only the state reveals this.
     """
     leader = cluster.leader()
     part, _ = _answers(cluster, {leader: cluster.actor(leader).sharding.remote()})[leader]
@@ -114,15 +114,15 @@ def _class_in(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], Ma
         cls, args, kwargs = cloudpickle.loads(header.machine)
     except Exception as error:
         raise BadConfiguration(
-            f"the class {header.machine_name} in {path} cannot be loaded here ({type(error).__name__}: {error}): "
-            "restore it where its module can be imported, or pass the class, with rayraft.restore(path, Class, ...) or "
-            "`rayraft restore --class MODULE:CLASS`"
+            f"the class {header.machine_name} in {path} cannot be loaded here ({type(error).__name__}: {error}). Run "
+            "the restore where its module can be imported, or pass the class with rayraft.restore(path, Class, ...) "
+            "or `rayraft restore --class MODULE:CLASS`"
         ) from error
     return cls, args, kwargs
 
 
 def _plant(cluster: Cluster, path: Path, configuration: Configuration) -> None:
-    """Have all nodes store the state at the same time, chunk by chunk."""
+    """Stream the backup to all nodes in parallel, chunk by chunk."""
     with open_backup(path) as (header, file):
         meta, offset = SnapshotMeta(header.index, header.term, configuration), 0
         while data := file.read(CHUNK_BYTES):
@@ -130,7 +130,9 @@ def _plant(cluster: Cluster, path: Path, configuration: Configuration) -> None:
             offset += len(data)
             for node, held in _answers(cluster, calls).items():
                 if held != offset:
-                    raise StorageError(f"node {node} stored {held} bytes of the backup, {offset} were sent: {_AGAIN}")
+                    raise StorageError(
+                        f"node {node} stored {held} bytes of the backup, but {offset} were sent: {_AGAIN}"
+                    )
     calls = {node: cluster.actor(node).planted.remote(meta) for node in cluster.nodes}
     for node, report in _answers(cluster, calls).items():
         if not isinstance(report, NodeReport):

@@ -1,6 +1,6 @@
-"""Where a group's auxiliary actors run: its supervisor and its workflow workers.
+"""Schedule a group's auxiliary actors: its supervisor and its workflow workers.
 
-A machine with a live actor is never idle to the autoscaler, so they share machines with the group's nodes.
+The autoscaler never considers a machine with a live actor idle, so these actors share machines with the group's nodes.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ ANSWER_SECONDS = 5.0
 
 
 def beside_nodes(group: str, index: int = 0) -> dict[str, Any]:
-    """Return Ray options for an actor or task that obeys the group's placement and starts on a node's machine.
+    """Return Ray options that start an actor or task on a node's machine, within the group's placement.
 
-    Consecutive values of ``index`` choose different machines. If that machine is lost, Ray restarts an actor on any
-    other that the placement's labels allow.
+    Consecutive values of ``index`` choose different machines. If the machine is lost, Ray restarts an actor on any
+    other machine that the placement's labels allow.
     """
     rules, homes = placement_of_group(group)
     machines = alive_machines(rules.label)
@@ -45,20 +45,20 @@ def beside_nodes(group: str, index: int = 0) -> dict[str, Any]:
 
 
 def supervisor_options(group: str) -> dict[str, Any]:
-    """Return Ray options for a group's supervisor: inside the placement, or on the head if there is none.
+    """Return Ray options for a group's supervisor: within the placement if there is one, or else on the head.
 
-    The head is never scaled down, and a supervisor can do nothing without it anyway.
+    The head is never scaled down, and a supervisor cannot work without it anyway.
     """
     rules, _ = placement_of_group(group)
     if not rules.where and not rules.machines:
         heads = [machine for machine in alive_machines(rules.label) if machine.is_head]
-        if survey(os.devnull, heads, ANSWER_SECONDS, strict=False).answers:  # it has rayraft
+        if survey(os.devnull, heads, ANSWER_SECONDS, strict=False).answers:  # rayraft is installed there
             return {"resources": {HEAD_RESOURCE: 0.0001}, "scheduling_strategy": "DEFAULT"}
     return beside_nodes(group)
 
 
 def is_misplaced(groups: Iterable[str]) -> bool:
-    """Return whether this supervisor of ``groups`` is neither pinned to the head nor beside one of their nodes."""
+    """Return whether this actor is neither pinned to the head nor colocated with a node of ``groups``."""
     context = ray.get_runtime_context()
     if HEAD_RESOURCE in context.get_assigned_resources():
         return False

@@ -1,4 +1,4 @@
-"""Which Ray cluster this process uses: for `start`, for `connect`, and for a command or a measurement."""
+"""Select and connect to the Ray cluster for `start`, `connect`, a CLI command or a benchmark."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from rayraft.ray.ground import SESSION
 from rayraft.ray.operate.actors import QUICK_DEATHS
 
 log = logging.getLogger("rayraft")
-OBJECT_STORE_BYTES = 256 << 20  # rayraft keeps nothing there
+OBJECT_STORE_BYTES = 256 << 20  # rayraft stores nothing there
 _parents_address = ""
 
 
 class NoRayCluster(RayraftError):
-    """There is no Ray cluster to connect to."""
+    """No Ray cluster is available to connect to."""
 
 
 @contextlib.contextmanager
 def ray_session(
     address: str | None = None, *, local: bool = True, runtime_env: dict[str, Any] | None = None
 ) -> Iterator[None]:
-    """Connect to Ray, unless this process is connected already, and disconnect at the end.
+    """Connect to Ray for the duration of the block, unless this process is already connected.
 
-    The cluster is that at ``address``, or else at RAY_ADDRESS. Without both, ``local`` starts a new one; otherwise it
-    is the one that runs on this machine. Raises NoRayCluster.
+    Use the cluster at ``address``, or else at RAY_ADDRESS. If neither is set, start a new cluster if ``local`` is True,
+    or else use the one running on this machine. Raises NoRayCluster.
     """
     if ray.is_initialized():
         yield
@@ -49,29 +49,29 @@ def ray_session(
 
 def _begin_session(address: str, local: bool, runtime_env: dict[str, Any] | None) -> None:
     if not local:
-        os.environ.update(QUICK_DEATHS)  # an operator looks at what has died
-    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")  # or Ray prints a warning
+        os.environ.update(QUICK_DEATHS)  # an operator's command must detect dead actors quickly
+    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")  # suppresses a warning from Ray
     options: dict[str, Any] = {"runtime_env": runtime_env} if runtime_env else {}
     if address == "local":
         os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
         options |= {"include_dashboard": False, "object_store_memory": OBJECT_STORE_BYTES}
     try:
         check_reachable(address)
-        # Without the lines about workers that died: they are killed on purpose.
+        # Suppress Ray's messages about dead workers, which are killed on purpose.
         init_ray(address=address, log_to_driver=False, **options)
-    except (OSError, ValueError, RuntimeError) as error:  # OSError: every ConnectionError
-        if type(error).__name__ == "AuthenticationError":  # of newer versions of Ray
-            raise NoRayCluster(f"the Ray cluster has refused this program: {error}") from error
+    except (OSError, ValueError, RuntimeError) as error:  # OSError covers ConnectionError
+        if type(error).__name__ == "AuthenticationError":  # in newer versions of Ray
+            raise NoRayCluster(f"the Ray cluster rejected this client: {error}") from error
         if isinstance(error, UnicodeEncodeError):  # Ray sends the command line to its head
             raise BadCall(f"an argument is not UTF-8: {error.object[-100:]!r}. Pass binary values on stdin") from error
-        where = "runs on this machine" if address == "auto" else f"answers at {address!r} ({error})"
+        where = "is running on this machine" if address == "auto" else f"is reachable at {address!r} ({error})"
         raise NoRayCluster(
-            f"no Ray cluster {where}: start one with `ray start --head`, or name one with --address HOST:PORT"
+            f"no Ray cluster {where}. Start one with `ray start --head`, or specify one with --address HOST:PORT"
         ) from error
 
 
 def find_ray(group: str) -> None:
-    """Connect to a Ray cluster that runs; a new one would not have ``group``. Raises NoSuchGroup."""
+    """Connect to an existing Ray cluster, since a new one would not have ``group``. Raises NoSuchGroup."""
     refuse_a_fork()
     with connecting:
         if not is_connected():
@@ -82,31 +82,31 @@ def find_ray(group: str) -> None:
 def _connect_to_running(group: str) -> None:
     try:
         if (address := _parents_address or os.environ.get("RAY_ADDRESS", "")) == "local":
-            raise ConnectionError("RAY_ADDRESS=local asks for a new one")
+            raise ConnectionError("RAY_ADDRESS=local requests a new cluster")
         try:
             check_reachable(address)
         except OSError as error:
             raise ConnectionError(
-                f"nothing answers at {'' if _parents_address else 'RAY_ADDRESS='}{address}: {error}"
+                f"nothing is listening at {'' if _parents_address else 'RAY_ADDRESS='}{address}: {error}"
             ) from None
         init_ray(address=_parents_address or "auto", log_to_driver=True)
-    except (OSError, ValueError, RuntimeError) as error:  # OSError: every ConnectionError
+    except (OSError, ValueError, RuntimeError) as error:  # OSError covers ConnectionError
         reason, *_ = " ".join(str(error).split()).split(". ")
         raise NoSuchGroup(
-            f"this process is connected to no Ray cluster, so it cannot find the group {group!r} ({reason}): where "
-            "one runs, call ray.init(address=...) first or set RAY_ADDRESS. rayraft.start(...) starts a Ray of its "
-            "own where none runs, and resumes the group from its data_dir"
+            f"this process is not connected to a Ray cluster, so it cannot find the group {group!r} ({reason}). If a "
+            "cluster is running, call ray.init(address=...) first or set RAY_ADDRESS. Otherwise, rayraft.start(...) "
+            "starts a local Ray cluster and resumes the group from its data_dir"
         ) from None
 
 
 def use_parents_cluster(address: str) -> None:
-    """Note the Ray cluster of the process that has sent this one a handle."""
+    """Record the Ray address of the process that passed a handle to this one."""
     global _parents_address
     _parents_address = address
 
 
 def find_ray_for_handle(group: str) -> None:
-    """Connect for a handle that came from another process, unless this one has left Ray. Raises ClientClosed."""
+    """Connect to Ray for a passed handle, unless this process has already disconnected. Raises ClientClosed."""
     if not was_connected() and not is_connected():
         try:
             find_ray(group)
@@ -115,31 +115,31 @@ def find_ray_for_handle(group: str) -> None:
 
 
 def is_connected() -> bool:
-    """Return whether this process is connected to a Ray cluster. If it is not, calls of Ray may start one."""
+    """Return whether this process is connected to a Ray cluster. If not, a Ray call may start one."""
     return bool(ray.is_initialized()) or is_ray_client()
 
 
 def is_own_ray() -> bool:
-    """Whether this process has started the Ray cluster for itself, on this machine alone.
+    """Return whether this process started its own single-machine Ray cluster.
 
-    The name of a Ray session ends with the number of the process that began it.
+    The name of a Ray session ends with the PID of the process that started it.
     """
     return session_name().endswith(f"_{os.getpid()}") and sum(bool(node["Alive"]) for node in ray.nodes()) == 1
 
 
 def session_name() -> str:
-    """Return the name of the Ray session, in whose folder its sockets are. Empty if they are elsewhere."""
+    """Return the Ray session's name, taken from its socket path, or "" if the sockets are stored elsewhere."""
     folders = Path(ray.nodes()[0].get("RayletSocketName", "")).parts
     return next((name for name in reversed(folders) if SESSION.fullmatch(name)), "")
 
 
 def ensure_ray() -> None:
-    """Connect to Ray if that is not done: at RAY_ADDRESS, to a cluster on this machine, or to a new one."""
+    """Connect to Ray if not yet connected: at RAY_ADDRESS, to a cluster on this machine, or to a new one."""
     refuse_a_fork()
     if is_ray_client():
         log.warning(
-            "this driver is connected through Ray Client (ray://), which makes some 500 calls a second: run what sends "
-            "many commands as a Ray task or actor"
+            "this driver is connected through Ray Client (ray://), which is limited to about 500 calls per second. "
+            "Run code that sends many commands as a Ray task or actor"
         )
         return
     with connecting:

@@ -1,4 +1,4 @@
-"""The settings of a group."""
+"""Group settings."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from rayraft.replica import ReplicaConfig
 from rayraft.versions import stored_with
 
 MAX_NODES = 9
-IDLE_TIMEOUTS = 5  # election timeouts without work, after which a group counts as idle
-SIZES = range(1, MAX_NODES + 1, 2)  # of a group, in voters
+IDLE_TIMEOUTS = 5  # a group counts as idle after this many election timeouts without work
+SIZES = range(1, MAX_NODES + 1, 2)  # the valid numbers of voters
 
 
 def bad_size(nodes: object) -> BadConfiguration:
@@ -24,71 +24,73 @@ def bad_size(nodes: object) -> BadConfiguration:
 
 
 def check_ports(ports: object) -> None:
-    """Raises BadConfiguration."""
+    """Raise BadConfiguration unless ``ports`` is a valid port range."""
     is_pair = isinstance(ports, tuple) and len(ports) == 2 and all(isinstance(port, int) for port in ports)
     if not is_pair or not 1 <= ports[0] <= ports[1] <= 65535:  # type: ignore[index]
-        raise BadConfiguration(f"link_ports must be the first and the last port, such as (20000, 20100), not {ports!r}")
+        raise BadConfiguration(f"link_ports must be a (first, last) port range, such as (20000, 20100), not {ports!r}")
 
 
 @stored_with(17)
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """How the nodes of a group behave. Times are in seconds, sizes in bytes."""
+    """Tuning options for a group's nodes. Durations are in seconds, and sizes are in bytes."""
 
-    # The others elect another leader after one to two times this without a word from it.
+    # Followers start an election after one to two times this long without a message from the leader.
     election_timeout: float = 1.0
-    # How often an idle leader reports to the others.
+    # The interval between the leader's heartbeats.
     heartbeat_interval: float = 0.1
-    # Followers beyond a majority get their entries so much later, many at once. 0: all at once.
+    # Followers that are not needed for the quorum receive entries in batches, delayed by this much. 0 disables the
+    # delay.
     standby_delay: float = 0.02
-    # A node saves its object and cuts its log after so many entries, or so many bytes of them.
+    # A node takes a snapshot and compacts its log after this many entries or bytes, whichever comes first.
     snapshot_entries: int = 100_000
     snapshot_bytes: int = 256 << 20
-    # Entries that stay in the log behind a snapshot, for nodes that are a little behind.
+    # The number of entries retained after compaction, for followers that lag slightly.
     snapshot_trailing: int = 1_000
-    # The nodes compare their objects after so many entries. 0: never.
+    # The replicas compare state digests after this many entries. 0 disables the comparison.
     digest_entries: int = 50_000
-    # At most so many bytes stay in the log behind a snapshot.
+    # The maximum size of the entries retained after compaction.
     snapshot_trailing_bytes: int = 64 << 20
-    # How fast a snapshot is sent to another node.
+    # The rate limit for sending a snapshot to another node.
     snapshot_bytes_per_second: int = 128 << 20
-    # By how much the clocks of two machines may differ in speed: 0.01 is 1 %. None: no reads by lease.
+    # The maximum difference in clock rate between machines, where 0.01 is 1%. None disables lease reads.
     max_clock_drift: float | None = None
-    # False leaves out every sync to disk, to measure what durability costs. A power failure then loses data.
+    # Set to False to skip every disk sync and measure the cost of durability. A power failure then loses data.
     fsync: bool = True
-    channels: bool = True  # False means the same as ``links=False``
-    # Priority of the nodes' processes, from -20 (first) to 19, where the system allows it: as root, or with
-    # CAP_SYS_NICE. None: that of Ray's workers, which is 15.
+    channels: bool = True  # False is equivalent to ``links=False``
+    # The niceness of node processes, from -20 (highest priority) to 19. Raising the priority requires root or
+    # CAP_SYS_NICE. None keeps the niceness of Ray workers, which is 15.
     niceness: int | None = NICENESS
-    # The supervisor replaces a node that is away for so long. Longer than a machine takes to start again, because
-    # copying all data takes longer still. None: never.
+    # The supervisor replaces a node that has been down this long. The default exceeds a machine reboot, because copying
+    # all the data takes longer still. None disables replacement.
     replace_after: float | None = 300.0
-    # The same for a node whose disk is lost or damaged: it will not come back by itself. None: never.
+    # The same delay for a node whose disk is lost or damaged, which cannot recover on its own. None disables
+    # rebuilding.
     rebuild_after: float | None = 30.0
-    # The supervisor ends a process that answers nobody for so long, and Ray starts it again. The time doubles after
-    # each attempt, for a node that only takes long to start. Longer than Ray takes to notice that a machine is gone.
-    # None: never.
+    # The supervisor kills a process that has been unresponsive this long, and Ray restarts it. The delay doubles after
+    # each attempt, in case the node is just slow to start. The default exceeds the time that Ray takes to detect a lost
+    # machine. None disables restarts.
     restart_after: float | None = 60.0
     client: ClientConfig = field(default_factory=ClientConfig)
-    # Whether nodes and clients talk over TCP connections of their own. False: only by Ray's remote calls, which take
-    # several times as long and go through whatever lets Ray through.
+    # Whether nodes and clients use direct TCP connections. If False, they use only Ray remote calls, which are several
+    # times slower but work through any firewall that allows Ray.
     links: bool = True
-    # The first and the last port on which a node may listen for links. None: any. Each node needs one; without a free
-    # one its calls go by Ray.
+    # The first and last port on which a node may listen for links. None allows any port. Each node needs one port, and
+    # falls back to Ray remote calls if none is free.
     link_ports: tuple[int, int] | None = None
-    # A leader that has had no work for five election timeouts reports only so often. If its machine is cut off then,
-    # the others notice that later by as much. None: as often as ever.
+    # The heartbeat interval of a leader that has had no work for five election timeouts. If its machine becomes
+    # unreachable while idle, detection takes up to this much longer. None keeps the normal interval.
     idle_heartbeat_interval: float | None = 2.0
 
     def __post_init__(self) -> None:
         for name in ("replace_after", "rebuild_after", "restart_after"):
             seconds = getattr(self, name)
             if seconds is not None and not seconds > 0:
-                raise BadConfiguration(f"{name} must be above 0 seconds, or None for never, not {seconds}")
+                raise BadConfiguration(f"{name} must be a positive number of seconds, or None for never, not {seconds}")
         if self.link_ports is not None:
             check_ports(self.link_ports)
         if self.niceness is not None and not (isinstance(self.niceness, int) and -20 <= self.niceness < 20):
-            raise BadConfiguration(f"niceness must be from -20 to 19, or None for Ray's, not {self.niceness!r}")
+            raise BadConfiguration(f"niceness must be from -20 to 19, or None for Ray's default, not {self.niceness!r}")
 
     @property
     def rules(self) -> Rules:
@@ -97,7 +99,7 @@ class Settings:
         )
 
     def replica_config(self, node: NodeId) -> ReplicaConfig:
-        """Raises BadConfiguration for values out of range."""
+        """Return the replica configuration for ``node``. Raises BadConfiguration for values out of range."""
         raft = RaftConfig(
             node_id=node,
             election_timeout=self.election_timeout,

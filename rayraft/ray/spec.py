@@ -1,4 +1,4 @@
-"""What a node is started with, and what it reports."""
+"""The spec that a node starts from, and the status that it reports."""
 
 from __future__ import annotations
 
@@ -22,36 +22,36 @@ from rayraft.versions import between_versions
 
 class NodeState(enum.Enum):
     BLANK = "blank"  # its disk has no identity yet
-    FORMATTED = "formatted"  # its identity is not sealed yet: the group is being founded
+    FORMATTED = "formatted"  # its identity is not sealed yet, because the group is bootstrapping
     RUNNING = "running"
-    DIVERGED = "diverged"  # its state is wrong and being rebuilt: it votes and stores the log, but answers no client
-    REMOVED = "removed"  # it has left the group; its directory stays as it is
+    DIVERGED = "diverged"  # its state is being rebuilt; it votes and stores the log but serves no clients
+    REMOVED = "removed"  # it has left the group; its directory is kept
     FAILED = "failed"
     STOPPED = "stopped"
 
 
 class Vitals(NamedTuple):
-    """How a node is, in short. Its host knows that without asking it."""
+    """A summary of a node's health, which its host caches."""
 
     term: int
     leader: NodeId
     members: tuple[NodeId, ...]
-    well: bool  # it has no trouble, and hears all others if it leads
+    well: bool  # healthy and, if it is the leader, in contact with all followers
 
 
 def why_silent(error: Exception) -> str:
-    """Return why a node did not report, in words for its operator."""
+    """Explain to an operator why a node did not report."""
     if isinstance(error, TimeoutError):
-        return f"{error}: check that its machine is up and can be reached"
+        return f"{error}: check that its machine is up and reachable"
     if isinstance(error, RayError):
-        return "its process has ended; Ray starts it again as soon as its machine is up, or it moves with its disk"
+        return "its process has exited; Ray restarts it once its machine is up, or it moves with its disk"
     return str(error)
 
 
 @between_versions
 @dataclass(frozen=True, slots=True)
 class NodeSpec:
-    """All that a node needs to start, also after its process was killed."""
+    """Everything that a node needs to start, or to restart after its process is killed."""
 
     group: str
     node_id: NodeId
@@ -63,19 +63,19 @@ class NodeSpec:
     links: bool = True
     link_ports: tuple[int, int] | None = None
     protocol: int = PROTOCOL_VERSION
-    home: Place = NOWHERE  # the only machine where it runs
-    placement: Placement = ANYWHERE  # where nodes that join later may live
-    data_dir: str = ""  # the directory that contains those of all nodes, as `rayraft.start` was given it
-    replaces: NodeId = NO_NODE  # the node whose place it was started to take
-    ordered: bool = False  # by an operator, perhaps for a healthy node; False: by the supervisor
-    keep_class: bool = False  # the group was upgraded, so its class may not be the founding one
+    home: Place = NOWHERE  # the machine that it is pinned to
+    placement: Placement = ANYWHERE  # constrains the machines of nodes that join later
+    data_dir: str = ""  # the parent of the node directories, as passed to `rayraft.start`
+    replaces: NodeId = NO_NODE  # the node that it was started to replace
+    ordered: bool = False  # True if an operator requested the replacement, possibly of a healthy node
+    keep_class: bool = False  # the group was upgraded, so its class may differ from the initial class
     oldest_protocol: int = OLDEST_PROTOCOL
 
 
 @between_versions
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """What a node reports about itself."""
+    """The status that a node reports."""
 
     node_id: NodeId
     state: NodeState
@@ -83,21 +83,21 @@ class NodeReport:
     identity: Identity | None
     pid: int
     directory: str
-    methods: dict[str, bool]  # name -> whether it is a command
+    methods: dict[str, bool]  # maps each method name to whether it is a command
     host: str
     rss_bytes: int
     disk_bytes: int
-    replica: ReplicaStatus | None  # None unless it is running
+    replica: ReplicaStatus | None  # None unless the node is running
     protocol: int = PROTOCOL_VERSION
     home: Place = NOWHERE
-    places: Mapping[NodeId, Place] = field(default_factory=dict)  # where the nodes live, as far as this one knows
+    places: Mapping[NodeId, Place] = field(default_factory=dict)  # the node locations known to this node
     replaces: NodeId = NO_NODE
     machine: str = ""  # the name of the object's class
-    version: int = 0  # how many upgrades of the class it has applied
-    niceness: int = 0  # of its process, see `Settings.niceness`
-    callers: int = 0  # how many other processes have a link to it, see `Settings.links`
-    # Seconds from opening its disk until all entries known there to be committed were applied again; None: not yet.
+    version: int = 0  # the number of class upgrades applied
+    niceness: int = 0  # see `Settings.niceness`
+    callers: int = 0  # the number of processes with a link to this node; see `Settings.links`
+    # Seconds from opening the disk until its committed entries were reapplied, or None if still replaying.
     recovery: float | None = None
-    initial: bytes = b""  # digest of the object that the log will begin with, while the group is being founded
+    initial: bytes = b""  # the digest of the initial object, during bootstrap
     oldest_protocol: int = OLDEST_PROTOCOL
-    sealed: SealedArguments = field(default_factory=dict)  # of the methods of its class
+    sealed: SealedArguments = field(default_factory=dict)  # the sealed arguments of each method

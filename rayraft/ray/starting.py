@@ -1,4 +1,4 @@
-"""Start an object: found it, resume it from its disks, or connect to it if it runs."""
+"""Start an object: bootstrap it, resume it from its disks, or connect to it if it is already running."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
 log = logging.getLogger("rayraft")
-GRACE_SECONDS = 10.0  # for what follows when a group is up: one that is stuck may have taken all the time
+GRACE_SECONDS = 10.0  # for the work after a group is up, since a stuck group may have used the whole timeout
 
 
 def start(
@@ -61,47 +61,47 @@ def start(
     upgrade: bool | None = None,
     create: bool = True,
 ) -> Instance:
-    """Start a group that keeps one object of your class, and return a handle to call it through.
+    """Start a Raft group that replicates one instance of your class, and return a handle to it.
 
-    Founds the group if it is new, resumes it if its data is there, and connects to it if it runs already.
-    ``handle.cluster.found`` says which of these it was. Returns when the group serves.
+    Bootstrap the group if it is new, resume it if its data exists, or connect to it if it is already running.
+    ``handle.cluster.found`` reports which case applied. The call returns once the group is serving.
 
     Args:
-        machine: Your class, with methods marked by `rayraft.command` and `rayraft.query`. Type checkers take the
-            handle for an instance of it; see `Replicated`. ``@ray.remote`` on the class is ignored.
+        machine: Your class, with methods decorated by `rayraft.command` and `rayraft.query`. Type checkers treat the
+            handle as an instance of it; see `Replicated`. ``@ray.remote`` on the class is ignored.
         name: The name of the group in the Ray cluster.
-        shards: Spread the object over so many groups, each with nodes of its own, for more commands a second. Then the
-            methods must say which group a call goes to, see `command`. None: as many as there are, and a new object is
-            one group that cannot be spread while it serves.
-        nodes: How many copies there are: 1, 3, 5, 7 or 9.
-        witnesses: How many of these vote without keeping a copy.
-        data_dir: Where the nodes keep their data, each in a directory ``node-i`` on its own machine. The same path on
-            every machine; ``{machine}`` in it stands for the machine's name.
-        args: Arguments for ``__init__``, which runs when the group is founded.
-        kwargs: Named arguments for ``__init__``.
-        placement: Which machines may be used: ``["m1", "m2"]``, or labels that they must have, ``{"disk": "ssd"}``.
-        allow_colocated: Whether nodes may share a machine where there are too few. In a Ray cluster of this program's
-            own, which ends with it, they may in any case.
-        supervise: Whether an actor replaces nodes that are gone.
+        shards: The number of shards, each a group with its own nodes, for higher throughput. The methods must then
+            declare which shard a call goes to; see `command`. With None, an existing object keeps its shards, and a new
+            object is a single group that cannot be resharded online.
+        nodes: The number of voting nodes: 1, 3, 5, 7 or 9.
+        witnesses: How many of the nodes vote without storing a replica.
+        data_dir: Where the nodes store their data, each in a directory ``node-i`` on its own machine. The path is the
+            same on every machine, except that ``{machine}`` is replaced by the machine's name.
+        args: Positional arguments for ``__init__``, which runs when the group is bootstrapped.
+        kwargs: Keyword arguments for ``__init__``.
+        placement: The machines to use, as a list, ``["m1", "m2"]``, or as required labels, ``{"disk": "ssd"}``.
+        allow_colocated: Whether nodes may share a machine if there are too few. This is always allowed in a local Ray
+            cluster that this process started.
+        supervise: Whether to run a supervisor actor that replaces lost nodes.
         settings: See `Settings`.
-        timeout_s: How long calls of the handle wait at most.
-        start_timeout_s: How long to wait until the group serves, including the wait for machines.
-        upgrade: What to do if the class was edited since the group was founded. None: use the new code if the group was
-            not running, else go on with the old code and log a warning. True: always use the new code. False: never.
-        create: Whether to bootstrap the group if it has never existed. Pass False in production, so that a volume
-            that is not mounted is an error and not an empty object.
+        timeout_s: The timeout for calls on the handle, in seconds.
+        start_timeout_s: How long to wait until the group is serving, including the wait for machines.
+        upgrade: What to do if the class was edited since bootstrap. True always upgrades to the new code, and False
+            never does. None upgrades if the group was not running, and otherwise keeps the old code and logs a warning.
+        create: Whether to bootstrap the group if it has never existed. Pass False in production, so that an unmounted
+            volume causes an error instead of an empty object.
 
     Raises:
-        BadConfiguration: An argument is not possible.
+        BadConfiguration: An argument is invalid.
         ClassNotLoadable: A machine lacks a module that the class needs.
-        NotEnoughMachines: There are fewer machines than nodes, and the autoscaler adds none in time.
+        NotEnoughMachines: There are fewer machines than nodes, and the autoscaler did not add enough in time.
         NoSuchGroup: The group has no data, and ``create`` is False.
         WrongDirectory: ``data_dir`` belongs to another group.
-        LostDisk: A majority of the disks is missing, or the group existed before and none is found.
-        DamagedLog: A majority of the disks is missing or damaged.
+        LostDisk: A majority of the disks are missing, or the group existed before and no disk was found.
+        DamagedLog: A majority of the disks are missing or damaged.
         GroupExists: Another group has this name.
         NoQuorum: A majority of the nodes did not start in time.
-        UpgradeFailed: The object cannot be moved to the edited class.
+        UpgradeFailed: The object cannot be migrated to the edited class.
     """
     rules = placement_of(placement, allow_colocated=allow_colocated)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
@@ -110,7 +110,7 @@ def start(
 
 
 def bring_up(options: StartOptions, shards: int | None) -> Handle:
-    """Do what `start` does, with arguments that are checked."""
+    """Implement `start` for validated options."""
     for warning in (class_state_warning(options.cls), faults_warning(options.cls)):
         if warning:
             warn_once(warning, warning)
@@ -136,14 +136,14 @@ def bring_up(options: StartOptions, shards: int | None) -> Handle:
 
 
 def _start_group(options: StartOptions, launched: Launch | None = None) -> Handle:
-    """Connect to a group if it runs; else found or resume it. ``launched`` is the group if it has new actors."""
+    """Connect to a running group, or else bootstrap or resume it. ``launched`` holds its new actors, if any."""
     with deadline(options.start_timeout_s):
         while (cluster := finish(launched) if launched else attach(options)) is None:
-            launched = launch([options]).get(options.name)  # None again if another program is starting it, too
+            launched = launch([options]).get(options.name)  # None if another client is also starting it
             if launched is None and expired():
                 raise NoQuorum(
-                    f"{options.name!r} did not start within {options.start_timeout_s:g} s, because other programs keep "
-                    "starting and ending it: see `rayraft list`, and try again"
+                    f"{options.name!r} did not start within {options.start_timeout_s:g} s because other clients keep "
+                    "starting and stopping it. Check `rayraft list` and try again"
                 )
         rest = max(seconds_left(), GRACE_SECONDS)
     with own_deadline(rest):
@@ -160,10 +160,11 @@ def _start_group(options: StartOptions, launched: Launch | None = None) -> Handl
 
 
 def _start_spread(options: StartOptions, shards: int | None, there: int) -> ShardedHandle:
-    """Start the groups of an object that is spread over several, and return a handle of all.
+    """Start the shards of an object, and return a handle to the whole object.
 
-    ``shards`` is None if there are to be as many as before: ``there``, as far as is known. The first group knows it, so
-    it starts before the others. If one group fails, those that did not run before are ended again.
+    If ``shards`` is None, keep the existing number, for which ``existing`` is the best estimate. The first shard stores
+    the actual number, so it starts before the others. If any shard fails, the shards that were not already running are
+    shut down again.
     """
     name, there = options.name, there if shards is None else shards
     routes = check_routes(options.cls, there)
@@ -178,7 +179,7 @@ def _start_spread(options: StartOptions, shards: int | None, there: int) -> Shar
                 launches.update(launch(parts))
 
     def start_part(number: int, of: int) -> int:
-        """Start a group, and return how many there were when it was founded."""
+        """Start a shard, and return the number of shards at bootstrap."""
         part = options.for_shard(number)
         handle = started[number] = _start_group(part, launches.pop(part.name, None))
         client, _ = handle._access.client(options.timeout_s)
@@ -193,17 +194,20 @@ def _start_spread(options: StartOptions, shards: int | None, there: int) -> Shar
         table = stored(client.query(encode_call(TABLE, (), {}), options.timeout_s).result(), of)
         if shards not in (None, table.groups):
             raise BadConfiguration(
-                f"{name!r} is spread over {table.groups} groups, not {shards}: start it with shards={table.groups}, "
-                f"then call handle.cluster.reshard({shards})"
+                f"{name!r} has {table.groups} shards, not {shards}. Start it with shards={table.groups}, then call "
+                f"handle.cluster.reshard({shards})"
             )
         first = started[0].cluster
         if first.found.origin is not Origin.NEW and (table.version or first.configuration().preferred):
-            # Leaders are assigned once all shards exist, so one without disks has lost them and must not start empty.
+            # Leaders are assigned once all shards exist, so a shard without disks has lost them and must not start
+            # empty.
             options = replace(options, create=False)
             abort([launches.pop(part) for part in [*launches] if launches[part].plan.is_new])
         create_actors(range(1, len(table.joined)))
         if wrong := {*side_by_side(lambda number: start_part(number, of), range(1, len(table.joined)))} - {of}:
-            raise BadConfiguration(f"{name!r} has groups of another object, that was spread over {wrong.pop()} groups")
+            raise BadConfiguration(
+                f"{name!r} includes shards of another object, which was bootstrapped with {wrong.pop()} shards"
+            )
         groups = {number: handle.cluster for number, handle in sorted(started.items())}
         new = {number: group.found.places for number, group in groups.items() if group.found.origin is Origin.NEW}
         lead_apart(groups, new)

@@ -1,19 +1,20 @@
-"""What a supervisor does next. This module is pure: from one look at the group it decides on at most one step.
+"""The supervisor's policy. This module is pure: it maps one view of the group to at most one operation.
 
-From look to look it only remembers since when each node has been in its condition, so any supervisor can go on where
-another one ended. What must hold (`check` verifies it):
+The only state kept between passes is how long each node has been in its condition, so any supervisor can continue where
+another stopped. Invariants, which `check_invariants` verifies:
 
-1. At most one step at a time, except for moves of nodes that are down, and none that changes the members while
-   another change is under way.
-2. A member is replaced only while a majority of the voters is well, itself not counted.
-3. A member is replaced only when it has been ill for as long as the rules say, and only where there is room.
-4. A replacement that was begun is finished or withdrawn before the next one begins.
-5. A healthy member is replaced only where an operator began that, and seems to have been interrupted, or where its
-   machine is about to be taken away with its disk.
-6. A process is ended only if it has answered nobody for as long as the rules say, on a machine that is up.
-7. A member whose disk another machine has moves there and is not replaced. One that serves moves only while a majority
-   of the voters is well without it.
-8. A learner that has retired can never run again, so it is removed and not replaced.
+1. At most one operation runs at a time, except for moves of nodes that are down. No membership change starts while
+   another is in progress.
+2. A member is replaced only while a majority of the voters, not counting that member, is healthy.
+3. A member is replaced only after it has been unhealthy for as long as the rules require, and only if a machine is
+   free.
+4. A replacement in progress is finished or withdrawn before the next one begins.
+5. A healthy member is replaced only if an operator began the replacement and appears to have been interrupted, or if
+   its machine is draining and its disk will be lost.
+6. A process is killed only if its machine is up and it has been unresponsive for as long as the rules require.
+7. A member whose disk is on another machine moves there and is not replaced. A serving member moves only while a
+   majority of the voters is healthy without it.
+8. A retired learner can never run again, so it is removed and not replaced.
 """
 
 from __future__ import annotations
@@ -27,26 +28,26 @@ import msgspec
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NO_NODE, NodeId
 
-STRANGER_SECONDS = 15.0  # for the operator who removed a node to end its actor
-HALFWAY_SECONDS = 60.0  # for the operator who started a node in the place of another one
-ABANDONED_SECONDS = 300.0  # for the operator who started a node that is to become a member
-MOST_PATIENCE = 64  # times `restart_after`, for a node whose process was ended again and again
+STRANGER_SECONDS = 15.0  # time for the operator who removed a node to stop its actor
+HALFWAY_SECONDS = 60.0  # time for an operator to finish a replacement
+ABANDONED_SECONDS = 300.0  # time for an operator to add a newly started node to the group
+MOST_PATIENCE = 64  # the largest multiple of `restart_after` for a node that is killed repeatedly
 
 
 class Health(enum.Enum):
     WELL = "well"
-    LEAVING = "leaving"  # it is well, and its machine is about to be taken away
-    AWAY = "away"  # it does not answer, or does not run; it may come back
-    DAMAGED = "damaged"  # its disk is lost or damaged: it will not come back by itself
-    GONE = "gone"  # Ray has no actor of it, so nothing would start it again
+    LEAVING = "leaving"  # healthy, but its machine is draining
+    AWAY = "away"  # unresponsive or not running; it may come back
+    DAMAGED = "damaged"  # its disk is lost or damaged, so it cannot recover on its own
+    GONE = "gone"  # it has no actor, so Ray will not restart it
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
-    """How long a supervisor waits before it replaces a node or ends a process, in seconds; None: for ever."""
+    """How many seconds a supervisor waits before it replaces a node or kills a process. None means never."""
 
-    replace_after: float | None = 300.0  # for a node that is away
+    replace_after: float | None = 300.0  # for a node that is down
     rebuild_after: float | None = 30.0  # for a node whose disk is damaged
-    restart_after: float | None = 60.0  # for a process that answers nobody
+    restart_after: float | None = 60.0  # for an unresponsive process
 
     def patience(self, health: Health) -> float | None:
         if health is Health.LEAVING:
@@ -56,13 +57,13 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Silence:
-    """Since when a node with an actor has answered neither the supervisor nor any other node: it may hang."""
+    """A period in which a node with an actor has responded to neither the supervisor nor a peer. It may be hung."""
 
-    since: float  # or since its process was last ended
-    ended: int = 0  # how often its process was ended since the node last answered
+    since: float  # the start of the period, or the last kill
+    ended: int = 0  # the number of kills since the node last responded
 
     def patience(self, rules: Rules) -> float | None:
-        """Return how long to wait before ending the process: longer each time, for a node may only be slow to start."""
+        """Return the delay before killing the process. It doubles each time, in case the node is slow to start."""
         return None if rules.restart_after is None else rules.restart_after * min(2**self.ended, MOST_PATIENCE)
 
 
@@ -73,19 +74,19 @@ class Member:
     node: NodeId
     votes: bool
     health: Health
-    since: float  # when its health was first seen to be so
+    since: float  # when its current health was first observed
     machine_up: bool = True
-    room: bool = True  # another machine is free for a node that takes its place
-    replaces: NodeId = NO_NODE  # the node whose place it was started to take
-    ordered: bool = False  # by an operator; False: by a supervisor
+    room: bool = True  # a machine is free for a replacement
+    replaces: NodeId = NO_NODE  # the node that it was started to replace
+    ordered: bool = False  # True if an operator requested the replacement
     silence: Silence | None = None
     leads: bool = False
-    may_lead: bool = True  # False: a witness
+    may_lead: bool = True  # False for a witness
     can_move: bool = False  # another machine has its disk
-    may_move_soon: bool = False  # a machine has yet to report its disks, or the head has this one and is a last resort
+    may_move_soon: bool = False  # a machine has yet to report its disks, or the disk is on the head, a last resort
     on_volume: bool = False  # its disk outlives its machine, so a drain is no reason to copy its data
-    retired: bool = False  # its disk is marked as removed: whoever added it has given up
-    trouble: str = ""  # what is wrong, in the words of `rayraft status`; empty: ``health`` says it
+    retired: bool = False  # its disk is marked as removed, because adding it was abandoned
+    trouble: str = ""  # the problem as shown by `rayraft status`; if empty, ``health`` is shown
 
     @property
     def serves(self) -> bool:
@@ -97,7 +98,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Stranger:
-    """An actor of a node that is not a member."""
+    """A node actor that is not a member of the group."""
 
     node: NodeId
     was_member: bool
@@ -112,27 +113,27 @@ class GroupView:
     members: tuple[Member, ...]
     strangers: tuple[Stranger, ...] = ()
     unmarked: Set[NodeId] = frozenset()  # removed nodes whose disks are not marked yet
-    led: bool = True  # a leader serves
-    changing: bool = False  # a change of the members is under way
-    stuck: bool = False  # the nodes are up, and wait for an operator to decide about a command
+    led: bool = True  # the group has a serving leader
+    changing: bool = False  # a membership change is in progress
+    stuck: bool = False  # the nodes are up but stuck on a poison command, waiting for an operator
 
 
-# --- steps ------------------------------------------------------------------------------------------------------------
+# --- operations -------------------------------------------------------------------------------------------------------
 
 
 class Action(enum.Enum):
-    """What a step does, in the words of `rayraft status`."""
+    """The kind of an operation. Each value is the description shown by `rayraft status`."""
 
-    REVIVE = "starting node {node} again, on its machine and disk"
+    REVIVE = "restarting node {node} on its existing machine and disk"
     MOVE = "moving node {node} to the machine that has its disk"
-    RESTART = "ending the process of node {node}, which answers nobody, so that Ray starts a new one"
-    TRANSFER = "having node {successor} lead, because the machine of node {node} is taken away"
+    RESTART = "killing the unresponsive process of node {node} so that Ray restarts it"
+    TRANSFER = "transferring leadership to node {successor} because the machine of node {node} is draining"
     BEGIN = "starting a new node to replace node {node}"
     FINISH = "replacing node {node} with node {successor}"
-    WITHDRAW = "removing node {node}, which was started for a place that is not free"
+    WITHDRAW = "removing node {node}, a replacement that is no longer needed or usable"
     DROP = "removing node {node}, a learner that could not be added"
-    DISMISS = "ending the actor of node {node}, which is not a member"
-    MARK_DISK = "marking the disk of node {node}, which was removed while it was away"
+    DISMISS = "stopping the actor of node {node}, which is not a member"
+    MARK_DISK = "marking the disk of node {node}, which was removed while it was down"
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,15 +148,15 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The next step, if any, and notes for the operator."""
+    """The next operation, if any, and notes for the operator."""
 
     step: Step | None = None
-    notes: tuple[str, ...] = ()  # why a step that an operator may expect is not taken
-    about: tuple[NodeId, ...] = ()  # the node that each of the first notes is about
+    notes: tuple[str, ...] = ()  # why an expected operation is not being run
+    about: tuple[NodeId, ...] = ()  # the node that each of the leading notes refers to
 
 
 def decide(view: GroupView, rules: Rules, now: float) -> Decision:
-    """Return the next step, or why there is none."""
+    """Return the next operation, or the reasons why there is none."""
     for member in view.members:
         if member.can_move and not member.serves:
             return Decision(Step(Action.MOVE, member.node))
@@ -164,9 +165,13 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
         if _hangs(member, rules, now):
             return Decision(Step(Action.RESTART, member.node))
     if not view.led and view.stuck:
-        return Decision(notes=("the nodes are stuck at a command, about which an operator has to decide",))
+        return Decision(notes=("the nodes are stuck on a poison command and need an operator's decision",))
     if not view.led:
-        return Decision(notes=("no leader serves: nothing can be replaced until a majority of the voters is back",))
+        return Decision(
+            notes=(
+                "the group has no serving leader, so nothing can be replaced until a majority of the voters is back",
+            )
+        )
     if (transfer := _transfer_lead(view)) is not None:
         return Decision(transfer)
     for stranger in view.strangers:
@@ -175,7 +180,7 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
     if view.unmarked:
         return Decision(Step(Action.MARK_DISK, min(view.unmarked)))
     if view.changing:
-        return Decision(notes=("a change of the members is under way",))
+        return Decision(notes=("a membership change is in progress",))
     for member in view.members:
         if member.retired and not member.votes:
             return Decision(Step(Action.DROP, member.node))
@@ -186,7 +191,7 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
 
 
 def steps_of(view: GroupView, decision: Decision) -> list[Step]:
-    """Return the decided step. Nodes that are down all move together: a majority may need several of them."""
+    """Return the operations to run. Nodes that are down move together, because a quorum may need several."""
     moves = [Step(Action.MOVE, member.node) for member in view.members if member.can_move and not member.serves]
     return moves if decision.step in moves else [decision.step] if decision.step is not None else []
 
@@ -205,7 +210,7 @@ def _hangs(member: Member, rules: Rules, now: float) -> bool:
 
 
 def _is_with_operator(new: Member, now: float) -> bool:
-    """Return whether the operator who started the node may still be working on it, and must not be disturbed."""
+    """Return whether the operator who started the node may still be working on it."""
     return new.ordered and now - new.since < HALFWAY_SECONDS
 
 
@@ -216,13 +221,13 @@ def _patience_with(stranger: Stranger) -> float:
 
 
 def _continue_replacement(view: GroupView, rules: Rules, now: float) -> Decision | None:
-    """Finish or withdraw a replacement that was begun, by any supervisor or operator."""
+    """Finish or withdraw a replacement that any supervisor or operator has begun."""
     members = {member.node: member for member in view.members}
     claimed: set[NodeId] = set()
     for new in sorted(view.members, key=lambda member: member.node):
         old = members.get(new.replaces)
         if not new.replaces or (old is None and new.votes):
-            continue  # it took the place
+            continue  # the replacement is complete
         if old is None or (old.health is Health.WELL and not new.ordered) or new.replaces in claimed:
             return Decision(Step(Action.WITHDRAW, new.node))
         claimed.add(new.replaces)
@@ -232,17 +237,17 @@ def _continue_replacement(view: GroupView, rules: Rules, now: float) -> Decision
         if not new.serves:
             if now - new.since >= HALFWAY_SECONDS:
                 return Decision(Step(Action.WITHDRAW, new.node))
-            return Decision(notes=(f"node {new.node}, started to replace node {new.replaces}, does not answer",))
+            return Decision(notes=(f"node {new.node}, started to replace node {new.replaces}, is not responding",))
         if not _majority_is_well(view, new.replaces):
-            return Decision(notes=(f"node {new.replaces} is not replaced: {_too_few(view)}",))
+            return Decision(notes=(f"node {new.replaces} cannot be replaced: {_too_few(view)}",))
         if _is_with_operator(new, now):
-            return Decision(notes=(f"an operator replaces node {new.replaces} with node {new.node}",))
+            return Decision(notes=(f"an operator is replacing node {new.replaces} with node {new.node}",))
         return Decision(Step(Action.FINISH, new.replaces, new.node))
     return None
 
 
 def _begin(view: GroupView, rules: Rules, now: float) -> Decision:
-    """Replace the member that has been ill for longest, if the rules and the others allow it."""
+    """Replace the member that has been unhealthy the longest, if the rules and the quorum allow it."""
     notes, about = [], []
     for member in sorted(view.members, key=lambda member: (member.since, member.node)):
         waits = member.health is Health.LEAVING and member.on_volume
@@ -251,17 +256,17 @@ def _begin(view: GroupView, rules: Rules, now: float) -> Decision:
             continue
         about.append(member.node)
         if patience is None:
-            notes.append(f"{member}, and is never replaced: the settings forbid it")
+            notes.append(f"{member} and will not be replaced, because the settings disable replacement")
         elif now - member.since < patience:
             left = patience - (now - member.since)
-            notes.append(f"{member}, and is replaced in {left:.0f} s")
+            notes.append(f"{member} and will be replaced in {left:.0f} s")
         elif not _majority_is_well(view, member.node):
-            notes.append(f"node {member.node} is not replaced: {_too_few(view)}")
+            notes.append(f"node {member.node} cannot be replaced: {_too_few(view)}")
         elif member.may_move_soon:
-            notes.append(f"{member}, and is not replaced while it may still move to a machine that has its disk")
+            notes.append(f"{member} and will not be replaced while it may still move to a machine that has its disk")
         elif not member.room:
             notes.append(
-                f"{member}, and no machine is free to replace it: add one, or allow nodes to share one "
+                f"{member}, and no machine is free to replace it. Add one, or let nodes share a machine "
                 "(allow_colocated)"
             )
         else:
@@ -278,26 +283,26 @@ def _majority_is_well(view: GroupView, without: NodeId) -> bool:
 def _too_few(view: GroupView) -> str:
     voters = [member for member in view.members if member.votes]
     well = sum(member.serves for member in voters)
-    return f"only {well} of {len(voters)} voters are well, too few to replace a node safely"
+    return f"only {well} of {len(voters)} voters are healthy, too few to replace a node safely"
 
 
 @dataclass(frozen=True, slots=True)
 class Supervision:
-    """What a supervisor reports about itself."""
+    """The status that a supervisor reports."""
 
     rules: Rules
-    looks: int  # since it was started
-    notes: Sequence[str]  # why a step that an operator may expect is not taken
-    steps: Sequence[str]  # the last ones, oldest first
-    error: str | None  # of the last look or step, if it failed
-    about: Sequence[NodeId] = ()  # the node that each of the first notes is about; it may be well again
+    looks: int  # the number of passes since the supervisor started
+    notes: Sequence[str]  # why an expected operation is not being run
+    steps: Sequence[str]  # the most recent operations, oldest first
+    error: str | None  # the error from the last pass or operation, if it failed
+    about: Sequence[NodeId] = ()  # the node that each of the leading notes refers to; it may have recovered
 
 
-# --- the invariants ---------------------------------------------------------------------------------------------------
+# --- invariants -------------------------------------------------------------------------------------------------------
 
 
 def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None:
-    """Verify the invariants above independently of `decide`. The AssertionError names the one that is broken."""
+    """Verify the module's invariants independently of `decide`. The AssertionError names the violated one."""
     step = decision.step
     if step is None:
         return
@@ -305,7 +310,7 @@ def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None
     if step.action is Action.RESTART:
         hanging = members[step.node]
         assert hanging.machine_up, "6: its machine is up"
-        assert hanging.silence is not None, "6: nobody hears from it"
+        assert hanging.silence is not None, "6: it is unresponsive"
         assert rules.restart_after is not None, "6: the rules allow it"
         assert now - hanging.silence.since >= rules.restart_after, "6: it was silent for long enough"
     voters = [member for member in view.members if member.votes]
@@ -317,26 +322,26 @@ def check(view: GroupView, rules: Rules, now: float, decision: Decision) -> None
         assert members[step.node].retired, "8: it has retired"
         assert not members[step.node].votes, "8: it is a learner"
     if step.action in (Action.BEGIN, Action.FINISH, Action.WITHDRAW, Action.DROP):
-        assert view.led, "1: somebody can carry the change out"
+        assert view.led, "1: a leader can commit the change"
         assert not view.changing, "1: one change at a time"
     if step.action in (Action.BEGIN, Action.FINISH):
         old = members[step.node]
         ordered = step.action is Action.FINISH and members[step.successor].ordered
         assert old.health is not Health.WELL or ordered, "5: a healthy member stays"
-        assert 2 * len(others) > len(voters), "2: a majority is well"
+        assert 2 * len(others) > len(voters), "2: a majority is healthy"
     if step.action is Action.BEGIN:
         patience = rules.rebuild_after if old.health is Health.DAMAGED else rules.replace_after
         assert patience is not None, "3: the rules allow it"
         is_urgent = old.health is Health.LEAVING and not old.on_volume
-        assert now - old.since >= patience or is_urgent, "3: it was ill for long enough"
+        assert now - old.since >= patience or is_urgent, "3: it was unhealthy for long enough"
         assert old.votes or not old.retired, "8: a retired learner is not replaced"
-        assert old.room, "3: there is room"
+        assert old.room, "3: a machine is free"
         assert not old.can_move, "7: a move comes first"
-        assert not old.may_move_soon, "7: so does the search for its disk"
+        assert not old.may_move_soon, "7: the search for its disk comes first"
         halfway = [m for m in view.members if m.replaces and (m.replaces in members or not m.votes)]
-        assert not halfway, "4: what was begun is finished first"
+        assert not halfway, "4: a replacement in progress finishes first"
     if step.action is Action.FINISH:
         new = members[step.successor]
-        assert new.replaces == step.node, "4: the new one was started for this place"
-        assert new.serves, "4: the new one is well"
-        assert now - new.since >= HALFWAY_SECONDS or not new.ordered, "5: its operator is left in peace"
+        assert new.replaces == step.node, "4: the new node was started to replace this one"
+        assert new.serves, "4: the new node is healthy"
+        assert now - new.since >= HALFWAY_SECONDS or not new.ordered, "5: its operator is not interrupted"

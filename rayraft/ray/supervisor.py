@@ -1,8 +1,8 @@
-"""The supervisor of a group: the actor that replaces nodes which are gone.
+"""The supervisor: the actor that replaces a group's lost nodes.
 
-It looks at the group, decides (`supervision`) and takes one step, again and again. All it needs is in the group, on its
-disks and in Ray, so Ray may start it again anywhere at any time. Two supervisors at once do no harm: a node takes the
-place of another one only while that is still a member.
+It runs a reconciliation loop: observe the group, decide (`supervision`), and execute one operation. All its state is in
+the group, on the group's disks or in Ray, so Ray can restart it anywhere at any time. Two concurrent supervisors are
+harmless, because a node can replace another only while that node is still a member.
 """
 
 from __future__ import annotations
@@ -35,28 +35,29 @@ from rayraft.ray.scheduling import is_misplaced, supervisor_options
 from rayraft.ray.spread.balancer import Balancer
 from rayraft.ray.supervision import Decision, Rules, Supervision, decide, steps_of
 
-POLL_SECONDS = 2.0  # between two looks
-CALM_SECONDS, LONGEST_CALM = 10.0, 900.0  # between two looks while the hosts say that all is well, and in all
-MANY_GROUPS = 32  # with more, looks are rarer, so that a supervisor takes no more than a tenth of a core
-GONE_SECONDS = 180.0  # without finding the group, before a supervisor ends itself
-REHOME_SECONDS = 20.0  # between two checks whether the supervisor alone keeps its machine alive
+POLL_SECONDS = 2.0  # between passes
+# While the hosts report full health: the check interval, and the longest time without a full pass.
+CALM_SECONDS, LONGEST_CALM = 10.0, 900.0
+MANY_GROUPS = 32  # beyond this, passes slow down to keep a supervisor under a tenth of a core
+GONE_SECONDS = 180.0  # a supervisor exits after its group has been missing this long
+REHOME_SECONDS = 20.0  # between checks for whether only the supervisor keeps its machine alive
 KEPT_STEPS = 100
 
 
 class Listing:
-    """The groups of the Ray cluster, for many supervisors: each asks for its own, and Ray's head answers with all."""
+    """A cached list of the Ray cluster's groups, shared by the group supervisors in this process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._groups = Groups((), {})
         self._asked = 0.0
-        self.machines: frozenset[str] = frozenset()  # that are up, and stay
+        self.machines: frozenset[str] = frozenset()  # live Ray nodes that are not draining
         self.supervised = 1
         self.request = SharedRequest()
 
     @property
     def pause(self) -> float:
-        """How many seconds a supervisor waits between two looks: longer if there are many."""
+        """The seconds between passes, which grow with the number of supervised groups."""
         return POLL_SECONDS * max(1.0, self.supervised / MANY_GROUPS)
 
     def groups(self, newer_than_s: float = POLL_SECONDS / 2) -> Groups:
@@ -69,7 +70,7 @@ class Listing:
 
 
 class GroupSupervisor:
-    """Supervises one group, in a thread of its own."""
+    """Supervises one group on its own thread."""
 
     def __init__(self, group: str, rules: Rules, listing: Listing) -> None:
         self._group, self._rules, self._listing = group, rules, listing
@@ -78,7 +79,7 @@ class GroupSupervisor:
         self._workers = WorkerKeeper(group)
         self._decision = Decision()
         self._calm_until = 0.0
-        self._machines: frozenset[str] = frozenset()  # those that were up at the last look
+        self._machines: frozenset[str] = frozenset()  # the live Ray nodes at the last pass
         self._error: str | None = None
         self._steps: deque[str] = deque(maxlen=KEPT_STEPS)
         self._stopped = threading.Event()
@@ -91,7 +92,7 @@ class GroupSupervisor:
         return Supervision(self._rules, self._looks, decision.notes, list(self._steps), self._error, decision.about)
 
     def stop(self) -> None:
-        """Take no further step, and wait until the current one is finished."""
+        """Start no further operations, and wait for the current one to finish."""
         self._stopped.set()
         self._thread.join()
 
@@ -112,13 +113,13 @@ class GroupSupervisor:
                     inspection.carry_out(step)
                 self._error = None
                 self.gone_since = float("inf")
-                if self._decision == Decision():  # not all groups at the same time again
+                if self._decision == Decision():  # jitter keeps the groups out of step
                     self._calm_until = time.monotonic() + random.uniform(LONGEST_CALM / 2, LONGEST_CALM)
                     self._machines = self._listing.machines
-            except NoSuchGroup as error:  # the group is being shut down, or all its actors are gone
+            except NoSuchGroup as error:  # the group is shutting down, or all its actors are lost
                 self._error = str(error)
                 self.gone_since = min(self.gone_since, time.monotonic())
-            except Exception as error:  # Ray's head is away, or a machine failed in the middle of a step: look again
+            except Exception as error:  # the Ray head is down, or a machine failed mid-operation; retry
                 self._error = f"{type(error).__name__}: {error}"
             self._looks += 1
             self._stopped.wait(self._listing.pause)
@@ -126,14 +127,14 @@ class GroupSupervisor:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the last inspection found nothing to do or to wait for."""
+        """Whether the last pass found nothing to do or to wait for."""
         return bool(self._looks) and self._decision == Decision() and self._error is None
 
     def _is_calm(self) -> bool:
-        """Return whether nobody need ask the nodes: all was well lately, and still is as far as their hosts know."""
+        """Return whether this pass can be skipped: the group was healthy recently, and its hosts report no change."""
         if time.monotonic() >= self._calm_until:
             return False
-        with contextlib.suppress(Exception):  # Ray's head is away
+        with contextlib.suppress(Exception):  # the Ray head is down
             groups = self._listing.groups(CALM_SECONDS / 2)
             if groups.is_well(self._group) and self._listing.machines == self._machines:
                 return True
@@ -142,13 +143,13 @@ class GroupSupervisor:
 
 
 class Supervisor:
-    """The actor: it supervises one group, or all groups of an object that is spread over several.
+    """The supervisor actor. It supervises one group, or all shards of a sharded object.
 
-    1. A group is supervised from when it is found, or `follow` names it, until `stop` names it.
+    1. A group is supervised from when it is discovered or passed to `follow` until it is passed to `stop`.
     """
 
     def __init__(self, name: str, rules: Rules) -> None:
-        """``name`` is that of a group, or of a spread object with ``#`` at its end."""
+        """``name`` is a group name, or the name of a sharded object followed by ``#``."""
         self._name, self._rules = name, rules
         self._supervised: dict[str, GroupSupervisor] = {}
         self._listing = Listing()
@@ -162,26 +163,26 @@ class Supervisor:
         self._thread.start()
 
     def status(self, group: str = "") -> Supervision:
-        """Return what was done for a group, and what waits."""
+        """Return the recent operations on a group, and what the supervisor is waiting for."""
         return self._supervised[group or self._name].status()
 
     def pid(self) -> int:
         return os.getpid()
 
     def follow(self, group: str) -> None:
-        """Supervise a group, also one that `stop` has named before."""
+        """Supervise a group, even one that was passed to `stop` earlier."""
         with self._changing:
             self._released.discard(group)
             self._watch(group)
 
     def _watch(self, group: str) -> None:
-        """Supervise a group unless it was released. ``_changing`` is held, or it might be released just now."""
+        """Supervise a group unless it was released. The caller holds ``_lock`` to prevent a race with `stop`."""
         if group not in self._supervised and group not in self._released and not self._stopped.is_set():
             self._supervised[group] = GroupSupervisor(group, self._rules, self._listing)
             self._listing.supervised = len(self._supervised)
 
     def stop(self, group: str = "") -> None:
-        """Take no further step for a group, or for any from now on, and wait until the current ones are finished."""
+        """Stop supervising one group, or by default all groups, and wait for current operations to finish."""
         if not group:
             self._stopped.set()
             if self._balancer is not None:
@@ -198,10 +199,10 @@ class Supervisor:
         while not self._stopped.is_set():
             if time.monotonic() >= rehome_at:
                 rehome_at = time.monotonic() + REHOME_SECONDS
-                with contextlib.suppress(Exception):  # tried again later
+                with contextlib.suppress(Exception):  # retried later
                     _rehome(dict(self._supervised), self._rules)
             if self._name.endswith("#"):
-                with contextlib.suppress(Exception):  # Ray's head is away
+                with contextlib.suppress(Exception):  # the Ray head is down
                     found = [group for group in self._listing.groups(CALM_SECONDS / 2) if group.startswith(self._name)]
                     with self._changing:
                         for group in found:
@@ -212,26 +213,26 @@ class Supervisor:
             self._stopped.wait(POLL_SECONDS)
 
     def _end(self) -> None:
-        """End this actor, for there is nothing to supervise: a group that is started again gets a new supervisor."""
-        with contextlib.suppress(Exception):  # tried again after the next look
+        """Kill this actor, which has nothing left to supervise. A restarted group gets a new supervisor."""
+        with contextlib.suppress(Exception):  # retried after the next pass
             if (supervisor := find_supervisor(self._name)) is not None:
                 ray.kill(supervisor, no_restart=True)
 
 
-# --- its life ---------------------------------------------------------------------------------------------------------
+# --- lifecycle --------------------------------------------------------------------------------------------------------
 
 
 def _rehome(supervised: Mapping[str, GroupSupervisor], rules: Rules) -> None:
-    """Have a node replace this supervisor if Ray has restarted it on a machine that the group does not use."""
+    """Ask a node to replace this supervisor if Ray has restarted it on a machine that the group does not use."""
     if supervised and all(each.is_idle for each in supervised.values()) and is_misplaced(supervised.keys()):
         group = min(supervised)
         call_in_any(map(process_of, find_nodes(group).values()), replace_supervisor, group, rules)
 
 
 def ensure_supervisor(cluster: GroupActors, rules: Rules, *, is_creator: bool) -> None:
-    """Create the group's supervisor unless it has one. All shards of an object have the same one.
+    """Create the group's supervisor if it does not exist. All shards of an object share one.
 
-    ``is_creator``: this process has created the nodes, so its runtime environment is the group's.
+    ``is_creator`` means that this process created the nodes, so its runtime environment is the group's.
     """
     supervisor = find_supervisor(cluster.name)
     if supervisor is None and is_creator:
@@ -243,7 +244,7 @@ def ensure_supervisor(cluster: GroupActors, rules: Rules, *, is_creator: bool) -
 
 
 def create_supervisor(group: str, rules: Rules) -> Any:
-    """Return the group's supervisor, which is created in this process's environment if there is none."""
+    """Return the group's supervisor, creating it in this process's environment if needed."""
     options = {"name": supervisor_name(group), "get_if_exists": True, "max_concurrency": 4}
     options |= DETACHED | supervisor_options(group)
     with creating:
@@ -255,7 +256,7 @@ def replace_supervisor(group: str, rules: Rules) -> None:
     if (old := find_supervisor(group)) is not None:
         ray.kill(old, no_restart=True)
         if not any(create_supervisor(group, rules) != old for _ in poll(GONE_SECONDS)):
-            raise NoQuorum(f"Ray has not ended the old supervisor of {group!r}: call rayraft.start again")
+            raise NoQuorum(f"Ray did not stop the old supervisor of {group!r}. Call rayraft.start again")
 
 
 @cache

@@ -1,4 +1,4 @@
-"""What the machines of a Ray cluster have stored of a group: each one examines its own disks (see `surveying`)."""
+"""Disk discovery: each machine scans its own disks for a group's data. `survey_tasks` runs the scans."""
 
 from __future__ import annotations
 
@@ -30,27 +30,27 @@ from rayraft.versions import between_versions, pickled_as
 
 _NODE = re.compile(r"node-[1-9][0-9]*")
 _SHARD = re.compile(rf"{SHARD_DIRECTORY}(\d+)")
-PLACES_FILE = "places"  # beside the identity: the machine of each node, as far as this node knows
+PLACES_FILE = "places"  # next to the identity file; the node locations known to this node
 
 
 @between_versions
 @pickled_as("rayraft.ray.survey", "Found")
 class NodeDirectory(msgspec.Struct, frozen=True):
-    """One directory of a node, as found on a machine."""
+    """A node directory found on a machine."""
 
-    node: NodeId  # the number in its identity, or else in the directory's name
+    node: NodeId  # the ID in its identity, or else in the directory's name
     directory: str
     identity: Identity | None
-    unclear: bool  # there is something, but no readable identity
+    unclear: bool  # it has contents but no readable identity
     places: dict[NodeId, Place]
-    keeps_class: bool = False  # the group was upgraded, and the founding class is stored there (`founding`)
-    file: int = 0  # inode of the identity file: the same for all machines that share a file system
-    holder: DirectoryUser | None = None  # the Ray cluster that is using it, as far as the machine knows
-    also: tuple[str, ...] = ()  # other names of the same directory, under the same ``data_dir``
-    # Only links with other numbers in their names lead there. On a file system that machines share, such links were
-    # made for disks of other machines at the same path.
+    keeps_class: bool = False  # the group was upgraded, and its initial class is stored here (`founding`)
+    file: int = 0  # the identity file's inode, which is the same on all machines that share a file system
+    holder: DirectoryUser | None = None  # the Ray cluster that is using it, if known
+    also: tuple[str, ...] = ()  # other paths to the same directory under the same ``data_dir``
+    # Only symlinks named after other node IDs lead to it. On a shared file system, such symlinks were created for other
+    # machines' disks at the same path.
     strange: bool = False
-    copied: bool | None = None  # since its node last ran, so it may be stale; None: not known
+    copied: bool | None = None  # copied since its node last ran, so it may be stale; None if unknown
 
     @property
     def number(self) -> int:
@@ -60,31 +60,31 @@ class NodeDirectory(msgspec.Struct, frozen=True):
 
 @between_versions
 class Answer(msgspec.Struct, frozen=True):
-    """What one machine has stored of a group."""
+    """One machine's survey result: the data that it stores for a group."""
 
     directories: list[NodeDirectory]
     ground: Ground
-    aside: dict[NodeId, str] = {}  # directories with a node's identity but another kind of name: perhaps copies
-    shards: int = 0  # how many groups have directories there, if the object is spread over several
-    in_whole: bool = False  # ``data_dir`` is that of such a group, beside the nodes of an object that is one group
-    siblings: list[NodeDirectory] = []  # of the group, where ``{machine}`` is the name of another machine
-    other_shards: bool = False  # ``data_dir`` is that of a shard, and others are beside it
+    aside: dict[NodeId, str] = {}  # directories with a node identity but a nonstandard name, possibly copies
+    shards: int = 0  # the number of shards with directories here, if the object is sharded
+    in_whole: bool = False  # ``data_dir`` is a shard directory next to the nodes of an unsharded object
+    siblings: list[NodeDirectory] = []  # the group's directories under other values of ``{machine}``
+    other_shards: bool = False  # ``data_dir`` is a shard directory with other shards next to it
 
 
 class DiskKind(enum.IntEnum):
-    """What a directory is. Where several have one node's number, only those of the highest kind count."""
+    """The role of a directory. If several have the same node ID, only those of the highest kind count."""
 
     EMPTY = 0
-    COPY = 1  # made before its node was removed; or a link that was made for the disk of another machine
-    UNFINISHED = 2  # its node never became a member, because its joining was interrupted
+    COPY = 1  # copied before its node was removed, or a symlink created for another machine's disk
+    UNFINISHED = 2  # its node never became a member, because the join was interrupted
     REMOVED = 3  # its node has left the group
-    UNREADABLE = 4  # there is something, but no readable identity: the node itself will say what is wrong
-    FOUNDING = 5  # of a founder, which may be founding its group still
+    UNREADABLE = 4  # it has contents but no readable identity; the node itself reports the error
+    FOUNDING = 5  # it belongs to an initial member, whose group may still be bootstrapping
     MEMBER = 6
 
     @classmethod
     def of(cls, found: NodeDirectory, removed: Container[str]) -> DiskKind:
-        """``removed`` are the ids of the disks that are marked so, on any machine."""
+        """Classify a directory. ``removed`` holds the IDs of the disks marked as removed on any machine."""
         identity = found.identity
         if identity is None:
             return cls.UNREADABLE if found.unclear else cls.EMPTY
@@ -100,14 +100,14 @@ class DiskKind(enum.IntEnum):
 
 
 class Disk(NodeDirectory, frozen=True, kw_only=True):
-    """A directory, with the machine that has found it, and what it is."""
+    """A node directory, with the machine that found it and its kind."""
 
     place: Place
     kind: DiskKind
 
 
 class Survey:
-    """The directories of a group on all machines that answered. It decides once what each is: see `DiskKind`."""
+    """A group's directories on all responding machines, each classified once by `DiskKind`."""
 
     def __init__(
         self,
@@ -115,7 +115,7 @@ class Survey:
         machines: Iterable[Machine] = (),
         unusable: Mapping[Place, bool] = MappingProxyType({}),
     ) -> None:
-        """``unusable`` are the machines without rayraft, and whether there is data on each."""
+        """``unusable`` maps each machine without rayraft to whether it holds data."""
         self.answers, self.unusable = answers, unusable
         self.machines = [machine for machine in machines if machine.place in answers]
         self.shards = max((answer.shards for answer in answers.values()), default=0)
@@ -124,12 +124,13 @@ class Survey:
         there = [(place, found) for place, answer in answers.items() for found in answer.directories]
         siblings = _missing_siblings(answers, [found for _, found in there])
         there += [(place, found) for place, found in siblings if not found.copied]
-        self.copies = sorted({found.directory for _, found in siblings if found.copied})  # which no node starts on
+        self.copies = sorted({found.directory for _, found in siblings if found.copied})  # no node starts on these
         own = [found.identity for _, found in there if found.identity is not None and not found.strange]
         removed = {identity.disk_id for identity in own if identity.removed}
         self.disks = [Disk(*astuple(found), place=place, kind=DiskKind.of(found, removed)) for place, found in there]
         highest = {disk.node: disk.kind for disk in sorted(self.disks, key=lambda disk: disk.kind)}
-        self.best = [disk for disk in self.disks if disk.kind is highest[disk.node] > DiskKind.COPY]  # those that count
+        # The highest kind per node.
+        self.best = [disk for disk in self.disks if disk.kind is highest[disk.node] > DiskKind.COPY]
 
     def __or__(self, other: Survey) -> Survey:
         machines = {machine.place: machine for machine in (*self.machines, *other.machines)}
@@ -142,14 +143,14 @@ class Survey:
         return [disk for disk in self.best if disk.kind in kinds]
 
     def used(self) -> set[NodeId]:
-        """Return all ids that were ever used: those of disks and those in the names of directories.
+        """Return every node ID that was ever used, in an identity or in a directory name.
 
-        That includes nodes that never became members.
+        This includes nodes that never became members.
         """
         return {node for disk in self.disks if disk.kind is not DiskKind.EMPTY for node in (disk.node, disk.number)}
 
     def recorded(self) -> dict[NodeId, Place]:
-        """Return where each node lives, as most disks record it. One that was down may have missed a move."""
+        """Return each node's location as recorded by most disks. A node that was down may have missed a move."""
         current = [disk for disk in self.disks if disk.kind not in (DiskKind.COPY, DiskKind.REMOVED)]
         votes: Counter[tuple[NodeId, Place]] = Counter()
         for owner, node, place in dict.fromkeys((disk.node, *pair) for disk in current for pair in disk.places.items()):
@@ -172,29 +173,29 @@ def _missing_siblings(
 
 
 def alive_machines(label: str) -> list[Machine]:
-    """Return the machines of the Ray cluster that are up, named by their ``label`` or else by their address."""
+    """Return the live machines in the Ray cluster, named by their ``label`` or else by their address."""
     return machines_of(ray.nodes(), label, leaving())
 
 
 def directory_of(data_dir: str, place: Place, node: NodeId) -> str:
-    """Return where a node that lives at ``place`` keeps its data."""
+    """Return the data directory of a node located at ``place``."""
     return str(Path(data_dir.replace(MACHINE_FIELD, place.value)) / f"node-{node}")
 
 
 def machine_in(data_dir: str, path: str | Path) -> str | None:
-    """Return the machine's name for which ``data_dir`` is ``path``: empty if that is no template, None if none fits."""
+    """Return the machine name that expands ``data_dir`` to ``path``: "" for a plain path, None for no match."""
     first, *rest = map(re.escape, data_dir.split(MACHINE_FIELD))
     match = re.fullmatch(f"{first}(?P<name>[^/]+){'(?P=name)'.join(rest)}" if rest else first, str(path))
     return match.groupdict().get("name", "") if match else None
 
 
-# --- on the machine itself --------------------------------------------------------------------------------------------
+# --- local scans ------------------------------------------------------------------------------------------------------
 
 
 def examine_machine(data_dir: str, machine: str, group: str = "", *, insist: bool = False) -> Answer:
-    """Return what is under the template ``data_dir`` for this ``machine``, and of ``group`` for other machines.
+    """Scan the template ``data_dir`` for this ``machine``, and for data of ``group`` under other machine names.
 
-    Raises as `examine`.
+    Raises the same errors as `examine`.
     """
     answer = examine(data_dir.replace(MACHINE_FIELD, machine), insist=insist)
     siblings: list[NodeDirectory] = []
@@ -227,7 +228,7 @@ def _other_machines(data_dir: str, machine: str) -> Iterator[str]:
 
 
 def _holds(data_dir: str, name: str) -> bool:
-    """Return whether the object ``name`` has data there. ``data_dir`` may be that of one of its shards."""
+    """Return whether ``data_dir``, which may be a shard directory, holds data of the object ``name``."""
     root = Path(data_dir).parent if _SHARD.fullmatch(Path(data_dir).name) else Path(data_dir)
     for directory in [root, *(root / shard for shard in _names_in(root) if _SHARD.fullmatch(shard))]:
         for node in filter(_NODE.fullmatch, _names_in(directory)):
@@ -238,9 +239,9 @@ def _holds(data_dir: str, name: str) -> bool:
 
 
 def examine(data_dir: str, *, insist: bool = False) -> Answer:
-    """Return what is under ``data_dir``.
+    """Scan ``data_dir`` for node directories.
 
-    Raises PermissionError if ``insist``: what cannot be read is not missing.
+    With ``insist``, raise PermissionError instead of treating an unreadable directory as missing.
     """
     directories = read_directories(data_dir, insist=insist)
     used = [found.directory for found in directories if found.identity is not None]
@@ -264,11 +265,11 @@ def _names_in(directory: str | Path, *, insist: bool = False) -> list[str]:
 
 
 def read_directories(data_dir: str, *, insist: bool = False) -> list[NodeDirectory]:
-    """Return the directories of nodes under ``data_dir`` on this machine, by the identities in them.
+    """Return the node directories under ``data_dir`` on this machine, attributed by their identities.
 
-    If the directory ``node-3`` has the disk of node 4, it belongs to node 4: a new disk may have been mounted in the
-    place of an old one. Directories with other names are ignored: people name copies so, and a copy may lack what its
-    node has promised since.
+    If ``node-3`` holds the identity of node 4, it belongs to node 4, because a new disk may have been mounted in place
+    of an old one. Directories with other names are ignored. They are usually copies, and a copy may lack votes and
+    entries that its node has acknowledged since.
     """
     numbers = sorted(int(name[5:]) for name in _names_in(data_dir, insist=insist) if _NODE.fullmatch(name))
     return _each_once([_read_directory(Path(data_dir) / f"node-{number}", number, insist) for number in numbers])
@@ -310,7 +311,7 @@ def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
 
 
 def _each_once(found: Sequence[NodeDirectory]) -> list[NodeDirectory]:
-    """List each disk once, where links lead to it by several names: by the one with its node's number, if any."""
+    """Deduplicate symlinked directories, preferring the path that is named after the node's ID."""
     same: dict[str, list[NodeDirectory]] = {}
     for item in found:
         same.setdefault(os.path.realpath(item.directory), []).append(item)
@@ -322,9 +323,9 @@ def _each_once(found: Sequence[NodeDirectory]) -> list[NodeDirectory]:
 
 
 def create_symlink(data_dir: str, place: Place, node: NodeId, directory: str) -> None:
-    """Link to a disk that lies elsewhere from under ``data_dir``: only there do a cold start and `recover` look."""
+    """Symlink a disk into ``data_dir``, the only directory that a cold start and `recover` search."""
     link = Path(directory_of(data_dir, place, node))
-    with contextlib.suppress(OSError):  # it exists, or the disk itself is there; or an operator has to create it
+    with contextlib.suppress(OSError):  # the symlink or the disk is already there, or an operator must create it
         make_directory(link.parent)
         link.symlink_to(directory)
         sync_directory(link.parent)
@@ -337,7 +338,7 @@ def _retire(directory: str, node: NodeId, cluster_id: str) -> None:
 
 
 def read_places(directory: str | Path) -> dict[NodeId, Place]:
-    """Return what `write_places` stored, or nothing if that is missing or damaged: it only helps to find disks."""
+    """Return the locations that `write_locations` stored. They are only hints, so ignore a missing or bad file."""
     try:
         line, _, rest = (Path(directory) / PLACES_FILE).read_bytes().partition(b"\n")
         if rest != b"%08x\n" % zlib.crc32(line):
@@ -348,6 +349,6 @@ def read_places(directory: str | Path) -> dict[NodeId, Place]:
 
 
 def write_places(directory: str | Path, places: Mapping[NodeId, Place]) -> None:
-    """Store where each node of the group lives. Raises OSError."""
+    """Store the location of each node in the group. Raises OSError."""
     line = msgspec.json.encode(dict(places))
     write_file(Path(directory) / PLACES_FILE, b"%s\n%08x\n" % (line, zlib.crc32(line)))

@@ -1,4 +1,4 @@
-"""Asks machines what they have stored of a group, with a short task on each one."""
+"""Survey the machines for a group's data by running a short task on each."""
 
 from __future__ import annotations
 
@@ -18,21 +18,20 @@ from rayraft.ray.context import is_ray_client
 from rayraft.ray.placement import MACHINE_FIELD, Machine, Place
 from rayraft.ray.survey import Answer, Survey, _retire, examine_machine
 
-LIVENESS_SECONDS = 1.0  # between two checks which machines are up
-ASK_AGAIN_SECONDS = 10.0  # a worker that starts on a busy machine takes up to five
-POLL_SECONDS = 3.0  # for which a `BackgroundSurvey` waits at a time
-TURN_SECONDS, HANG_SECONDS = 0.1, 60.0  # between its checks, and until it asks another worker
-MAX_ASKED = 4  # workers of one machine at once
+LIVENESS_SECONDS = 1.0  # between checks for which machines are up
+ASK_AGAIN_SECONDS = 10.0  # a worker on a busy machine takes up to five seconds to start
+POLL_SECONDS = 3.0  # how long one `BackgroundSurvey.poll` waits
+TURN_SECONDS, HANG_SECONDS = 0.1, 60.0  # its check interval, and the delay before it tries another worker
+MAX_ASKED = 4  # concurrent tasks per machine
 
 
 def survey(
     data_dir: str, machines: Sequence[Machine], timeout_s: float, *, strict: bool = True, group: str = ""
 ) -> Survey:
-    """Ask every machine what it has under ``data_dir``. Those that are down, drained or lack rayraft are left out.
+    """Scan ``data_dir`` on every machine, skipping machines that are down, are draining or lack rayraft.
 
-    With ``group``, they also look for its directories under the names of other machines. Ray takes up to a minute to
-    notice that a machine is gone. Raises NoQuorum if a machine that is up does not answer; unless ``strict``, it is
-    left out, too.
+    With ``group``, also search for its directories under other machine names. Ray takes up to a minute to detect a lost
+    machine. If a live machine does not respond, raise NoQuorum if ``strict``, and otherwise skip it.
     """
     begun = time.monotonic()
     here = None if is_ray_client() else ray.get_runtime_context().get_node_id()
@@ -40,10 +39,10 @@ def survey(
     asked: list[tuple[Machine, Any]] = []
     for machine in machines:
         if here in machine.ray_nodes:
-            with contextlib.suppress(PermissionError):  # it can be read by the user that Ray runs as
+            with contextlib.suppress(PermissionError):  # the user that Ray runs as may have access
                 answers[machine.place] = examine_machine(data_dir, machine.name, group, insist=True)
                 continue
-        if machine.leaves is None:  # else Ray starts no task there
+        if machine.leaves is None:  # Ray starts no tasks on a draining machine
             asked.append((machine, _ask(machine, data_dir, group)))
     for machine, task in asked:
         try:
@@ -58,20 +57,20 @@ def survey(
 
 
 class BackgroundSurvey:
-    """Asks machines without waiting long for them: a new one may take minutes to install the runtime environment.
+    """Surveys machines without blocking for long. A new machine may take minutes to install its environment.
 
-    All surveys of a process take turns on a machine. Otherwise each shard would start a worker of its own there.
+    All surveys in a process take turns on each machine. Otherwise, every shard would start its own worker there.
     """
 
     _turns: ClassVar[dict[tuple[str, ...], tuple[Any, float]]] = {}  # each machine's latest task, and when it began
     _lock = threading.Lock()
 
     def __init__(self) -> None:
-        self._tasks: dict[tuple[str, ...], list[Any]] = {}  # by the Ray nodes of a machine
+        self._tasks: dict[tuple[str, ...], list[Any]] = {}  # keyed by each machine's Ray nodes
         self._failed: dict[tuple[str, ...], float] = {}
 
     def poll(self, data_dir: str, machines: Sequence[Machine], group: str = "") -> Survey:
-        """Return the answers of ``machines`` that have arrived. Questions to any other machine are cancelled."""
+        """Return the results that have arrived from ``machines``, and cancel the tasks on all other machines."""
         for ray_nodes in self._tasks.keys() - {machine.ray_nodes for machine in machines}:
             self._cancel(ray_nodes)
         answers: dict[Place, Answer | bool] = {}
@@ -85,7 +84,7 @@ class BackgroundSurvey:
             time.sleep(TURN_SECONDS)
 
     def _advance(self, machine: Machine, data_dir: str, group: str) -> Answer | bool | None:
-        """Return the machine's answer if it is there; otherwise ask it if that is due."""
+        """Return the machine's result if it has arrived. Otherwise, submit a task if one is due."""
         key, now = machine.ray_nodes, time.monotonic()
         tasks = self._tasks.setdefault(key, [])
         for task in [task for task in tasks if _is_done(task)]:
@@ -126,11 +125,11 @@ def _collect(answers: Mapping[Place, Answer | bool], machines: Sequence[Machine]
 def _answer_of(
     machine: Machine, data_dir: str, group: str, task: Any, begun: float, timeout_s: float
 ) -> Answer | bool | None:
-    """Return the answer of a machine that was asked when the survey had ``begun``; None if it is away.
+    """Wait for the result from a machine whose task was submitted at ``begun``. Return None if it goes down.
 
-    A worker may hang when it starts or later, so another one is asked after a while. Raises NoQuorum.
+    A worker may hang during or after startup, so another task is submitted after a while. Raises NoQuorum.
     """
-    tasks, workers, again, trouble = [task], 1, begun + ASK_AGAIN_SECONDS, "none has answered"
+    tasks, workers, again, trouble = [task], 1, begun + ASK_AGAIN_SECONDS, "none responded"
     try:
         while True:
             soon = max(0.0, min(LIVENESS_SECONDS, begun + timeout_s - time.monotonic()))
@@ -147,9 +146,10 @@ def _answer_of(
             now = time.monotonic()
             if now > begun + timeout_s:
                 raise NoQuorum(
-                    f"machine {machine.name} is up, but did not report within {timeout_s:.0f} s what is in "
-                    f"{data_dir.replace(MACHINE_FIELD, machine.name)}, though {workers} of Ray's workers there were "
-                    f"asked: {trouble}. Check whether it is overloaded, or exclude it with placement=, and try again"
+                    f"machine {machine.name} is up but did not report the contents of "
+                    f"{data_dir.replace(MACHINE_FIELD, machine.name)} within {timeout_s:.0f} s, after trying "
+                    f"{workers} Ray worker(s): {trouble}. Check whether it is overloaded, or exclude it with "
+                    "placement=, and try again"
                 )
             if not tasks or (now > again and len(tasks) < MAX_ASKED):
                 tasks.append(_ask(machine, data_dir, group))
@@ -165,7 +165,7 @@ def _ask(machine: Machine, data_dir: str, group: str) -> Any:
 
 
 def _examine_if_installed(path: str, data_dir: str, machine: str, group: str) -> Answer | bool:
-    """Return a machine's answer. If it cannot import rayraft, return whether there is data under ``path``."""
+    """Scan this machine. If rayraft cannot be imported, return only whether there is data under ``path``."""
     import glob
 
     try:
@@ -181,7 +181,7 @@ _examine_if_installed.__module__ = "__main__"  # so that it is pickled by value
 
 
 def mark_removed(place: Place, directory: str, node: NodeId, cluster_id: str, timeout_s: float) -> None:
-    """Mark the disk of a removed node whose process cannot do it. The disk of another node is not changed."""
+    """Mark the disk of a removed node whose process cannot do so. Another node's disk is left unchanged."""
     ray.get(_task(_retire, place).remote(directory, node, cluster_id), timeout=timeout_s)
 
 

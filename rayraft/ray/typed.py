@@ -1,4 +1,4 @@
-"""For type checkers only: the types of ``handle.cluster`` and of a class that is given to `rayraft.start`."""
+"""Static types for ``handle.cluster`` and for the class passed to `rayraft.start`. Not used at run time."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     ClassOf: TypeAlias = type[Instance] | ActorClass[Instance]
 
     class ClusterOfHandle(Cluster):
-        """A `Cluster` with what `ShardedCluster` adds: whether an object is sharded is known only at run time."""
+        """A `Cluster` plus the `ShardedCluster` members, since sharding is known only at run time."""
 
-        found: Any  # a `Found`, or one for each shard
+        found: Any  # a `Found`, or one per shard
 
         @property
         def numbers(self) -> range: ...

@@ -1,4 +1,4 @@
-"""How messages and requests become arguments of Ray calls, and which versions of the protocol there are."""
+"""Encode messages and requests as Ray call arguments, and define the protocol versions."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import msgspec
 from rayraft.errors import WrongVersion
 from rayraft.raft.types import AnyMessage
 
-# The newest version of the protocol that this rayraft speaks, and the oldest one that it can run beside. Raise the
-# oldest whenever nodes of two versions could disagree on what a message means, or on what a command does.
+# The newest protocol version that this release supports, and the oldest that it is compatible with. Raise the oldest
+# whenever nodes of two versions could disagree on the meaning of a message or the effect of a command.
 PROTOCOL_VERSION = 10
 OLDEST_PROTOCOL = 10
-# Ray copies an argument below 100 KiB into the call; a larger one takes a detour through the object store.
+# Ray inlines arguments smaller than 100 KiB. Larger ones go through the object store.
 MAX_ARGUMENT = 96 << 10
 
 encode_messages: Callable[[Sequence[AnyMessage]], bytes] = msgspec.msgpack.Encoder().encode
@@ -21,17 +21,18 @@ decode_messages: Callable[[bytes], list[AnyMessage]] = msgspec.msgpack.Decoder(l
 
 
 def check_version(group: str, newest: int, oldest: int, machine: str = "") -> None:
-    """Raise WrongVersion if this version cannot run beside one that speaks protocols ``oldest`` to ``newest``.
+    """Raise WrongVersion if this version is incompatible with protocols ``oldest`` to ``newest``.
 
-    ``machine`` is where that one runs.
+    ``machine`` names the machine that runs the other version.
     """
     if max(OLDEST_PROTOCOL, oldest) > min(PROTOCOL_VERSION, newest):
         where = f" on {machine}" if machine else ""
         raise WrongVersion(
-            f"the nodes of {group!r}{where} run a rayraft with {_span(min(oldest, newest), newest)}; the one installed "
-            f"here, with {_span(OLDEST_PROTOCOL, PROTOCOL_VERSION)}, cannot run beside it: shut the group down with "
-            f"`rayraft shutdown {group}`, install one version everywhere, and start it again on its directories, which "
-            "loses nothing; or install the old version here"
+            f"the nodes of {group!r}{where} run a version of rayraft with {_span(min(oldest, newest), newest)}, "
+            "which is incompatible with the version installed here, with "
+            f"{_span(OLDEST_PROTOCOL, PROTOCOL_VERSION)}. Shut the group down with `rayraft shutdown {group}`, "
+            "install the same version everywhere, and restart it on its existing directories, which loses no data. "
+            "Alternatively, install the group's version here"
         )
 
 
@@ -40,7 +41,7 @@ def _span(oldest: int, newest: int) -> str:
 
 
 def split(data: bytes) -> list[bytes]:
-    """Cut ``data`` into arguments that Ray copies into the call; `join` puts them together again."""
+    """Split ``data`` into arguments that are small enough for Ray to inline. `join` reassembles them."""
     if len(data) <= MAX_ARGUMENT:
         return [data]
     return [data[start : start + MAX_ARGUMENT] for start in range(0, len(data), MAX_ARGUMENT)]

@@ -60,7 +60,7 @@ def no_room_to_fork(data: Path) -> None:
         group.cluster.upgrade(MoreBlobs)
     use(0.1)
     group.cluster.upgrade(MoreBlobs)
-    assert events(data).count("has started") == 3
+    assert events(data).count("started on") == 3
     assert rayraft.restore(data.with_name("backup"), name="copy", nodes=1, data_dir=f"{data}-copy").grow(0) == 100
 
 
@@ -73,12 +73,14 @@ def killed_by_ray(data: Path) -> None:
     use(0.99)
     wait_until(lambda: not Path(f"/proc/{second}").exists())
     use(0.1)
-    wait_until(lambda: f"memory monitor has killed its process {second}" in events(data))
+    wait_until(lambda: f"killed by Ray's memory monitor (process {second})" in events(data))
 
 
 if __name__ == "__main__":
     if os.readlink("/proc/self/ns/mnt") == os.readlink(f"/proc/{os.getppid()}/ns/mnt"):
-        sys.exit("this hides the cgroups, so it needs a mount namespace of its own: run tests/ray/process/test_memory.py")
+        sys.exit(
+            "this hides the cgroups, so it needs a mount namespace of its own: run tests/ray/process/test_memory.py"
+        )
     subprocess.run(["mount", "-t", "tmpfs", "none", str(CGROUP)], check=True)
     use(0.1)
     ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100 << 20)

@@ -205,13 +205,13 @@ def changed(**parts: object) -> FoundingClass:
 
 @pytest.mark.parametrize("other", [changed(name="Wallet"), changed(commands=())])
 def test_another_class_is_not_let_near_a_log(other: FoundingClass) -> None:
-    with pytest.raises(BadConfiguration, match=r"founded with the class Purse .*upgrade\(NewClass\)"):
+    with pytest.raises(BadConfiguration, match=r"bootstrapped with the class Purse .*upgrade\(NewClass\)"):
         check_founding("bank", other, [FOUNDED])
 
 
 def test_a_kept_class_may_have_lost_a_method(caplog: pytest.LogCaptureFixture) -> None:
     check_founding("bank", changed(commands=()), [changed(kept=True, code="edited")])
-    with pytest.raises(BadConfiguration, match=r"Purse .*not with Wallet"):
+    with pytest.raises(BadConfiguration, match=r"Purse .*not Wallet"):
         check_founding("bank", changed(name="Wallet"), [changed(kept=True)])
     assert not caplog.text
 
@@ -230,7 +230,7 @@ def test_edited_code_is_warned_of_once_where_it_can_be_told(
     founded: list[FoundingClass], warned: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     check_founding("bank", FOUNDED, founded)
-    assert caplog.text.count("the code of Purse was edited since 'bank' was founded") == warned
+    assert caplog.text.count("the code of Purse was edited since 'bank' was bootstrapped") == warned
 
 
 def test_what_lies_on_a_disk_tells_which_class_was_founded_and_whether_that_is_kept(tmp_path: Path) -> None:

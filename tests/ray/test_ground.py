@@ -27,8 +27,8 @@ JOB = f"{SESSION}/runtime_resources/working_dir_files/_ray_pkg_0123456789abcdef"
 @pytest.mark.parametrize(
     ("place", "reason"),
     [
-        (f"{JOB}/data/kv", "a new folder for every version of the code"),
-        (f"{SESSION}/data", "one Ray session"),
+        (f"{JOB}/data/kv", "a new directory for every version of the code"),
+        (f"{SESSION}/data", "directory of a Ray session"),
         ("var/lib/kv", ""),
         ("tmp/ray/kv", ""),
         ("home/session_notes/working_dir_files", ""),
@@ -47,7 +47,7 @@ def test_what_ray_will_delete_is_named(
 def test_a_link_into_a_passing_folder_is_seen_through(tmp_path: Path) -> None:
     (tmp_path / SESSION).mkdir(parents=True)
     (tmp_path / "data").symlink_to(tmp_path / SESSION)
-    assert "one Ray session" in why_volatile(tmp_path / "data" / "kv")
+    assert "directory of a Ray session" in why_volatile(tmp_path / "data" / "kv")
 
 
 MOUNTS = """\

@@ -51,5 +51,5 @@ def test_a_node_that_ends_while_the_group_is_looked_up_is_left_out(head: SimpleN
 def test_a_group_that_ends_while_it_is_looked_up_is_no_group(head: SimpleNamespace) -> None:
     head.listed = ["bank:1", "other:1"]
     head.gone = {"bank:1"}
-    with pytest.raises(NoSuchGroup, match=r"no group 'bank' runs .*\(running: other\)"):
+    with pytest.raises(NoSuchGroup, match=r"no group 'bank' is running .*\(running: other\)"):
         find_nodes("bank")

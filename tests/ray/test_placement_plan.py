@@ -121,7 +121,7 @@ def test_three_nodes_take_three_machines_in_the_order_of_the_list() -> None:
 def test_too_few_machines_are_an_error_that_says_what_to_do() -> None:
     with pytest.raises(rayraft.NotEnoughMachines, match=r"needs 5 machines.*has 3 \(.*allow_colocated=True"):
         plan("g", [1, 2, 3, 4, 5], THREE, Placement(), {})
-    with pytest.raises(rayraft.NotEnoughMachines, match=r"needs 1 more machine .*its other nodes use a, b, c"):
+    with pytest.raises(rayraft.NotEnoughMachines, match=r"needs 1 more machine, .*its existing nodes use a, b, c"):
         plan("g", [4], THREE, Placement(), {1: at("a"), 2: at("b"), 3: at("c")})
     with pytest.raises(rayraft.NotEnoughMachines, match=r"has 2 that placement allows \([ac], [ac]\)"):
         plan("g", [1, 2, 3], THREE, Placement(where={"zone": "x"}), {})
@@ -130,7 +130,7 @@ def test_too_few_machines_are_an_error_that_says_what_to_do() -> None:
 @pytest.mark.parametrize("colocated", [True, False])
 def test_a_machine_that_is_not_there_is_not_blamed_on_their_number(colocated: bool) -> None:
     with pytest.raises(
-        rayraft.NotEnoughMachines, match=r"no machine that placement allows: there are a, b, c"
+        rayraft.NotEnoughMachines, match=r"no machine that placement allows \(machines: a, b, c"
     ) as found:
         plan("g", [1], THREE, placement_of(["m1"], allow_colocated=colocated), {})
     assert "allow_colocated" not in str(found.value)

@@ -100,7 +100,7 @@ def test_a_damaged_disk_has_a_shorter_time() -> None:
 
 def test_never_is_an_answer() -> None:
     patient = Rules(replace_after=None, rebuild_after=None)
-    assert "never replaced" in notes(view(member(3, Health.AWAY, 1e9)), patient)
+    assert "settings disable replacement" in notes(view(member(3, Health.AWAY, 1e9)), patient)
 
 
 def test_who_was_ill_first_comes_first() -> None:
@@ -111,7 +111,7 @@ def test_who_was_ill_first_comes_first() -> None:
 def test_without_a_majority_that_is_well_nobody_is_replaced() -> None:
     seen = GroupView((member(1), member(2, Health.AWAY, 500), member(3, Health.AWAY, 500)))
     assert "only 1 of 3 voters" in notes(seen)
-    assert "no leader" in notes(replace(view(member(3, Health.AWAY, 500)), led=False))
+    assert "no serving leader" in notes(replace(view(member(3, Health.AWAY, 500)), led=False))
 
 
 def test_without_a_free_machine_it_says_so() -> None:
@@ -119,7 +119,7 @@ def test_without_a_free_machine_it_says_so() -> None:
 
 
 def test_a_change_of_somebody_else_is_waited_for() -> None:
-    assert "under way" in notes(view(member(3, Health.AWAY, 500), changing=True))
+    assert "in progress" in notes(view(member(3, Health.AWAY, 500), changing=True))
 
 
 def test_a_replacement_is_finished_by_whoever_sees_it() -> None:
@@ -136,7 +136,7 @@ def test_a_replacement_is_withdrawn_when_the_old_node_is_back_or_somebody_else_t
 
 def test_a_replacement_that_does_not_come_up_is_given_up() -> None:
     old = member(3, Health.AWAY, 500)
-    assert "does not answer" in notes(view(old, member(4, Health.AWAY, 5, votes=False, replaces=3)))
+    assert "is not responding" in notes(view(old, member(4, Health.AWAY, 5, votes=False, replaces=3)))
     slow = member(4, Health.AWAY, HALFWAY_SECONDS, votes=False, replaces=3)
     assert step(view(old, slow)) == Step(Action.WITHDRAW, 4)
 
@@ -192,8 +192,8 @@ def test_a_removed_node_that_came_back_is_told() -> None:
 
 def test_a_replacement_that_an_operator_began_is_finished_when_nobody_goes_on_with_it() -> None:
     new = member(4, votes=False, replaces=3, ordered=True)
-    assert "an operator replaces node 3" in notes(view(member(3), new))
-    assert "an operator replaces node 3" in notes(view(member(3, Health.AWAY, 500), new))
+    assert "an operator is replacing node 3" in notes(view(member(3), new))
+    assert "an operator is replacing node 3" in notes(view(member(3, Health.AWAY, 500), new))
     old_order = replace(new, since=NOW - HALFWAY_SECONDS)
     assert step(view(member(3), old_order)) == Step(Action.FINISH, 3, 4)
     assert step(view(member(3), member(5, Health.AWAY, 500), member(6), old_order)) == Step(Action.FINISH, 3, 4), (
@@ -219,7 +219,7 @@ def test_a_node_leaves_a_machine_before_that_is_taken_away() -> None:
         "they serve"
     )
     assert "no machine is free" in notes(view(replace(leaving, room=False)))
-    assert "never replaced" in notes(view(leaving), Rules(replace_after=None))
+    assert "settings disable replacement" in notes(view(leaving), Rules(replace_after=None))
 
 
 def test_another_node_leads_before_the_machine_of_the_leader_is_taken_away() -> None:

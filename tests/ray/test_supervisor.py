@@ -159,7 +159,7 @@ def test_a_process_that_hangs_while_it_starts_is_ended(start_group: Start, tmp_p
     signal_node(ledger, 3)
     wait_until(lambda: not trap.exists(), what="the trap")
     wait_until(lambda: 3 in running_nodes(ledger), 120.0, "node 3 after its process was ended")
-    assert "ending the process of node 3" in str(ledger.cluster.supervision())
+    assert "killing the unresponsive process of node 3" in str(ledger.cluster.supervision())
     assert voters(ledger) == (1, 2, 3)
     assert ledger.deposit("ann", 1) == 8
     assert_equal_states(ledger)
@@ -171,7 +171,9 @@ def test_a_process_that_stands_still_is_ended(start_group: Start) -> None:
     ledger = start_group(Ledger, "frozen", settings=rayraft.Settings(restart_after=5.0), supervise=True, timeout_s=60)
     ledger.deposit("ann", 7)
     signal_node(ledger, ledger.cluster.leader(), signal.SIGSTOP)
-    wait_until(lambda: "ending the process" in str(ledger.cluster.supervision()), 120.0, "the end of the process")
+    wait_until(
+        lambda: "killing the unresponsive process" in str(ledger.cluster.supervision()), 120.0, "the end of the process"
+    )
     wait_until(lambda: running_nodes(ledger) == [1, 2, 3], 120.0, "three nodes")
     assert ledger.deposit("ann", 1) == 8
     assert_equal_states(ledger)

@@ -310,7 +310,8 @@ def test_a_place_that_passes_or_is_open_is_said_in_one_line_each(
         resumed(monkeypatch, data)
     passing, writable = caplog.messages
     assert passing == (
-        f"'g' keeps its data in {data}, which is not permanent (on m1): it is in the folder of one Ray session. Choose "
+        f"'g' keeps its data in {data}, which is not permanent (on m1): "
+        "it is in the temporary directory of a Ray session. Choose "
         "another data_dir for data that you want to keep"
     )
     assert writable.endswith(f"`chmod -R go-w {data}`")
@@ -405,7 +406,7 @@ def test_a_machine_whose_worker_fails_is_asked_again(monkeypatch: pytest.MonkeyP
 def test_a_machine_that_does_not_answer_is_named_unless_it_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(survey_module, "LIVENESS_SECONDS", 0.0)
     workers = Workers(monkeypatch)
-    with pytest.raises(NoQuorum, match=r"machine m1 is up, but did not report within 0 s what is in /data"):
+    with pytest.raises(NoQuorum, match=r"machine m1 is up but did not report the contents of /data within 0 s"):
         survey("/data", [M1], 0.0)
     assert survey("/data", [M1], 0.0, strict=False).answers == {}
     workers.up = False

@@ -44,7 +44,7 @@ def test_a_report_of_the_first_version_can_be_read() -> None:
     first = [field.name for field in dataclasses.fields(NodeReport)].index("initial") + 1
     report.__setstate__([8 if place == 11 else None for place in range(first)])
     assert report.protocol == 8
-    with pytest.raises(rayraft.WrongVersion, match=r"on m1 run a rayraft with protocol 8;"):
+    with pytest.raises(rayraft.WrongVersion, match=r"on m1 run a version of rayraft with protocol 8,"):
         check_version("any", report.protocol, report.oldest_protocol, "m1")
 
 
@@ -63,7 +63,9 @@ def test_versions_run_side_by_side_where_they_share_a_protocol(
     if fits:
         check_version("any", newest, oldest)
     else:
-        with pytest.raises(rayraft.WrongVersion, match="with protocols 7 to 8, cannot run beside it"):
+        with pytest.raises(
+            rayraft.WrongVersion, match="incompatible with the version installed here, with protocols 7 to 8"
+        ):
             check_version("any", newest, oldest)
 
 

@@ -1,1 +1,1 @@
-"""A program's side of Ray: how its client finds and calls the nodes, and what it waits for when it ends."""
+"""The Ray-specific part of the client: finding and calling nodes, and draining commands at exit."""

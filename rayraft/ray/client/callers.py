@@ -1,4 +1,4 @@
-"""Gets a client a link to one node, and makes remote calls until there is one."""
+"""Establish a client's link to one node, and use Ray remote calls until it is up."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from rayraft.ray.pending import PendingCall
 from rayraft.ray.wire import split
 
 log = logging.getLogger("rayraft")
-FIRST_PAUSE, LONGEST_PAUSE = 0.2, 30.0  # seconds between two attempts to get a link
+FIRST_PAUSE, LONGEST_PAUSE = 0.2, 30.0  # seconds between attempts to open a link
 
 
 def why_lost(error: LinkLost) -> BaseException:
-    """Return what a call gets when its link has ended: that Ray was shut down in this process, if it was."""
+    """Return the error for a call whose link has closed: ClientClosed if this process has shut Ray down."""
     return error if ray_is_up() else shut_down()
 
 
 class Caller:
-    """Reaches one node. Every call is answered once, with an exception where its outcome is not known."""
+    """Calls one node. Every call completes exactly once, with an exception if its outcome is unknown."""
 
     def __init__(self, handle: ActorHandle, on_link: Callable[[Link], None], on_failure: Callable[[], None]) -> None:
-        """``on_failure`` is called whenever a remote call fails: the node may have another actor now."""
+        """``on_failure`` is called whenever a remote call fails, because the node may have a new actor."""
         self.handle = handle
         self._on_link, self._on_failure = on_link, on_failure
         self.link: Link | None = None
@@ -44,10 +44,10 @@ class Caller:
         self._closed = False
 
     def call_through_ray(self, kind: Kind, data: bytes, done: Done) -> Pending | None:
-        """Send a call that no link has taken. Raises ClientClosed if Ray was shut down in this process.
+        """Send a call that could not go over a link. Raises ClientClosed if Ray was shut down in this process.
 
-        If Ray is shut down while a thread waits in it, the whole process crashes. So only the main thread, which is the
-        one that shuts Ray down, gets a remote call to wait for.
+        Shutting Ray down while a thread is blocked in it crashes the process. A pending call is therefore returned only
+        to the main thread, which is the thread that shuts Ray down.
         """
         self.open()
         if not ray_is_up():
@@ -72,7 +72,7 @@ class Caller:
         return (self.handle.submit if kind is Kind.SUBMIT else self.handle.query).remote(*split(data))
 
     def open(self) -> None:
-        """Begin to make a link in the background, unless that was tried just now. Ray must be up for that."""
+        """Start opening a link in the background, unless backing off. Requires a running Ray."""
         now, actor = time.monotonic(), getattr(self.handle, "host", self.handle)
         if self._closed or not ray_is_up() or now < self._open_at or not isinstance(actor, ActorHandle):
             return
@@ -85,12 +85,12 @@ class Caller:
                 raise
 
     def _on_offer(self, offer: Any) -> None:
-        if not isinstance(offer, Offer):  # the node accepts no links, or cannot be reached
+        if not isinstance(offer, Offer):  # the node has links disabled or is unreachable
             self._opening.release()
             if isinstance(offer, BaseException):
                 self._on_failure()
             return
-        # Use a thread of its own: this one may be Ray's, which must not wait.
+        # Connect on a new thread, because this may be a Ray thread, which must not block.
         threading.Thread(target=self._connect, args=(offer,), name="rayraft-connect", daemon=True).start()
 
     def _connect(self, offer: Offer) -> None:
@@ -98,11 +98,11 @@ class Caller:
             sock, _ = offer.accept()
             self.link = Link(sock, self._on_end, why_lost)
             self._pause = FIRST_PAUSE
-            if self._closed:  # it was closed while the link was being made
+            if self._closed:  # closed while connecting
                 self.close()
             else:
                 self._on_link(self.link)
-        except OSError as error:  # go on with remote calls
+        except OSError as error:  # keep using remote calls
             log.debug("no link to %s: %s", self.handle, error)
         finally:
             self._opening.release()
@@ -111,7 +111,7 @@ class Caller:
         self._open_at = 0.0
 
     def close(self) -> None:
-        """End the link, and make no new one."""
+        """Close the link and stop opening new ones."""
         self._closed = True
         link, self.link = self.link, None
         if link is not None:
@@ -122,4 +122,4 @@ class Caller:
 def _checked(answer: Any) -> bytes | BaseException:
     if isinstance(answer, (bytes, BaseException)):
         return answer
-    return CommandFailed(f"a node answered with {type(answer).__name__}")
+    return CommandFailed(f"a node replied with an unexpected {type(answer).__name__}")

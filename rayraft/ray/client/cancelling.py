@@ -1,4 +1,4 @@
-"""Ends the waiting of an actor's method that `ray.cancel` has cancelled. Ray itself only sets a flag for it."""
+"""Interrupt a blocked actor method after `ray.cancel`. Ray itself only sets a flag."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from ray.exceptions import TaskCancelledError
 
 from rayraft.client import interrupts
 
-_raised = threading.local()  # its ``task`` has got the exception last in this thread, and may be clearing up now
+_raised = threading.local()  # ``task`` is the last task interrupted on this thread; it may be cleaning up
 
 
 def raise_if_cancelled() -> bool:
-    """Raise TaskCancelledError, once, if the method that runs in this thread was cancelled."""
+    """Raise TaskCancelledError, once, if the method running on this thread was canceled."""
     context = ray.get_runtime_context()
     try:
         cancelled = context.is_canceled()
-    except Exception:  # an asyncio actor, whose coroutines are cancelled as others are; or Ray was shut down
+    except Exception:  # an asyncio actor, which uses asyncio cancellation, or Ray was shut down
         return False
     task = context.get_task_id()
     if cancelled and task != getattr(_raised, "task", None):
@@ -27,7 +27,7 @@ def raise_if_cancelled() -> bool:
 
 
 def notice_in_a_worker() -> None:
-    """Have threads that wait notice it, if this worker has an actor, and this version of Ray tells."""
+    """Make blocked threads check for cancellation, if this worker runs an actor and Ray supports the check."""
     context = ray.get_runtime_context()
     if hasattr(context, "is_canceled") and context.get_actor_id() is not None:
         interrupts.check_cancelled = raise_if_cancelled

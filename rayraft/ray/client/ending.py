@@ -1,6 +1,6 @@
-"""Waits for open commands before Ray shuts down in this process, and before a task returns its result.
+"""Drain pending commands before Ray shuts down in this process, and before a task returns.
 
-After that the process may be killed at any time, without notice to Python.
+After either event, the process may be killed at any time without Python being notified.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from rayraft.ray.client.cancelling import notice_in_a_worker
 from rayraft.ray.context import is_ray_client, ray_goes_down
 
 log = logging.getLogger("rayraft")
-_is_outside = False  # whether this program may run outside of the Ray cluster, where nobody can see that it has ended
+_is_outside = False  # whether this process may be outside the Ray cluster, where its exit cannot be detected
 
 
 def wait_at_every_end() -> None:
-    """Have open commands waited for whenever Ray or this process ends.
+    """Install hooks that drain pending commands whenever Ray shuts down or this process exits.
 
-    Call this whenever a client connects to Ray, which may have registered something for the end since the last time.
+    Call this every time a client connects, because Ray may have registered new exit handlers since the last call.
     """
     worker = ray._private.worker.global_worker
-    if worker.mode == ray.WORKER_MODE:  # a worker is killed before it gets to `atexit`
+    if worker.mode == ray.WORKER_MODE:  # a worker is killed before `atexit` handlers run
         _wait_at_the_end_of_tasks(worker)
         notice_in_a_worker()
         return
     global _is_outside
     _is_outside |= is_ray_client()
     atexit.unregister(_at_exit)
-    atexit.register(_at_exit)  # the last one registered runs first: before those that Ray has registered by now
+    atexit.register(_at_exit)  # handlers run in reverse order, so this one runs before Ray's
     for module, name in ((ray, "shutdown"), (getattr(ray.util, "client_connect", None), "disconnect")):
         shutdown = getattr(module, name, None)
         if shutdown is not None and not hasattr(shutdown, "waits"):
@@ -44,14 +44,14 @@ def wait_at_every_end() -> None:
 
 
 def _waiting(shutdown: Callable[..., None]) -> Callable[..., None]:
-    """Return a function that first waits: ``shutdown`` may end the nodes, or the only way to them.
+    """Wrap ``shutdown`` to drain commands first, because it may stop the nodes or cut off access to them.
 
-    Whoever leaves Ray in another way loses nothing as long as there are links, because these outlive Ray.
+    Disconnecting from Ray by other means loses nothing as long as links are up, because links outlive Ray.
     """
 
     @functools.wraps(shutdown)
     def wait_and_shut_down(*args: Any, **kwargs: Any) -> None:
-        give_back_all()  # nobody can use it any more, and the process may go on for long
+        give_back_all()  # the holdings become unusable, and the process may run for a long time
         wait_for_open_commands("the shutdown of Ray in this process")
         ray_goes_down()
         try:
@@ -73,9 +73,9 @@ def _at_exit() -> None:
 
 
 def _wait_at_the_end_of_tasks(worker: Any) -> None:
-    """Have open commands waited for at the end of each task.
+    """Drain pending commands at the end of each task.
 
-    Ray has no hook for that. But before the caller gets a task's result, Ray notes in its log where the task has ended.
+    Ray has no hook for this, but it logs the end of a task before the caller receives the result.
     """
     note_end = getattr(worker, "record_task_log_end", None)
     if note_end is None:
@@ -87,14 +87,14 @@ def _wait_at_the_end_of_tasks(worker: Any) -> None:
 @functools.cache
 def _say_that_tasks_do_not_wait() -> None:
     log.warning(
-        "with Ray %s, a task may end before the commands that it has sent with .remote() are carried out: wait for "
-        "their results in the task",
+        "with Ray %s, a task may finish before the commands it sent with .remote() are applied. Wait for their "
+        "results inside the task",
         ray.__version__,
     )
 
 
 class EndOfTask:
-    """Takes the place of Ray's function that notes the end of a task, and waits for open commands first."""
+    """Wraps the Ray function that logs the end of a task, and drains pending commands first."""
 
     def __init__(self, worker: Any, note_end: Any) -> None:
         self._worker = worker
@@ -102,8 +102,8 @@ class EndOfTask:
 
     def __call__(self, *args: Any, **kwargs: Any) -> None:
         core = self._worker.core_worker
-        # An asyncio actor runs its other methods meanwhile, so it only waits when it ends.
+        # An asyncio actor runs other methods concurrently, so it drains only when it exits.
         if not core.current_actor_is_asyncio() or core.get_current_actor_should_exit():
-            with contextlib.suppress(KeyboardInterrupt):  # the task was cancelled, and is over already
+            with contextlib.suppress(KeyboardInterrupt):  # the task was canceled but has already finished
                 wait_for_open_commands("the end of this task")
         self._note_end(*args, **kwargs)

@@ -1,4 +1,4 @@
-"""How a client reaches the nodes: over links, or as remote calls. Ray finds the nodes."""
+"""Client endpoints: discover the nodes through Ray, and call them over links or with remote calls."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from rayraft.ray.context import ray_is_up
 from rayraft.ray.names import ask_for_address, find_nodes, find_supervisor
 
 log = logging.getLogger("rayraft")
-REFRESH_SECONDS = 0.5  # between two lookups, however many calls fail
+REFRESH_SECONDS = 0.5  # minimum interval between lookups, however many calls fail
 
 
 class RayEndpoints:
-    """Calls go straight to the actors' processes. Ray's head is only asked who they are, when members have changed.
+    """Sends calls directly to the node processes. The Ray head is queried only after a membership change.
 
-    1. Over links calls go on after Ray was shut down in this process, until a link ends.
+    1. After Ray is shut down in this process, calls continue over each link until it closes.
     """
 
     def __init__(self, group: str, handles: Mapping[NodeId, Any]) -> None:
@@ -40,7 +40,7 @@ class RayEndpoints:
         for handle in handles.values():
             ask_for_address(handle)
         self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
-        self._watches: dict[Done, tuple[NodeId, bytes]] = {}  # the open ones: whom they ask, and what
+        self._watches: dict[Done, tuple[NodeId, bytes]] = {}  # pending watches: the node and the request
         self._refreshing = threading.Lock()
         self._hurry = threading.Event()
         lifelines.lifelines.cover(group, handles)
@@ -52,7 +52,7 @@ class RayEndpoints:
             if (link := caller.link) is not None and (sent := link.call(kind, data, done)) is not None:
                 return sent
             return caller.call_through_ray(kind, data, done)
-        except Exception as error:  # Ray is shutting down, or is in a new session, where old watches get no answer
+        except Exception as error:  # Ray is shutting down or has a new session, where old watches never complete
             self.refresh()
             for end_watch in list(self._watches):
                 end_watch(error)
@@ -68,7 +68,7 @@ class RayEndpoints:
                 on_steps(steps)
             done(answer)
 
-        link = self._callers[node].link  # nodes tell their steps only over a link
+        link = self._callers[node].link  # nodes report latency spans only over a link
         return (link and link.call(Kind.TRACED, request, cut_steps_off)) or self.submit(node, request, done)
 
     def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
@@ -77,7 +77,7 @@ class RayEndpoints:
 
     def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
         def end(answer: bytes | BaseException) -> None:
-            if self._watches.pop(end, None):  # it may be sent in several ways; the first answer counts
+            if self._watches.pop(end, None):  # it may be sent over several routes; the first reply wins
                 done(answer)
 
         known = View(term, leader).encode()
@@ -86,7 +86,7 @@ class RayEndpoints:
             call.detach()
 
     def refresh(self, delay_s: float = 0.0) -> None:
-        """Look up the group's nodes again, in another thread, because Ray's head may be slow or away."""
+        """Look up the group's nodes again in the background, because the Ray head may be slow or down."""
         if not delay_s:
             self._hurry.set()
         if self._refreshing.acquire(blocking=False):
@@ -94,7 +94,7 @@ class RayEndpoints:
                 threading.Thread(target=self._find_nodes, args=(delay_s,), name="rayraft-look", daemon=True).start()
             except BaseException as error:
                 self._refreshing.release()
-                if not isinstance(error, RuntimeError):  # no more threads, as at the end of a process: retried later
+                if not isinstance(error, RuntimeError):  # cannot start a thread, as at exit; retried later
                     raise
 
     def _find_nodes(self, delay_s: float) -> None:
@@ -104,41 +104,41 @@ class RayEndpoints:
             if not ray_is_up():
                 return
             found = self._find()
-            for node, handle in found.items():  # keep those that are gone: calls to them may be under way
-                ask_for_address(handle)  # also if it is known already: its process may be new
+            for node, handle in found.items():  # keep removed nodes, which may have calls in flight
+                ask_for_address(handle)  # even for a known actor, whose process may be new
                 known = self._callers.get(node)
                 if known is not None and known.handle == handle:
-                    known.handle = handle  # of Ray's present session
+                    known.handle = handle  # from the current Ray session
                     continue
                 self._callers[node] = self._new_caller(node, handle)
-                if known is not None:  # the node has moved: calls on the old link are sent again at once
+                if known is not None:  # the node has moved; closing the old link resends its calls at once
                     known.close()
             self.nodes, self.gone = tuple(sorted(found)), None
             lifelines.lifelines.cover(self._group, found)
-            wait_at_every_end()  # Ray may be in another session now
-        except Exception as error:  # whoever misses a node asks again
-            log.debug("the nodes of %r could not be looked up: %s", self._group, error)
+            wait_at_every_end()  # Ray may have a new session
+        except Exception as error:  # the next failed call triggers another lookup
+            log.debug("could not look up the nodes of %r: %s", self._group, error)
         finally:
             time.sleep(REFRESH_SECONDS)
             self._refreshing.release()
 
     def _find(self) -> Mapping[NodeId, Any]:
-        """Return the group's nodes. Raises NoSuchGroup, and notes it if the group was shut down.
+        """Return the group's nodes. Raises NoSuchGroup, and records the error if the group was shut down.
 
-        As long as there is a supervisor, the group was not: it will start the nodes again.
+        A group that still has a supervisor was not shut down, because the supervisor will restart its nodes.
         """
         try:
             return find_nodes(self._group)
         except NoSuchGroup as error:
             if find_supervisor(self._group) is None:
-                self.gone = NoSuchGroup(*error.args)  # without its traceback, for callers see it as the cause
+                self.gone = NoSuchGroup(*error.args)  # drop the traceback; callers see this as the cause
             raise
 
     def _new_caller(self, node: NodeId, handle: Any) -> Caller:
         return Caller(handle, partial(self._watch_over, node), partial(self.refresh, REFRESH_AFTER))
 
     def _watch_over(self, node: NodeId, link: Link) -> None:
-        """Repeat open watches on the new link to ``node``: it brings news sooner than a remote call does."""
+        """Resend pending watches on the new link to ``node``, which responds sooner than a remote call."""
         for end, (asked, known) in self._watches.copy().items():
             if asked == node:
                 link.call(Kind.WATCH, known, end)

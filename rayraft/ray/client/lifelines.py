@@ -1,7 +1,8 @@
-"""Lifelines: connections by which nodes learn at once that this process has ended.
+"""Lifelines: dedicated connections that let nodes detect this process's exit immediately.
 
-Nothing else goes over them, and this process never closes them. If something in between does, they are made anew. They
-are made when `rayraft.this_process` was called: before that no object can wait for the end of this process.
+They carry no other traffic, and this process never closes them. They are reopened if the network drops them. They are
+first opened once `rayraft.this_process` has been called, because until then no object can be waiting for this process
+to exit.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ from rayraft.ray.pending import PendingCall
 from rayraft.ray.resolver import ActorResolver
 
 log = logging.getLogger("rayraft")
-CHECK_SECONDS = 1.0  # between two checks whether a lifeline is missing
-SIGN_SECONDS = 10.0  # without one, after which a remote call shows that this process lives
-FORGET_SECONDS = 600.0  # without an actor, after which a node counts as removed and not as moving
+CHECK_SECONDS = 1.0  # interval between checks for missing lifelines
+SIGN_SECONDS = 10.0  # interval between keepalive remote calls while a lifeline is down
+FORGET_SECONDS = 600.0  # a node with no actor for this long counts as removed rather than moving
 
 
 class Lifeline:
-    """The connection to one node. It follows the node to a new actor by itself, because it outlives the clients."""
+    """The lifeline to one node. It outlives the clients, so it follows the node to a new actor on its own."""
 
     def __init__(self, key: Key, handle: Any, wake: Callable[[], None]) -> None:
         self._key, self._wake = key, wake
@@ -57,18 +58,18 @@ class Lifeline:
         self.actor.update(handle)
 
     def reconnect(self) -> None:
-        """Begin to connect, unless it is connected or was tried just now."""
+        """Start connecting, unless already connected or backing off."""
         handle = self.actor.handle
         if self._caller.handle != handle:
             self._caller.close()
             self._caller = self._new_caller()
         if self.is_open:
             return
-        self._caller.handle = handle  # of Ray's present session
+        self._caller.handle = handle  # from the current Ray session
         if self._missing_since is not None:
             self.actor.suspect()
         self._caller.open()
-        if time.monotonic() >= self._next_sign:  # there are no links, or none from here
+        if time.monotonic() >= self._next_sign:  # links are disabled or blocked
             self._next_sign = time.monotonic() + SIGN_SECONDS
             sign = encode(Poll("", FROM_NOW, f"@{this_process()}", exact=True, state=False))
             PendingCall(handle.poll.remote(sign), self._on_sign_end).detach()
@@ -98,7 +99,7 @@ class Lifeline:
 
 
 class Lifelines:
-    """All lifelines of this process. A thread of its own replaces those that have ended, at once."""
+    """All lifelines of this process. A background thread reopens closed ones immediately."""
 
     def __init__(self) -> None:
         self._lines: dict[Key, Lifeline] = {}
@@ -107,7 +108,7 @@ class Lifelines:
         self._thread: threading.Thread | None = None
 
     def cover(self, group: str, handles: Mapping[NodeId, Any]) -> None:
-        """Keep lifelines to these nodes from now on, as soon as this process has a name."""
+        """Maintain lifelines to these nodes, starting as soon as this process has a name."""
         with self._lock:
             for node, handle in handles.items():
                 if (line := self._lines.get((group, node))) is not None:
@@ -136,7 +137,7 @@ class Lifelines:
             for key, line in lines:
                 try:
                     line.reconnect()
-                except Exception as error:  # Ray is shutting down, or the node is gone for good
+                except Exception as error:  # Ray is shutting down, or the node is permanently lost
                     log.debug("no lifeline to %s: %s", key, error)
 
 
@@ -144,7 +145,7 @@ lifelines = Lifelines()
 
 
 def _begin_anew() -> None:
-    """Start without lifelines in a forked child: those of the parent are not its own."""
+    """Drop the parent's lifelines in a forked child."""
     global lifelines
     lifelines = Lifelines()
 

@@ -1,8 +1,8 @@
-"""One client for all handles that were passed to this process, for example as arguments of tasks.
+"""Share one client among all handles passed to this process, for example as task arguments.
 
-A process that runs many tasks connects once and has one session in the group, and its tasks' commands are sent
-together. Unpickling a handle does not connect: Ray holds a lock while it unpickles a task's arguments, and the thread
-that brings its answers needs that lock, so waiting for an answer there would never end.
+A process that runs many tasks connects once, uses one session, and batches the commands of its tasks. Unpickling a
+handle does not connect. Ray holds a lock while it unpickles task arguments, and the thread that delivers replies needs
+the same lock, so waiting for a reply there would deadlock.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from rayraft.ray.session import find_ray_for_handle
 
 @dataclass(slots=True)
 class Shared:
-    """The client to one group. ``lock`` is held while Ray's head is asked, which may take long."""
+    """The shared client for one group. ``lock`` is held during lookups on the Ray head, which may be slow."""
 
     lock: threading.Lock = field(default_factory=threading.Lock)
     client: Client | None = None
@@ -46,10 +46,10 @@ def shared_access(group: str, config: ClientConfig) -> Access:
 
 
 def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, KeepAlive]:
-    """Return the shared client and hold it open, even if it was idle for `ClientConfig.linger`; or create one.
+    """Return the shared client, creating it if needed, and keep it open even past `ClientConfig.linger`.
 
-    Raises NoSuchGroup; NoQuorum if Ray's head does not answer for ``timeout_s`` seconds; ClientClosed if this process
-    has left Ray.
+    Raises NoSuchGroup, NoQuorum if the Ray head does not respond within ``timeout_s`` seconds, and ClientClosed if this
+    process has disconnected from Ray.
     """
     find_ray_for_handle(group)
     require_ray()
@@ -73,7 +73,7 @@ def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, K
 
 
 def _find_nodes(group: str, left_s: float, timeout_s: float) -> Mapping[NodeId, Any]:
-    """Run `find_nodes` in another thread, which is given up after ``left_s``: Ray waits for its head without limit."""
+    """Run `find_nodes` on another thread and wait up to ``left_s``, because Ray waits for its head forever."""
     found = Arrival()
 
     def find() -> None:
@@ -90,8 +90,8 @@ def _find_nodes(group: str, left_s: float, timeout_s: float) -> Mapping[NodeId, 
 
 def _silent(group: str, timeout_s: float) -> NoQuorum:
     return NoQuorum(
-        f"Ray's head has not said within {timeout_s} s where the nodes of {group!r} are, and nothing was sent: check "
-        "that it is up. (Ray cannot answer while it unpickles an object: do not call the group in __setstate__)"
+        f"the Ray head did not locate the nodes of {group!r} within {timeout_s} s, so nothing was sent. Check that "
+        "the head is up. (Ray cannot respond while it unpickles an object, so do not call the group in __setstate__)"
     )
 
 
@@ -104,19 +104,19 @@ def _forget_closed(but: Shared) -> None:
 
 
 def _begin_anew() -> None:
-    """Start without clients in a forked child: they belong to the parent, and its locks may never be released."""
+    """Drop the parent's clients in a forked child, where their locks may never be released."""
     global _lock
     _lock = threading.Lock()
     _all_shared.clear()
 
 
 def close_shared(group: str) -> None:
-    """Close this process's clients of a group that is shut down."""
+    """Close this process's clients for a group that is shutting down."""
     with _lock:
         clients = [shared.client for (name, _), shared in _all_shared.items() if name == group]
     for client in clients:
         if client is not None:
-            client.close(ClientClosed("this process shut the group down before the call was answered"))
+            client.close(ClientClosed("this process shut the group down before the call completed"))
 
 
 os.register_at_fork(after_in_child=_begin_anew)

@@ -1,4 +1,4 @@
-"""What a group does with Ray's own objects among the values that it keeps."""
+"""Rules for storing Ray objects, such as references and actor handles, in a group."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from rayraft.machine.code.travelling import REDUCERS
 from rayraft.machine.foreign import ForeignClass
 
 _REFERENCE = (
-    "a reference of Ray (ray.ObjectRef) ends with the process that made it, and the group would keep an empty name. "
-    "Store the value itself, ray.get(reference), or write a large one to a file and store its path"
+    "a Ray object reference (ray.ObjectRef) is valid only while the process that created it is alive, so the group "
+    "would store a dangling reference. Store the value itself, ray.get(reference), or write a large value to a file "
+    "and store its path"
 )
 
 
 def _actor_key(handle: ActorHandle) -> bytes:
-    """Return the actor's id, which is also in the text of its handle."""
+    """Return the actor's ID, which also appears in the string form of its handle."""
     return str(getattr(handle, "_actor_id", handle)).encode()
 
 
@@ -26,23 +27,24 @@ def _exists(group: PlacementGroup) -> bool:
 
 
 def teach() -> None:
-    """Tell the encoding of calls what to do with Ray's objects."""
-    ray.cloudpickle.CloudPickler.dispatch_table.update(REDUCERS)  # a user's class is an argument of its nodes
+    """Register Ray's object types with the call encoder."""
+    # The user's class is passed to its nodes as an argument.
+    ray.cloudpickle.CloudPickler.dispatch_table.update(REDUCERS)
     refuse_argument(ray.ObjectRef, _REFERENCE)
     refuse_argument(ray.ObjectRefGenerator, _REFERENCE)
-    name = "the actor's name, and find it with ray.get_actor(name)"
-    close_argument(ActorHandle, ForeignClass("the handle of an actor", name, _actor_key))
-    name = "its name, and find it with ray.util.get_placement_group(name)"
+    name = "the actor's name, and look it up with ray.get_actor(name)"
+    close_argument(ActorHandle, ForeignClass("an actor handle", name, _actor_key))
+    name = "its name, and look it up with ray.util.get_placement_group(name)"
     close_argument(PlacementGroup, ForeignClass("a placement group", name, lambda group: group.id.binary(), _exists))
 
 
 def teach_ray_client() -> None:
-    """Do the same for the objects that a program has which is connected by Ray Client."""
-    from ray.util.client.common import ClientActorHandle, ClientObjectRef  # needs grpc, as Ray Client does
+    """Register the equivalent Ray Client types with the call encoder."""
+    from ray.util.client.common import ClientActorHandle, ClientObjectRef  # requires grpc, like Ray Client
 
     refuse_argument(ClientObjectRef, _REFERENCE)
-    name = "the actor's name, and find it with ray.get_actor(name)"
-    close_argument(ClientActorHandle, ForeignClass("the handle of an actor", name, _actor_key))
+    name = "the actor's name, and look it up with ray.get_actor(name)"
+    close_argument(ClientActorHandle, ForeignClass("an actor handle", name, _actor_key))
 
 
 teach()

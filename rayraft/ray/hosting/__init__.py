@@ -1,1 +1,1 @@
-"""An old place: see `handle`."""
+"""Compatibility package. The code is in `rayraft.ray.process.hosting`."""

@@ -1,1 +1,1 @@
-"""A node's process, behind the remote interface in `rayraft.ray.node`."""
+"""The internals of a node process. Its remote interface is `rayraft.ray.node`."""

@@ -1,4 +1,4 @@
-"""A node's side of a backup: it saves its state while it serves, and hands it out in chunks."""
+"""The node side of a backup: save the state while serving, then return it in chunks."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ from rayraft.storage.backup import BackupHeader
 from rayraft.storage.snapshots import FileSnapshotStore
 from rayraft.versions import __version__
 
-BACKUP_DIRECTORY = "backup"  # in the node's directory
+BACKUP_DIRECTORY = "backup"  # relative to the node's directory
 CHUNK_BYTES = 1 << 20
-WAIT_SECONDS = 5.0  # for which one call waits for the state to be saved
-IDLE_SECONDS = 60.0  # without a call, after which a backup is given up
+WAIT_SECONDS = 5.0  # how long one call waits for the state to be saved
+IDLE_SECONDS = 60.0  # a backup is abandoned after this long without a call
 SAVE_SECONDS = 3600.0
 POLL_SECONDS = 0.02
 
 
 class BackupSource:
-    """Gives backups, one at a time. The file lies beside the node's own snapshots until it was fetched.
+    """Serves one backup at a time. The file is kept next to the node's snapshots until it is downloaded.
 
-    A file that nobody fetches is deleted after `IDLE_SECONDS`, and when the node starts again.
+    An abandoned file is deleted after `IDLE_SECONDS`, or when the node restarts.
     """
 
     def __init__(self, spec: NodeSpec, cluster_id: str, loop: RaftLoop) -> None:
         self._spec, self._cluster_id, self._loop = spec, cluster_id, loop
         self._directory = Path(spec.directory) / BACKUP_DIRECTORY
-        self._lock = threading.Lock()  # remote calls come in several threads
+        self._lock = threading.Lock()  # remote calls arrive on several threads
         self._ticket = ""
         self._used = 0.0
         self._meta = SnapshotMeta()
@@ -48,13 +48,13 @@ class BackupSource:
         self._clear()
 
     def begin(self) -> str:
-        """Begin to save the state. Returns a ticket for the other calls.
+        """Start saving the state, and return a ticket for the other calls.
 
         The state includes every command that was acknowledged before this call.
         """
         with self._lock:
             if self._ticket and not self._idle():
-                raise StorageError(f"node {self._spec.node_id} is giving a backup to another caller")
+                raise StorageError(f"node {self._spec.node_id} is already serving a backup to another caller")
             self._clear()
             self._confirm()
             self._store = FileSnapshotStore(self._directory)
@@ -65,21 +65,21 @@ class BackupSource:
             return self._ticket
 
     def _confirm(self) -> None:
-        """Wait until all commands that were committed before this call are applied: a linearizable query does that."""
+        """Run an empty linearizable query, which waits until all earlier commits are applied."""
         answer = self._loop.ask("query", encode_queries(pack([]), Consistency.FOLLOWER))
         if answer[0] != Status.OK:
             raise StorageError(
-                f"node {self._spec.node_id} cannot find out what is committed: {Status(answer[0]).name} {answer[1:]!r}"
+                f"node {self._spec.node_id} cannot determine the commit index: {Status(answer[0]).name} {answer[1:]!r}"
             )
 
     def _save(self, replica: Replica) -> SnapshotMeta:
-        """Begin the snapshot, in the node's thread: so it has the state of one moment."""
+        """Start the snapshot. This runs on the node thread, so the state is consistent."""
         index = replica.raft.log.applied
         term = replica.raft.log.term(index)
         if replica.halted is not None or term is None:
             raise StorageError(f"node {self._spec.node_id} is being rebuilt, so its state cannot be backed up")
         meta = SnapshotMeta(index, term)
-        self._class_name = full_name(replica.machine.machine.cls)  # this need not be the founding class
+        self._class_name = full_name(replica.machine.machine.cls)  # may differ from the initial class
         sessions = SessionTable()
         sessions.advance(replica.machine.time)
         reader = self._snapshotter.begin(meta, ReplicatedMachine(replica.machine.machine, sessions).save)
@@ -87,7 +87,7 @@ class BackupSource:
         return meta
 
     def header(self, ticket: str) -> BackupHeader | None:
-        """Return the header of the file, or None if the file is not complete after `WAIT_SECONDS`."""
+        """Return the file's header, or None if the file is still incomplete after `WAIT_SECONDS`."""
         deadline = time.monotonic() + WAIT_SECONDS
         with self._lock:
             self._check(ticket)
@@ -118,7 +118,7 @@ class BackupSource:
             raise StorageError(f"node {self._spec.node_id} could not save its state for a backup: {error}") from error
 
     def read(self, ticket: str, offset: int) -> bytes:
-        """Return the next part of the file, or nothing at its end."""
+        """Return the chunk at ``offset``, or empty bytes at the end of the file."""
         with self._lock:
             self._check(ticket)
             return self._store.read(self._meta, offset, CHUNK_BYTES)
@@ -129,8 +129,8 @@ class BackupSource:
                 self._clear()
 
     def expire(self) -> None:
-        """Give the backup up if nobody has asked for it for `IDLE_SECONDS`. Call this now and then."""
-        if self._lock.acquire(blocking=False):  # else somebody is asking for it right now
+        """Abandon the backup if it has been idle for `IDLE_SECONDS`. Call this periodically."""
+        if self._lock.acquire(blocking=False):  # a held lock means that the backup is in use
             try:
                 if self._ticket and self._idle():
                     self._clear()
@@ -142,7 +142,7 @@ class BackupSource:
 
     def _check(self, ticket: str) -> None:
         if not ticket or ticket != self._ticket:
-            raise StorageError(f"node {self._spec.node_id} does not have this backup any more: start a new one")
+            raise StorageError(f"node {self._spec.node_id} no longer has this backup. Start a new one")
         self._used = time.monotonic()
 
     def _clear(self) -> None:

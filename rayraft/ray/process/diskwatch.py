@@ -1,11 +1,11 @@
-"""Watches the disk of a running node in a thread of its own, since commands use only a part of it.
+"""Monitor a running node's disk on a background thread, because commands exercise only part of it.
 
-1. A data directory that was deleted or replaced is noticed at the next look (`RaftLoop.wait`): the node stops.
-2. A leader whose disk is nearly full hands over before it is full.
-3. Data that nobody reads is checked: each entry once in (entries / `SLICE_ENTRIES`) looks, the snapshot every
-   `SNAPSHOT_SECONDS` and after a follower has refused a part of it. Damage ends the process; the next process reads the
-   whole log, and does not serve if it is damaged.
-4. A backup that nobody fetches is deleted.
+1. The node stops at the next check (`RaftLoop.wait`) if its data directory was deleted or replaced.
+2. A leader whose disk is nearly full transfers leadership before the disk fills up.
+3. Cold data is scrubbed: each entry once per (entries / `SLICE_ENTRIES`) checks, and the snapshot every
+   `SNAPSHOT_SECONDS` and whenever a follower rejects a chunk of it. Corruption terminates the process. The next process
+   reads the whole log and does not serve if it is corrupt.
+4. An abandoned backup is deleted.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from rayraft.storage.space import check_room, is_there
 
 POLL_SECONDS = 2.0
 SNAPSHOT_SECONDS = 600.0
-HAND_OVER_SECONDS = 60.0  # between two attempts: where every disk is full, leadership would go round and round
+HAND_OVER_SECONDS = 60.0  # minimum interval; if all disks are full, leadership would rotate endlessly
 _FIXED = ("", "log", "log/acknowledged", "log/rocksdb", "snapshots")  # never replaced while a node runs
 
 
 class DiskWatch:
-    """Watches the disk of one node."""
+    """Monitors one node's disk."""
 
     def __init__(self, directory: str, loop: RaftLoop, backups: BackupSource) -> None:
         self._directory = Path(directory)
@@ -46,14 +46,14 @@ class DiskWatch:
         self._backups = backups
         self._inodes = {name: _inode(self._directory / name) for name in _FIXED}
         self._snapshot_due = time.monotonic() + SNAPSHOT_SECONDS
-        self._refused = 0  # how often followers had refused a snapshot at the last check
+        self._refused = 0  # the number of snapshots that followers had rejected at the last check
         self._handed_over = float("-inf")
         self._full: DiskFull | None = None
         self._thread = threading.Thread(target=self._run, name="rayraft-disk", daemon=True)
 
     @property
     def warning(self) -> RayraftError | None:
-        """What the node's operator should know although the node goes on."""
+        """A problem that the operator should know about but that does not stop the node."""
         stuck = self._loop.stuck
         return CommandFailed(str(stuck)) if stuck is not None else self._full
 
@@ -67,13 +67,13 @@ class DiskWatch:
             except (DamagedLog, LostDisk) as error:
                 self._loop.fail(error)
                 return
-            except (RayraftError, OSError):  # the node has ended, or its disk hangs: its next write says so
+            except (RayraftError, OSError):  # the node has stopped or its disk hangs; the next write reports that
                 pass
 
     def check_disk(self) -> None:
-        """Check everything once.
+        """Run every check once.
 
-        Raises LostDisk, DamagedLog; OSError and DiskFailed where the disk cannot be checked now.
+        Raises LostDisk or DamagedLog, and OSError or DiskFailed if the disk cannot be checked right now.
         """
         self._check_there()
         self._backups.expire()
@@ -84,7 +84,7 @@ class DiskWatch:
             self._snapshot_due, self._refused = time.monotonic() + SNAPSHOT_SECONDS, refused
 
     def _scrub(self, replica: Replica) -> int:
-        """Check the next part of the log. Returns how often followers have refused a snapshot."""
+        """Verify the next slice of the log, and return the number of snapshots that followers have rejected."""
         self._loop.scrub.step()
         return replica.counters.snapshots_refused
 
@@ -97,8 +97,8 @@ class DiskWatch:
         if missing and not self._loop.stopped.is_set():
             names = ", ".join(name or "the directory itself" for name in missing)
             raise LostDisk(
-                f"the data directory {self._directory} was deleted or replaced while its node was running ({names}), "
-                "so the node stops: what it acknowledged now would be lost. Replace it with a new one"
+                f"the data directory {self._directory} was deleted or replaced while its node was running ({names}). "
+                "The node is stopping because new writes would be lost. Replace it with a new node"
             )
 
     def _check_room(self) -> None:
@@ -107,7 +107,8 @@ class DiskWatch:
             self._full = None
         except DiskFull as error:
             self._full = DiskFull(
-                f"the disk of {self._directory} is nearly full: free some space, or the node will stop ({error})",
+                f"the disk that holds {self._directory} is nearly full. Free some space, or the node will stop "
+                f"({error})",
                 directory=str(self._directory),
             )
             now = time.monotonic()
@@ -115,19 +116,19 @@ class DiskWatch:
                 self._handed_over = now
 
     def check_snapshot(self) -> None:
-        """Verify the snapshot that the log begins with. Raises DamagedLog."""
+        """Verify the snapshot that the log starts from. Raises DamagedLog."""
         meta = self._loop.run(lambda replica: replica.recorded_snapshot)
         if not meta.index:
             return
         try:
             self._snapshots.verify(meta)
         except (DamagedSnapshot, NoSnapshot) as error:
-            if self._loop.run(lambda replica: replica.recorded_snapshot) == meta:  # else a newer one replaced it
+            if self._loop.run(lambda replica: replica.recorded_snapshot) == meta:  # otherwise a newer one replaced it
                 raise snapshot_damaged(self._directory, error) from error
 
 
 def snapshot_damaged(directory: str | Path, error: Exception) -> DamagedLog:
-    """Return the error for a damaged snapshot. Without it the whole log is useless, for it has no beginning."""
+    """Return the error for a damaged snapshot, which makes the whole log unusable."""
     reason = str(error.args[0]) if error.args else str(error)
     return DamagedLog(
         f"the log in {directory} cannot be trusted from index 1 on: {reason}", directory=str(directory), index=1
@@ -135,7 +136,7 @@ def snapshot_damaged(directory: str | Path, error: Exception) -> DamagedLog:
 
 
 def _inode(path: Path) -> tuple[int, int] | None:
-    """Return which file or directory ``path`` is; None if there is none. Raises OSError if the system cannot say."""
+    """Return the device and inode of ``path``, or None if it does not exist. Raises OSError otherwise."""
     try:
         found = os.stat(path)
     except (FileNotFoundError, NotADirectoryError):

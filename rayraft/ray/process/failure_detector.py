@@ -1,7 +1,7 @@
-"""Finds out when processes end that the object waits for (`rayraft.after_end`).
+"""Detect the exit of client processes that the object is waiting on (`rayraft.on_process_exit`).
 
-Each such process keeps a connection to every node, for nothing else. When that is closed, the process may have ended,
-or a proxy or a firewall has closed it. Only the machine of the process knows, so it is asked at once.
+Each such process keeps a dedicated connection to every node. A closed connection means that the process exited, or that
+a proxy or firewall dropped the connection. Only the process's machine can tell which, so it is queried at once.
 """
 
 from __future__ import annotations
@@ -14,37 +14,37 @@ from rayraft.client.identity import has_ended
 from rayraft.links.hub import Connection
 from rayraft.replica import Replica
 
-# Between two looks at a process without a connection. At the first one it may not be quite at its end.
+# Seconds between probes of a disconnected process, which may still be exiting at the first probe.
 FIRST_BACKOFF, LONGEST_BACKOFF = 0.001, 1.0
-# Between two questions to another machine about a process whose connection was closed, and about one that is silent.
+# Seconds between queries to another machine: after a connection closes, and while a process stays silent.
 ASK_AFTER, ASK_SECONDS = (0.0, 0.05, 0.5, 2.0), 10.0
-KNOWN_SECONDS = 3 * ASK_SECONDS  # for which the word of its machine that a process lives is believed
-BACKOFF = 50  # times as long as a look has taken, the node does something else
+KNOWN_SECONDS = 3 * ASK_SECONDS  # how long a machine's report that a process is alive stays valid
+BACKOFF = 50  # the pause after a probe is at least this multiple of the probe's duration
 
 
 @dataclass(slots=True)
 class Suspect:
-    """A process without a connection."""
+    """A disconnected process that may have exited."""
 
     backoff: float = FIRST_BACKOFF
-    asks: int = 0  # how often another machine was asked about it, since it was missed
+    asks: int = 0  # queries sent to other machines since it disconnected
     asked: float = float("-inf")
-    alive: float = float("-inf")  # when that machine has last said that it lives
+    alive: float = float("-inf")  # when its machine last reported it alive
 
 
 class FailureDetector:
-    """The processes that are connected to this node. Only the node's thread uses this.
+    """Tracks the client processes connected to this node. Used only on the node thread.
 
-    1. A process has ended if its own machine says so: this one, or another one that was asked.
-    2. If nobody can say whether it lives, it is given up when it was silent for long enough (`Liveness`).
+    1. A process has exited if its own machine, local or remote, reports so.
+    2. If no machine can report on a process, it is declared dead after a long enough silence (`Liveness`).
     """
 
     def __init__(self, replica: Replica, ask: Callable[[Collection[str]], None]) -> None:
-        """``ask`` asks the machines of processes, in another thread, and has their answers passed to `answered`."""
+        """``query`` contacts the processes' machines on another thread and passes the replies to `on_replies`."""
         self._replica, self._ask = replica, ask
         self._names: dict[Connection, str] = {}
-        self.missed: dict[str, Suspect] = {}  # empty while this node does not lead
-        self.next_probe = 0.0  # when a leader is to call `probe_missing`
+        self.missed: dict[str, Suspect] = {}  # empty unless this node is the leader
+        self.next_probe = 0.0  # when the leader should next call `probe_missing`
 
     def connected(self, link: Connection, name: str) -> None:
         self._names[link] = name
@@ -57,7 +57,7 @@ class FailureDetector:
             self.next_probe = 0.0
 
     def probe_missing(self, now: float) -> None:
-        """Look whether processes without a connection have ended. Only a leader needs that."""
+        """Check whether disconnected processes have exited. Only the leader needs to."""
         begun = time.monotonic()
         connected = set(self._names.values())
         liveness = self._replica.liveness
@@ -92,7 +92,7 @@ class FailureDetector:
         liveness.give_up([name for name in names if now > self.missed[name].alive + KNOWN_SECONDS])
 
     def answered(self, answers: Mapping[str, bool], now: float) -> None:
-        """Take what other machines say: whether these processes have ended."""
+        """Record the replies from other machines, which map each process to whether it has exited."""
         self._replica.processes_ended([name for name, ended in answers.items() if ended])
         for name, ended in answers.items():
             if not ended and (missed := self.missed.get(name)) is not None:

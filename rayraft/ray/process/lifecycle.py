@@ -1,4 +1,4 @@
-"""The life of a node: it is founded or joins, starts from its disk, fails, and is stopped or removed."""
+"""The node lifecycle: bootstrap or join, start from disk, fail, and stop or be removed."""
 
 from __future__ import annotations
 
@@ -78,24 +78,25 @@ from rayraft.storage.planting import finish_planting, plant_chunk
 from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
 from rayraft.storage.space import check_room
 
-COLLECT_AFTER = 10_000  # new containers: more than the open calls create; those are freed without the collector
-PRIVATE_UMASK = 0o077  # RocksDB creates its files with this, and they contain users' data
-MAX_OPEN_DELAY = 60.0  # between two attempts to open a disk that failed; whether it has room is checked more often
+COLLECT_AFTER = 10_000  # allocations; exceeds those of in-flight calls, which reference counting frees
+PRIVATE_UMASK = 0o077  # RocksDB's files inherit this, and they contain user data
+MAX_OPEN_DELAY = 60.0  # between attempts to reopen a failed disk; free space is checked more often
 
 
 class Lifecycle:
-    """Moves a node through its states (`NodeState`). The actor, `rayraft.ray.node.Node`, has these methods, too.
+    """Moves a node through its states (`NodeState`). The base class of the actor, `rayraft.ray.node.Node`.
 
-    What is wrong with a disk is never raised at Ray, which would end the actor: `report` has it. Ray pickles an
-    actor class with the names of all its methods, and other versions must be able to load it. So helpers are functions.
+    Disk errors are returned by `report` and never raised to Ray, which would terminate the actor. Ray pickles an actor
+    class with the names of all its methods, and other versions must be able to load it, so helpers are module-level
+    functions.
     """
 
     def __init__(self, spec: NodeSpec, runtime: Runtime) -> None:
         self._spec = spec
         self._runtime = runtime
         self._machine: NodeMachine | None = None
-        self._fresh: NodeMachine | None = None  # the object that the log begins with, while founding
-        self._needs = ""  # why the founding class cannot run here
+        self._fresh: NodeMachine | None = None  # the initial object, during bootstrap
+        self._needs = ""  # why the initial class cannot run here
         self._state = NodeState.BLANK
         self._error: RayraftError | None = None
         self._identity: Identity | None = None
@@ -105,7 +106,7 @@ class Lifecycle:
         self._backups: BackupSource | None = None
         self._watch: DiskWatch | None = None
         self._journal: Journal | None = None
-        self._changing = threading.Lock()  # held to join, to open the disk again, to stop and to retire
+        self._changing = threading.Lock()  # held while joining, reopening the disk, stopping or retiring
         _collect_seldom()
         os.umask(PRIVATE_UMASK)
         use_few_heaps()
@@ -116,12 +117,12 @@ class Lifecycle:
         if self._may_recover():
             threading.Thread(target=self._open_again, name="rayraft-open", daemon=True).start()
 
-    # --- coming up ----------------------------------------------------------------------------------------------------
+    # --- startup ------------------------------------------------------------------------------------------------------
 
     def _open(self) -> None:
-        """Start as far as the disk allows."""
+        """Advance as far as the contents of the disk allow."""
         try:
-            # Where this fails, Ray starts the process again, with the version that is installed by then.
+            # If this fails, Ray restarts the process with whichever version is installed by then.
             check_version(self._spec.group, self._spec.protocol, self._spec.oldest_protocol)
             identity = read_identity(self._spec.directory)
             if identity is None:
@@ -135,7 +136,7 @@ class Lifecycle:
                 cluster_id=None,
                 node_id=self._spec.node_id,
             )
-            self._identity = identity  # only now: this node must never seal or mark the disk of another one
+            self._identity = identity  # only after the check: never seal or mark another node's disk
             if identity.removed:
                 self._on_removed()
                 return
@@ -150,7 +151,7 @@ class Lifecycle:
             self._fail(error)
 
     def _use_founding_class(self, identity: Identity) -> None:
-        """Run the class that the log began with, whichever one `start` was given."""
+        """Use the class that the log started with, regardless of the class passed to `start`."""
         directory = self._spec.directory
         founding = founding_machine(directory)
         if founding is not None and not runs_here(founding):
@@ -180,7 +181,7 @@ class Lifecycle:
             )
         except (DamagedSnapshot, NoSnapshot) as error:
             raise snapshot_damaged(self._spec.directory, error) from error
-        forget_temporary(Path(self._spec.directory))  # no other process writes here: this one has the log's lock
+        forget_temporary(Path(self._spec.directory))  # safe because this process holds the log's lock
         self._machine = machine
         return loop
 
@@ -195,12 +196,12 @@ class Lifecycle:
         self._watch.start()
         Metrics(self._spec, loop, self._runtime).start()
         self._journal = Journal(self._spec.directory)
-        self._journal.note(f"has started on {os.uname().nodename}, as process {os.getpid()}")
+        self._journal.note(f"started on {os.uname().nodename} as process {os.getpid()}")
         PressureWatch(self._journal).start(loop.stopped)
         Observer(loop, self._journal, self._warning, self._runtime.report_vitals).start()
 
     def _may_recover(self) -> bool:
-        """Return whether opening the disk again may help: it was full or failed, or another process still held it."""
+        """Return whether reopening the disk may help: it was full, had failed, or was held by another process."""
         return self._state is NodeState.FAILED and isinstance(self._error, (DiskFailed, DirectoryInUse))
 
     def _open_again(self) -> None:
@@ -209,15 +210,15 @@ class Lifecycle:
             while self._may_recover():
                 time.sleep(delay)
                 with self._changing, contextlib.suppress(DiskFailed):
-                    if self._may_recover():  # else it was stopped or removed meanwhile
+                    if self._may_recover():  # it may have been stopped or removed meanwhile
                         self._make_room()
                         self._open()
                         delay = min(2 * delay, MAX_OPEN_DELAY)
 
     def _make_room(self) -> None:
-        """If there is no room to open the log, delete a backup and partial snapshots.
+        """Delete the backup and partial snapshots if there is too little free space to open the log.
 
-        Raises DiskFull if there is still none.
+        Raises DiskFull if that is not enough.
         """
         directory = Path(self._spec.directory)
         try:
@@ -233,7 +234,7 @@ class Lifecycle:
         self._error, self._state = error, NodeState.FAILED
         self._runtime.report_vitals(None)
         if self._journal is not None and not isinstance(error, LostDisk):
-            self._journal.note(f"has failed: {error}")
+            self._journal.note(f"failed: {error}")
         print(
             f"rayraft: node {self._spec.node_id} of {self._spec.group!r} failed: {error}", file=sys.stderr, flush=True
         )
@@ -243,30 +244,30 @@ class Lifecycle:
         self._fail(
             LostDisk(
                 f"node {spec.node_id} of {spec.group!r} is a member, but its data directory {spec.directory} is "
-                "missing or empty, and a node that lost its data must not vote under its old id. Put the directory "
-                "back, or replace the node with a new one"
+                "missing or empty. A node that lost its data must not vote under its old ID. Restore the directory, "
+                "or replace the node with a new one"
             )
         )
 
     def _on_removed(self) -> None:
-        """Mark the disk, so that this node never takes part again: the group goes on without it."""
+        """Mark the disk as removed so that this node never rejoins the group."""
         found, own = read_identity(self._spec.directory), self._identity
-        if found is not None and own is not None and found.disk_id == own.disk_id:  # else it was emptied, or reused
+        if found is not None and own is not None and found.disk_id == own.disk_id:  # not emptied or reused
             self._identity = retire(self._spec.directory)
         _release_lease(self)
         self._state, self._loop = NodeState.REMOVED, None
         self._runtime.report_vitals(None)
         self._error = NodeRemoved(
-            f"node {self._spec.node_id} was removed from {self._spec.group!r}: its directory {self._spec.directory} is "
-            "no longer needed"
+            f"node {self._spec.node_id} was removed from {self._spec.group!r}. Its directory {self._spec.directory} "
+            "is no longer needed"
         )
 
-    # --- founding and joining -----------------------------------------------------------------------------------------
+    # --- bootstrapping and joining ------------------------------------------------------------------------------------
 
     def format(
         self, cluster_id: str, voters: tuple[NodeId, ...], witnesses: tuple[NodeId, ...] = (), awaiting: bool = False
     ) -> NodeReport:
-        """First step of founding a group: create the object, and give the blank disk an identity."""
+        """Run the first phase of bootstrap: create the object and write an identity to the blank disk."""
         initial = b""
         try:
             if self._state in (NodeState.BLANK, NodeState.FORMATTED):
@@ -290,12 +291,13 @@ class Lifecycle:
         return replace(self.report(), initial=initial)
 
     def seal(self) -> NodeReport:
-        """Second step of founding a group: every node has its identity now, so take part."""
+        """Run the second phase of bootstrap: start participating, now that every node has an identity."""
         if self._state is NodeState.FORMATTED and self._identity is not None:
             try:
                 if self._identity.awaiting:
-                    seal(self._spec.directory)  # raises an error that says why not
-                # Before sealing: a sealed disk without a log counts as lost, and one without its class may run another.
+                    seal(self._spec.directory)  # raises an error with the reason
+                # Store the class and log first: a sealed disk without a log counts as lost, and one without its class
+                # could run a different class.
                 self._spec = replace(self._spec, machine=store_founding(self._spec.directory, self._spec.machine))
                 with _leasing(self):
                     loop = self._open_log(self._identity, create=True)
@@ -306,16 +308,16 @@ class Lifecycle:
         return self.report()
 
     def _describe(self) -> FoundingClass | None:
-        """Describe the founding class. None where a backup brought a class that its group was upgraded to."""
+        """Describe the initial class. Return None if the state came from a backup of an upgraded group."""
         assert self._machine is not None
         return None if self._machine.version else structs.replace(describe(self._machine.cls), kept=True)
 
     def plant(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
-        """Store the next part of a backup's state, between `format` and `seal`. Returns how many bytes are stored."""
+        """Seed the disk with the next backup chunk, between `format` and `seal`. Return the total bytes stored."""
         return plant_chunk(Path(self._spec.directory), meta, offset, data)
 
     def planted(self, meta: SnapshotMeta) -> NodeReport:
-        """The whole backup is stored: let the log begin with it."""
+        """Finish seeding: make the stored backup the snapshot that the log starts from."""
         if self._state is NodeState.FORMATTED and self._identity is not None:
             try:
                 machine = ReplicatedMachine(self._fresh or make_founding(self._spec.machine))
@@ -326,13 +328,13 @@ class Lifecycle:
         return self.report()
 
     def join(self, cluster_id: str) -> NodeReport:
-        """Start on a blank disk, as a node that a running group will make its member.
+        """Start on a blank disk, as a node that a running group is about to add.
 
-        A disk that was used before is refused: its content may stem from another node or another group.
+        A used disk is refused because its contents may belong to another node or group.
         """
         with self._changing:
             if self._state is not NodeState.BLANK:
-                used = WrongDirectory(f"{self._spec.directory} was used by a node before: choose an empty directory")
+                used = WrongDirectory(f"{self._spec.directory} was already used by a node. Choose an empty directory")
                 self._fail(self._error or used)
                 return self.report()
             self.format(cluster_id, ())
@@ -341,10 +343,10 @@ class Lifecycle:
                 expect_upgrades(self._spec.directory)
             return report
 
-    # --- its state ----------------------------------------------------------------------------------------------------
+    # --- status -------------------------------------------------------------------------------------------------------
 
     def report(self) -> NodeReport:
-        """Return the state of this node, also when it does not serve."""
+        """Return this node's status, even if it is not serving."""
         running = self._loop is not None and self._state is NodeState.RUNNING
         replica: ReplicaStatus | None = self._running().run(Replica.status) if running else None
         diverged = replica is not None and replica.diverged
@@ -372,7 +374,7 @@ class Lifecycle:
         )
 
     def note_places(self, places: Mapping[NodeId, Place]) -> None:
-        """Store on disk where the group's nodes live. A cold start needs that where a machine is away."""
+        """Persist the locations of the group's nodes. A cold start needs them if a machine is down."""
         known = {**self._places, **places}
         if self._state is NodeState.RUNNING and known != self._places:
             write_places(self._spec.directory, known)
@@ -386,15 +388,15 @@ class Lifecycle:
             return self._machine.methods
         try:
             founding, *_ = open_founding(self._spec.machine)
-        except ClassNotLoadable:  # `format` reports that, or opening the disk did
+        except ClassNotLoadable:  # already reported by `format` or when the disk was opened
             return {}
         return {name: mark.is_command for name, mark in marked_methods(founding).items()}
 
-    # --- its end ------------------------------------------------------------------------------------------------------
+    # --- shutdown -----------------------------------------------------------------------------------------------------
 
     def retire(self, cluster_id: str | None = None) -> None:
-        """Stop, and mark the disk if it is of that cluster: this node is not a member, and may not know it."""
-        with self._changing:  # a join under way is finished first and then marked; a later one finds the node stopped
+        """Stop this non-member, which may be unaware of its removal. Mark its disk if ``cluster_id`` matches."""
+        with self._changing:  # a join in progress finishes and is then marked; a later join finds the node stopped
             if self._state is NodeState.BLANK:
                 self._state = NodeState.STOPPED
             if self._identity is None or self._state is NodeState.REMOVED:
@@ -405,7 +407,7 @@ class Lifecycle:
                 self._on_removed()
 
     def stop(self) -> None:
-        """Close the disk properly; then the process may end."""
+        """Close the disk cleanly so that the process can exit."""
         with self._changing:
             if self._loop is not None:
                 self._loop.stop()
@@ -430,26 +432,26 @@ def _leasing(node: Lifecycle) -> Iterator[None]:
     lease = node._lease = acquire_lease(node._spec.directory)
     lease.keep_alive(lambda error: node._loop.fail(error) if node._loop is not None else None)
     try:
-        note_oom_kill(node._spec.directory)  # first: loading the state may be what exhausts the memory
+        note_oom_kill(node._spec.directory)  # first, because loading the state may exhaust the memory
         yield
-        lease.renew()  # replaying a long log may have outlasted it
+        lease.renew()  # the lease may have expired during a long log replay
     except BaseException:
         lease.release()
         raise
 
 
 def _release_lease(node: Lifecycle) -> None:
-    """Release the lease, unless the node's thread hangs and may still write."""
+    """Release the lease, unless the node thread is hung and could still write."""
     if node._lease is not None and (node._loop is None or node._loop.stopped.is_set()):
         node._lease.release()
 
 
 def _collect_seldom() -> None:
-    """Have Python collect garbage rarely.
+    """Make garbage collections rare.
 
-    A full collection stops a node for 0.1 s, and all nodes at about the same command, since all do the same. So the
-    objects that Python and Ray have loaded are excluded for ever. Only a user's object that holds many others makes
-    collections worth their while.
+    A full collection pauses a node for 0.1 s, and all nodes pause at about the same command because they do the same
+    work. The objects that Python and Ray have loaded are therefore frozen. Collections pay off only if the user's
+    object holds many other objects.
     """
     gc.freeze()
     _, *older = gc.get_threshold()
@@ -457,11 +459,11 @@ def _collect_seldom() -> None:
 
 
 def _divergence(node: NodeId, replica: ReplicaStatus | None) -> StateDiverged | None:
-    """Return what an operator must know if the nodes' states differ and this node may be wrong; else None."""
+    """Return the error to report if the replicas diverged and this node may be wrong, or else None."""
     found: Divergence | None = replica.divergence if replica is not None else None
     if replica is None or found is None or (found.over and not replica.diverged) or node not in found.nodes:
         return None
-    now = "it does not serve, and is being rebuilt from another node's snapshot" if replica.diverged else "it serves"
+    now = "not serving, and being rebuilt from another node's snapshot" if replica.diverged else ("still serving")
     return StateDiverged(f"{found}; node {node}: {now}")
 
 
@@ -471,5 +473,5 @@ def _directory_bytes(directory: str) -> int:
         for name in names:
             with contextlib.suppress(OSError):  # a running database creates and deletes files
                 found = os.stat(os.path.join(folder, name))
-                total += min(found.st_size, 512 * found.st_blocks)  # the end of a write-ahead log takes no room
+                total += min(found.st_size, 512 * found.st_blocks)  # the tail of a write-ahead log is sparse
     return total

@@ -1,4 +1,4 @@
-"""The thread of a node. It owns the node's connections, its log and its disk."""
+"""A node's event loop. The node thread owns the connections, the log and the disk."""
 
 from __future__ import annotations
 
@@ -48,37 +48,37 @@ from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.scrub import Scrub
 from rayraft.storage.snapshots import FileSnapshotStore
 
-REPLY_SECONDS = 60.0  # after which a waiting call returns without an answer, whatever happened to its request
-RESTART_DELAY = 3.0  # for which a node whose disk failed reports why, before its process ends and Ray starts a new one
-IDLE = 3  # times as long between two looks at a node whose group is idle
-SAMPLE_SECONDS = 0.1  # between two requests whose steps are measured for the status
+REPLY_SECONDS = 60.0  # a waiting call returns without a reply after this long, whatever its outcome
+RESTART_DELAY = 3.0  # how long a failed node reports its error before it exits and Ray restarts it
+IDLE = 3  # multiplies the interval of periodic checks while the group is quiesced
+SAMPLE_SECONDS = 0.1  # interval between requests whose latency spans are sampled for the status
 
 
 def _as_exception(error: BaseException) -> Exception:
-    """Wrap SystemExit and the like: raising them would end the thread of a caller."""
+    """Wrap SystemExit and similar exceptions, which would terminate the calling thread."""
     return error if isinstance(error, Exception) else StorageError("".join(traceback.format_exception(error)))
 
 
 class Leadership(NamedTuple):
-    """A node has learned of a new leader."""
+    """A leader change, as observed by one node."""
 
-    at: float  # time of day
+    at: float  # wall-clock time
     term: int
     leader: int
-    why: str  # what this node knows of the end of the leader before
+    why: str  # why the previous leader was lost, if this node knows
 
     def __str__(self) -> str:
         return f"node {self.leader} leads, in term {self.term}"
 
 
 class RaftLoop:
-    """Owns the replica, its disk and all connections: no command is handed from thread to thread on its way.
+    """Owns the replica, its disk and all connections, so a command never moves between threads.
 
-    1. Only the node's thread touches the replica, the transport and the hub. Others `post` work for it.
-    2. Each turn takes all that has arrived, and needs one write and one sync for it.
-    3. Posted work is run or refused, exactly once.
-    4. After an exception in a turn the replica is not used again, and the process ends.
-    5. The leader of a term is told as news at most once. After a restart it is none: a term on the disk was known.
+    1. Only the node thread touches the replica, the transport and the hub. Other threads `post` work to it.
+    2. Each iteration handles all pending input with one write and one sync.
+    3. Posted work is either run or rejected, exactly once.
+    4. After an exception in an iteration, the replica is not used again and the process exits.
+    5. Each term's leader is announced at most once. A term already on disk is not announced after a restart.
     """
 
     def __init__(
@@ -97,20 +97,20 @@ class RaftLoop:
         self._runtime = runtime
         self._spec, self._group, self._node = spec, spec.group, spec.node_id
         self._inbox: deque[tuple[Callable[[Replica], object], Callable[[Exception], object]]] = deque()
-        self._stopped_by: Exception = RayraftError("")  # why it has stopped, once it has
+        self._stopped_by: Exception = RayraftError("")  # the reason, once the loop has stopped
         self._on_failure = on_failure
         self.view = View()
-        self._configuration: Configuration | None = None  # the configuration that ``view`` shows
+        self._configuration: Configuration | None = None  # the configuration reflected in ``view``
         self._watchers = Watchers()
         self.stopped = threading.Event()
-        self._ends = False  # the same, for the node's own thread
+        self._ends = False  # mirrors ``stopped``, for the node thread
         self._hub = Hub(self._on_frames, self._on_link_end, self._on_link)
         self.offer = self._listen(spec)
         self._transport = RayTransport(spec.group, spec.node_id, self.offer, runtime, self)
-        self._watched: NodeId = NO_NODE  # the leader whose presence call is open
+        self._watched: NodeId = NO_NODE  # the leader with a pending presence call
         self._presence_epoch = 0
         directory = Path(spec.directory)
-        self.recovery: float | None = None  # seconds until all that the disk knew to be committed was applied again
+        self.recovery: float | None = None  # seconds taken to reapply the committed entries on disk
         self._opening = time.monotonic()
         store = RocksLogStore(
             directory / "log",
@@ -146,10 +146,10 @@ class RaftLoop:
             self._hub.close()
             raise
         self._detector = FailureDetector(self._replica, self._ask_machines)
-        self.leader_changes = 0  # how often this process has learned of another leader
-        self.leaders: deque[Leadership] = deque(maxlen=1000)  # the news of them, for the `Observer`
-        self._led = self._replica.raft.term  # the last term whose leader is no news
-        self._why = ""  # what this process knows of the end of the last leader
+        self.leader_changes = 0  # the number of leader changes that this process has seen
+        self.leaders: deque[Leadership] = deque(maxlen=1000)  # queued for the `Observer`
+        self._led = self._replica.raft.term  # the latest term whose leader needs no announcement
+        self._why = ""  # why the last leader was lost, if known
         self._stored_commit = self._replica.raft.log.commit
         self._thread = threading.Thread(target=self._main, name="rayraft-node", daemon=True)
 
@@ -166,13 +166,15 @@ class RaftLoop:
 
     @property
     def links(self) -> int:
-        """How many processes have a link to this one."""
+        """The number of processes with a link to this one."""
         return self._hub.connections
 
-    # --- from other threads -------------------------------------------------------------------------------------------
+    # --- called from other threads ------------------------------------------------------------------------------------
 
     def post(self, work: Callable[[Replica], object], refuse: Callable[[Exception], object] = lambda _: None) -> None:
-        """Have the node's thread do ``work`` between two turns. If it has stopped, ``refuse`` gets the reason."""
+        """Run ``work`` on the node thread between iterations. If the loop has stopped, pass the reason to
+        ``reject``.
+        """
         self._inbox.append((work, refuse))
         if self.stopped.is_set():
             self._refuse_posted()
@@ -180,11 +182,11 @@ class RaftLoop:
             self._hub.wake()
 
     def add_link(self, node: NodeId, sock: socket.socket, version: int) -> None:
-        """Take over a new connection to ``node``."""
+        """Adopt a new connection to ``node``."""
         self.post(lambda _: self._hub.add(sock, node, version), lambda _: sock.close())
 
     def deliver(self, data: bytes) -> bytes:
-        """Take messages that came by a remote call. Returns messages for their sender."""
+        """Process messages that arrived in a remote call, and return the messages for their sender."""
         slot: SimpleQueue[bytes] = SimpleQueue()
         messages = decode_messages(data)
         if not messages:
@@ -198,7 +200,7 @@ class RaftLoop:
         return _wait_for(slot)
 
     def ask(self, kind: str, data: bytes) -> bytes:
-        """Carry out an encoded request of a client or an operator. Returns the encoded reply."""
+        """Handle an encoded client or admin request, and return the encoded reply."""
         slot: SimpleQueue[bytes] = SimpleQueue()
         self.post(
             lambda replica: getattr(replica, kind)(data, slot.put),
@@ -207,12 +209,12 @@ class RaftLoop:
         return _wait_for(slot) or reply(Status.BUSY)
 
     def greeted(self, node: NodeId, offer: Offer | None) -> Offer | None:
-        """Note that the process of ``node`` is new, or has no link to this one. Returns where this one listens."""
+        """Record that ``node`` has restarted or has no link to this node. Return this node's offer."""
         self.post(lambda _: self._transport.greeted(node, offer))
         return self.offer
 
     def run(self, function: Callable[[Replica], Any]) -> Any:
-        """Run ``function`` on the replica between two turns. Returns its result, or raises its exception."""
+        """Run ``function`` on the replica between iterations. Return its result or raise its exception."""
         done: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
 
         def work(replica: Replica) -> None:
@@ -220,7 +222,7 @@ class RaftLoop:
                 done.put((function(replica), None))
             except BaseException as error:
                 done.put((None, _as_exception(error)))
-                if not isinstance(error, Exception):  # not an ordinary refusal: the turn was broken off
+                if not isinstance(error, Exception):  # not an ordinary error: the iteration was interrupted
                     raise
 
         self.post(work, lambda error: done.put((None, error)))
@@ -228,7 +230,7 @@ class RaftLoop:
             result, error = done.get(timeout=REPLY_SECONDS)
         except Empty:
             raise StorageError(
-                f"the node's thread was busy for {REPLY_SECONDS} s: its disk or a command hangs"
+                f"the node thread was busy for {REPLY_SECONDS} s. Its disk or a command is hung"
             ) from None
         if error is not None:
             raise error
@@ -236,16 +238,16 @@ class RaftLoop:
 
     @property
     def timing(self) -> Timing:
-        """How long the node's steps take. It may be read in any thread."""
+        """The node's latency histograms. Safe to read from any thread."""
         return self._replica.timing
 
     @property
     def stuck(self) -> Stuck | None:
-        """The command that this node has stopped applying, if any. It may be read in any thread."""
+        """The poison command that this node is stuck on, if any. Safe to read from any thread."""
         return self._replica.stuck
 
     def wait_for_view(self, term: int, leader: NodeId, timeout: float) -> View:
-        """Wait until this node knows another leader or term, or other members than now."""
+        """Wait until the leader or term differs from the given one, or the membership changes."""
         slot: SimpleQueue[bytes] = SimpleQueue()
         self.post(lambda _: self._watchers.add(slot.put, term, leader, slot, self.view), lambda _: slot.put(b""))
         try:
@@ -255,15 +257,15 @@ class RaftLoop:
         return self.view
 
     def wait(self, seconds: float) -> bool:
-        """Wait between two looks at the node: `IDLE` times as long while its group is idle.
+        """Sleep between periodic checks, `IDLE_FACTOR` times longer while the group is quiesced.
 
-        Returns whether it has stopped.
+        Return whether the node has stopped.
         """
         return self.stopped.wait(seconds * (IDLE if self._replica.raft.quiesced else 1))
 
     @property
     def idle_state(self) -> tuple[int, ...] | None:
-        """What changes with all that happens to an idle node; None if it is not idle. It may be read in any thread."""
+        """A value that changes with any activity of a quiesced node, or None if it is not quiesced. Thread-safe."""
         raft = self._replica.raft
         return (raft.term, raft.leader, raft.log.last_index(), raft.log.applied) if raft.quiesced else None
 
@@ -272,14 +274,14 @@ class RaftLoop:
         self._thread.join(timeout=10)
 
     def fail(self, error: Exception) -> None:
-        """End the node with ``error``, as if its own thread had found the disk to be broken."""
+        """Fail the node with ``error``, as if the node thread had hit a disk failure."""
 
         def end(_: Replica) -> None:
             raise error
 
         self.post(end)
 
-    # --- turns --------------------------------------------------------------------------------------------------------
+    # --- the event loop -----------------------------------------------------------------------------------------------
 
     def _main(self) -> None:
         try:
@@ -289,19 +291,19 @@ class RaftLoop:
                 due = min(replica.next_deadline, transport.due)
                 if self._detector.missed:
                     due = min(due, self._detector.next_probe)
-                # A follower that has just stored an entry leaves the processor to the leader and its client.
+                # A follower that has just stored an entry yields the CPU to the leader and its client.
                 hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
                 while self._inbox and not self._ends:
                     work, _ = self._inbox.popleft()
                     work(replica)
                 if not self._ends:
                     if raft.leader != self.view.leader or raft.term != self.view.term:
-                        self._announce_view()  # before the disk is used: clients can already send to a new leader
+                        self._announce_view()  # before any disk I/O, so clients can switch leaders sooner
                     replica.turn(raft_time())
                     if transport.slots:
                         transport.close_slots()
                     self._after_turn()
-        except BaseException as error:  # a user's object may raise anything, and the turn is only half done
+        except BaseException as error:  # user code may raise anything, leaving the iteration half done
             self._die(_as_exception(error))
         self._hub.close()
         self._refuse_posted()
@@ -338,19 +340,19 @@ class RaftLoop:
     def _on_link(self, link: Connection) -> None:
         if link.node:
             if link.node == self._replica.raft.leader:
-                self._why = ""  # it leads on
+                self._why = ""  # still the leader
             self._transport.add_link(link)
             self._replica.raft.report_reachable(link.node)
 
     def _on_link_end(self, link: Connection) -> None:
-        """The process at the other end has ended, or is cut off."""
+        """Handle a closed link: the remote process has exited or is unreachable."""
         if not link.node:
             self._watchers.forget(link)
             self._replica.forget_link(link)
             self._detector.disconnected(link)
         elif self._transport.remove_link(link, now := raft_time()):
             if link.node == self._replica.raft.leader:
-                self._why = f"has lost its connection to node {link.node}, which led"
+                self._why = f"lost its connection to the leader, node {link.node}"
             self._replica.raft.report_down(link.node, now)
 
     def _end(self, reason: str) -> None:
@@ -380,7 +382,7 @@ class RaftLoop:
         if raft.leading is not None:
             if raft.now >= self._detector.next_probe:
                 self._detector.probe_missing(raft.now)
-            return  # a leader that was removed first hands over
+            return  # a removed leader transfers leadership first
         if self._detector.missed:
             self._detector.missed.clear()
         if raft.removed:
@@ -388,7 +390,7 @@ class RaftLoop:
             self._on_removed()
 
     def _announce_view(self) -> None:
-        """Tell clients and peers who leads and who is a member, because that has changed."""
+        """Notify clients and peers of a change in leader or membership."""
         raft = self._replica.raft
         if raft.leader != NO_NODE and raft.term > self._led:
             self._led = raft.term
@@ -396,14 +398,14 @@ class RaftLoop:
             self.leaders.append(Leadership(time.time(), raft.term, raft.leader, self._why))
             self._why = ""
         elif raft.leader not in (self.view.leader, NO_NODE):
-            self._why = ""  # it leads on
+            self._why = ""  # still the leader
         self._configuration = raft.configuration
         members = raft.configuration.members()
         self.view = View(raft.term, raft.leader, tuple(members))
         self._watchers.publish(self.view)
         self._transport.set_members(set(members) - {raft.id}, raft.now)
 
-    # --- questions that take long, in other threads -------------------------------------------------------------------
+    # --- slow work on background threads ------------------------------------------------------------------------------
 
     def _ask_machines(self, processes: Collection[str]) -> None:
         others = [node for node in self._replica.raft.configuration.members() if node != self._node]
@@ -418,10 +420,10 @@ class RaftLoop:
         check = self._replica.state_check
         find_culprit(self._spec, str(check.found), evidence, lambda name: self.post(lambda _: check.name(name)))
 
-    # --- the open call on a leader without a link ---------------------------------------------------------------------
+    # --- the presence call to a leader without a link -----------------------------------------------------------------
 
     def _watch_presence(self, leader: NodeId) -> None:
-        """Hold a call open on the leader's process: Ray breaks it within milliseconds when the process dies."""
+        """Keep a call pending on the leader. Ray fails it within milliseconds if the leader's process dies."""
         self._presence_epoch += 1
         self._watched = leader
         if leader in (NO_NODE, self._replica.raft.id) or self._transport.is_linked(leader):
@@ -432,7 +434,7 @@ class RaftLoop:
             self.post(lambda _: self._on_presence_end(epoch, broke))
 
         if not self._transport.watch_presence(leader, on_end):
-            self._watched = NO_NODE  # the next turn tries again
+            self._watched = NO_NODE  # retry in the next iteration
 
     def _on_presence_end(self, epoch: int, broke: bool) -> None:
         if epoch != self._presence_epoch:
@@ -441,10 +443,10 @@ class RaftLoop:
         if broke:
             self._replica.raft.report_down(lost, raft_time())
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- failure ------------------------------------------------------------------------------------------------------
 
     def _die(self, error: Exception) -> None:
-        """Report why the disk or the code failed, refuse all work, and end the process: Ray starts a new one."""
+        """Report a disk or code failure, reject all work, and exit so that Ray restarts the process."""
         try:
             self._stopped_by, self._ends = error, True
             self.stopped.set()
@@ -456,23 +458,23 @@ class RaftLoop:
                 self._watchers.answer_all(self.view)
                 self._hub.close()
             self._refuse_posted()
-            time.sleep(RESTART_DELAY)  # calls that come meanwhile are refused in their own threads
-        finally:  # always end: if this process stayed, nothing would start the node again
+            time.sleep(RESTART_DELAY)  # calls that arrive meanwhile are rejected on their own threads
+        finally:  # always exit, or nothing would restart the node
             os._exit(1)
 
     def _refuse_posted(self) -> None:
-        """Refuse all posted work that will not be run.
+        """Reject all posted work that will never run.
 
-        May run in any thread: whoever posts work after the node has stopped calls this, too.
+        This may run on any thread, because `post` also calls it after the node has stopped.
         """
-        with contextlib.suppress(IndexError):  # another thread does the same
+        with contextlib.suppress(IndexError):  # another thread is also draining the inbox
             while True:
                 _, refuse = self._inbox.popleft()
                 refuse(self._stopped_by)
 
 
 def _wait_for(slot: SimpleQueue[bytes]) -> bytes:
-    """Return what is put into the slot, or nothing after `REPLY_SECONDS`."""
+    """Return the value put into ``slot``, or empty bytes after `REPLY_SECONDS`."""
     try:
         return slot.get(timeout=REPLY_SECONDS)
     except Empty:

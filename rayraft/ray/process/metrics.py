@@ -1,6 +1,6 @@
-"""Reports what a node does through Ray, so that it stands where Ray's own metrics are.
+"""Export a node's metrics through Ray, alongside Ray's own metrics.
 
-Prometheus shows each name with ``ray_`` before it, and counters with ``_total`` behind it.
+In Prometheus, each name has the prefix ``ray_``, and counters have the suffix ``_total``.
 """
 
 from __future__ import annotations
@@ -24,47 +24,48 @@ from rayraft.replica.durations import BOUNDS, Durations
 from rayraft.storage.space import room
 
 log = logging.getLogger(__name__)
-REPORT_SECONDS = 5.0  # Ray sends metrics every 10 s, and drops a gauge that was not set for 20
+REPORT_SECONDS = 5.0  # Ray exports every 10 s and drops a gauge that was not set for 20 s
 
 HAS_LEADER: Final = "rayraft_has_leader"
 DISK_ROOM: Final = "rayraft_disk_room_bytes"
 GAUGES: Final = {
-    HAS_LEADER: "1 if the node knows a leader",
-    "rayraft_is_leader": "1 if the node leads",
-    "rayraft_members": "nodes of the group, as the node knows them",
-    "rayraft_term": "the term that the node is in",
-    "rayraft_committed": "the last index of the log that is known to be on a majority",
-    "rayraft_applied": "the last index that the object has",
-    "rayraft_log_entries": "entries that are kept in the log",
-    "rayraft_open_requests": "requests that wait to be applied",
-    "rayraft_watchers": "polls of watches that wait for a change",
-    "rayraft_connections": "other processes with a link to the node",
-    "rayraft_memory_bytes": "memory of the node's process",
-    DISK_ROOM: "what the node can still write on its disk; at 0 it stops",
-    "rayraft_diverged": "1 if the node's object differs from the others and is being replaced",
-    "rayraft_stuck": "1 if the node has stopped at a command that ends its process",
+    HAS_LEADER: "1 if the node knows of a leader",
+    "rayraft_is_leader": "1 if the node is the leader",
+    "rayraft_members": "number of group members, as seen by the node",
+    "rayraft_term": "the node's current term",
+    "rayraft_committed": "highest log index known to be committed",
+    "rayraft_applied": "highest log index applied to the object",
+    "rayraft_log_entries": "number of entries retained in the log",
+    "rayraft_open_requests": "number of requests waiting to be applied",
+    "rayraft_watchers": "number of watch long polls waiting for a change",
+    "rayraft_connections": "number of processes with a link to the node",
+    "rayraft_memory_bytes": "resident memory of the node process",
+    DISK_ROOM: "disk space available to the node; the node stops at 0",
+    "rayraft_diverged": "1 if the replica has diverged and is being rebuilt",
+    "rayraft_stuck": "1 if the node is stuck on a poison command",
 }
 COUNTERS: Final = {
-    "rayraft_leader_changes": "new leaders that the node has heard of",
-    "rayraft_commands": "requests applied; one may have many commands",
-    "rayraft_reads": "packets of queries answered, without those of `rayraft ui`",
+    "rayraft_leader_changes": "leader changes seen by the node",
+    "rayraft_commands": "requests applied; a request may contain many commands",
+    "rayraft_reads": "query batches served, excluding those from `rayraft ui`",
     "rayraft_snapshots": "snapshots written",
-    "rayraft_handed_over": "times that the node gave up leading, because its disk or machine was too slow",
+    "rayraft_handed_over": "leadership transfers caused by a slow disk or machine",
 }
 DURATIONS: Final = {
-    "rayraft_commit_seconds": "from the arrival of a request until it is applied, at the leader",
-    "rayraft_sync_seconds": "of a sync of the log",
-    "rayraft_apply_seconds": "of applying what was committed together",
+    "rayraft_commit_seconds": "time on the leader from receiving a request to applying it",
+    "rayraft_sync_seconds": "time to sync the log to disk",
+    "rayraft_apply_seconds": "time to apply one batch of committed entries",
 }
-LAG: Final = "rayraft_lag_entries"  # of the log, by which ``peer`` is behind the leader
+LAG: Final = "rayraft_lag_entries"  # log entries by which ``peer`` trails the leader
 TAGS: Final = ("group", "node")
 
 
 class Metrics:
-    """Reports the metrics of one node, in a thread of its own.
+    """Exports one node's metrics from a background thread.
 
-    1. The node's thread only counts. A call of Ray's metrics takes a lock of the whole process.
-    2. A duration is a counter for each bucket, with the bound as ``le``: Ray's histograms take a call for each value.
+    1. The node thread only counts, because every call to Ray's metrics API takes a process-wide lock.
+    2. A histogram is exported as one counter per bucket, with the bound in ``le``, because Ray's histograms need one
+       call per observation.
     """
 
     def __init__(self, spec: NodeSpec, loop: RaftLoop, runtime: Runtime) -> None:
@@ -74,12 +75,14 @@ class Metrics:
         self._directory = spec.directory
         self._tags = {"group": spec.group, "node": str(spec.node_id)}
         self._gauges = {name: Gauge(name, text, TAGS) for name, text in GAUGES.items()}
-        self._lag = Gauge(LAG, "entries of the log by which the peer is behind", (*TAGS, "peer"))
+        self._lag = Gauge(LAG, "number of log entries by which the peer trails the leader", (*TAGS, "peer"))
         self._counters = {name: Counter(name, text, TAGS) for name, text in COUNTERS.items()}
         for name, text in DURATIONS.items():
-            self._counters[f"{name}_bucket"] = Counter(f"{name}_bucket", f"seconds {text}: up to le", (*TAGS, "le"))
-            self._counters[f"{name}_sum"] = Counter(f"{name}_sum", f"seconds {text}: all together", TAGS)
-        self._counted: dict[tuple[str, str], float] = {}  # what each counter had at the last report
+            self._counters[f"{name}_bucket"] = Counter(
+                f"{name}_bucket", f"{text}: observations of at most le seconds", (*TAGS, "le")
+            )
+            self._counters[f"{name}_sum"] = Counter(f"{name}_sum", f"{text}: total seconds", TAGS)
+        self._counted: dict[tuple[str, str], float] = {}  # each counter's value at the last report
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="rayraft-metrics", daemon=True).start()
@@ -87,11 +90,13 @@ class Metrics:
     def _run(self) -> None:
         try:
             while not self._loop.wait(REPORT_SECONDS):
-                with contextlib.suppress(RayraftError, OSError):  # the node or its disk hangs: the next report may come
+                with contextlib.suppress(RayraftError, OSError):  # the node or its disk hangs; try next time
                     self.report()
-        except Exception as error:  # the node does its work without them, too
+        except Exception as error:  # the node keeps running without metrics
             if not self._loop.stopped.is_set():
-                log.warning("node %s of %r reports no more metrics: %s", self._tags["node"], self._tags["group"], error)
+                log.warning(
+                    "node %s of %r stopped reporting metrics: %s", self._tags["node"], self._tags["group"], error
+                )
 
     def report(self) -> None:
         gauges, counters, lag = self._loop.run(self._read)
@@ -110,7 +115,7 @@ class Metrics:
         self._reported()
 
     def _read(self, replica: Replica) -> tuple[dict[str, int], dict[str, int], dict[NodeId, int]]:
-        """Return the gauges, the counters, and how far the followers are behind. This runs in the node's thread."""
+        """Return the gauges, the counters and each follower's lag. Runs on the node thread."""
         raft, status = replica.raft, replica.status()
         gauges = {
             HAS_LEADER: status.leader != NO_NODE,
@@ -135,7 +140,7 @@ class Metrics:
         return gauges, counters, {node: status.last_index - match for node, match in status.match.items()}
 
     def _count_durations(self, name: str, durations: Durations) -> None:
-        """Prometheus wants in each bucket what is in the smaller ones, too."""
+        """Export a histogram. Prometheus expects cumulative buckets."""
         for bound, count in zip((*BOUNDS, "+Inf"), accumulate(durations.counts), strict=True):
             self._count(f"{name}_bucket", count, str(bound))
         self._count(f"{name}_sum", durations.sum)
@@ -148,7 +153,7 @@ class Metrics:
 
 
 class WaitingMetrics:
-    """Reports that a node waits for its disk, which has no room or has failed: it has no loop, and knows no leader."""
+    """Exports metrics while a node waits for a full or failed disk, and so has no event loop or leader."""
 
     def __init__(self, spec: NodeSpec, runtime: Runtime) -> None:
         self._reported = runtime.reported
@@ -165,7 +170,7 @@ class WaitingMetrics:
     def _run(self) -> None:
         while True:
             self._gauges[HAS_LEADER].set(0, self._tags)
-            with contextlib.suppress(OSError):  # the disk is gone
+            with contextlib.suppress(OSError):  # the disk is lost
                 self._gauges[DISK_ROOM].set(writable(self._directory), self._tags)
             self._reported()
             if self._over.wait(REPORT_SECONDS):
@@ -173,13 +178,13 @@ class WaitingMetrics:
 
 
 def writable(directory: str) -> int:
-    """Return how many bytes a node can still write there."""
+    """Return the number of bytes that a node can still write to ``directory``."""
     free, reserve = room(directory)
     return max(0, free - reserve)
 
 
 def resident_bytes() -> int:
-    """Return the memory that this process uses. On macOS it is the peak."""
+    """Return this process's resident memory in bytes. On macOS, return the peak."""
     if sys.platform != "linux":
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     with open("/proc/self/statm") as file:

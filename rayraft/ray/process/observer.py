@@ -1,4 +1,4 @@
-"""Notes down what happens to a node, for `rayraft events`."""
+"""Record a node's events for `rayraft events`."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from rayraft.replica import Replica, ReplicaStatus
 from rayraft.storage.journal import Journal
 
 POLL_SECONDS = 1.0
-PAUSES = "has too little free memory to fork, so it pauses for snapshots and digests: see docs/memory.md"
-REFRESH_SECONDS = 30.0  # after which an idle node is asked although nothing seems to have changed
+PAUSES = "has too little free memory to fork, so it pauses for snapshots and digests. See docs/memory.md"
+REFRESH_SECONDS = 30.0  # an idle node is polled this often even if it appears unchanged
 
 
 class Observer:
-    """Compares how the node is with how it was at the last look, in a thread of its own."""
+    """Polls the node's status on a background thread and records the changes as events."""
 
     def __init__(
         self,
@@ -28,14 +28,14 @@ class Observer:
         warning: Callable[[], Exception | None],
         report: Callable[[Vitals], None] = lambda vitals: None,
     ) -> None:
-        """``report`` gets how the node is, at every look."""
+        """``report`` is called with the node's vitals after each poll."""
         self._report = report
         self._loop = loop
         self._journal = journal
-        self._warning = warning  # of the node's disk
+        self._warning = warning  # returns the current disk warning
         self._warned = ""
-        self._paused = False  # whether the events say that the node pauses
-        self._idle_state: tuple[int, ...] | None = None  # of the last look for which the node was asked
+        self._paused = False  # whether the pause event has been recorded
+        self._idle_state: tuple[int, ...] | None = None  # as of the last status read
         self._read_at = 0.0
         self._vitals = Vitals(0, 0, (), well=False)
         self._before: tuple[ReplicaStatus, int] | None = None
@@ -45,7 +45,7 @@ class Observer:
 
     def _run(self) -> None:
         while not self._loop.wait(POLL_SECONDS):
-            with contextlib.suppress(RayraftError):  # the node has ended, or its disk hangs
+            with contextlib.suppress(RayraftError):  # the node has stopped or its disk hangs
                 self.record_changes()
 
     def record_changes(self) -> None:
@@ -80,7 +80,7 @@ class Observer:
 
 
 def _read(replica: Replica) -> tuple[ReplicaStatus, int]:
-    """Return how the node is, and the version of its class."""
+    """Return the node's status and its class version."""
     return replica.status(), replica.machine.machine.version
 
 
@@ -92,7 +92,10 @@ def vitals_of(status: ReplicaStatus, *, well: bool) -> Vitals:
 
 
 def changes(old: ReplicaStatus, old_version: int, new: ReplicaStatus, version: int) -> list[tuple[str, bool]]:
-    """Return in words what has changed, and whether that is the same on every node."""
+    """Describe each change, with a flag for whether it is a group-wide event.
+
+    `rayraft events` merges group-wide events by their text, so the text must match across versions.
+    """
     found: list[tuple[str, bool]] = []
     if old.configuration.members() != new.configuration.members():
         before, now = (", ".join(map(str, each.configuration.members())) for each in (old, new))
@@ -100,12 +103,12 @@ def changes(old: ReplicaStatus, old_version: int, new: ReplicaStatus, version: i
     if version != old_version:
         found.append((f"the group's class was upgraded, to its version {version}", True))
     if new.snapshot > old.snapshot:
-        found.append((f"has a new snapshot, up to entry {new.snapshot}", False))
+        found.append((f"has a new snapshot up to entry {new.snapshot}", False))
     if new.snapshot_error and new.snapshot_error != old.snapshot_error:
-        found.append((f"no snapshot: {new.snapshot_error}", False))
+        found.append((f"could not take a snapshot: {new.snapshot_error}", False))
     if new.diverged != old.diverged:
-        over = "its object is equal to the others' again"
-        found.append((f"its object is wrong: {new.divergence}" if new.diverged else over, False))
+        over = "matches the other replicas again"
+        found.append((f"has diverged: {new.divergence}" if new.diverged else over, False))
     if new.stuck is not None and old.stuck is None:
         found.append((str(new.stuck), False))
     return found

@@ -1,6 +1,6 @@
 """Record memory pressure and OOM kills in a node's events.
 
-A killed process cannot say why it died, so each one leaves a record from which the next finds out.
+A killed process cannot report why it died, so each process leaves a record that lets its successor find the cause.
 """
 
 from __future__ import annotations
@@ -18,23 +18,25 @@ from rayraft.replica.headroom import Usage, heap_bytes, megabytes, oom_kills, us
 from rayraft.storage.journal import Journal
 
 PROCESS_FILE: Final = "last-process"
-LOOKUP_SECONDS: Final = 0.5  # that a start waits for Ray's head: the next kill may come at once
-WARN_BELOW: Final = 0.10  # of the limit, free below Ray's threshold
+LOOKUP_SECONDS: Final = 0.5  # how long startup waits for the Ray head; the next kill may come at once
+WARN_BELOW: Final = 0.10  # free memory below Ray's threshold, as a fraction of the limit
 REARM_ABOVE: Final = 0.15
-FILL_RATE: Final = 2 << 30  # bytes per second at which a neighbour may allocate
-CHECK_SECONDS: Final = (0.1, 3.0)  # the shortest and the longest interval
-ADVICE: Final = "Ray kills restartable actors such as nodes first, whoever uses the memory: see docs/memory.md"
+FILL_RATE: Final = 2 << 30  # bytes per second that another process may allocate
+CHECK_SECONDS: Final = (0.1, 3.0)  # the minimum and maximum interval
+ADVICE: Final = (
+    "Ray kills restartable actors such as nodes first, regardless of which process uses the memory. See docs/memory.md"
+)
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):
     pid: int
     host: str
-    worker: str  # Ray's id of the worker; empty in a process that is none
+    worker: str  # the Ray worker ID; empty outside a Ray worker
     oom_kills: int  # the kernel's count when the process started
 
 
 def note_oom_kill(directory: str) -> None:
-    """Note in the events if the previous process of this node was killed for memory, and leave a record of this one."""
+    """Record an event if this node's previous process was OOM-killed, and leave a record of this process."""
     file = Path(directory) / PROCESS_FILE
     worker = ray.get_runtime_context().get_worker_id() if ray.is_initialized() else ""
     now, before = ProcessRecord(os.getpid(), os.uname().nodename, worker, oom_kills()), None
@@ -55,18 +57,19 @@ def note_clean_exit(directory: str) -> None:
 
 def _explain(directory: str, before: ProcessRecord, now: ProcessRecord) -> None:
     if before.worker and now.worker and _killed_by_ray(before.worker):
-        Journal(directory).note(f"Ray's memory monitor has killed its process {before.pid}: out of memory. {ADVICE}")
+        Journal(directory).note(f"was killed by Ray's memory monitor (process {before.pid}): out of memory. {ADVICE}")
     elif before.host == now.host and now.oom_kills > before.oom_kills:
         Journal(directory).note(
-            f"its process {before.pid} ended abruptly. Since it started, the kernel has run out of memory and killed "
-            f"{now.oom_kills - before.oom_kills} of the processes in its container or on its machine"
+            f"exited abruptly (process {before.pid}). Since that process started, the kernel has run out of memory "
+            f"and killed {now.oom_kills - before.oom_kills} of the processes in its container or on its machine"
         )
 
 
 def _killed_by_ray(worker: str) -> bool:
-    """Return whether Ray's head knows the worker as a victim of the memory monitor.
+    """Return whether the Ray head lists the worker as killed by the memory monitor.
 
-    Ray's public state API needs the dashboard. Without the private one, only `PressureWatch` reports.
+    This uses a private API, because the public state API needs the dashboard. Without it, only `MemoryPressureMonitor`
+    reports.
     """
     try:
         from ray._private.state import state
@@ -84,7 +87,7 @@ def _killed_by_ray(worker: str) -> bool:
 
 
 class PressureWatch:
-    """Notes once that memory usage is close to Ray's threshold, and again only after it has recovered."""
+    """Records one event when memory usage nears Ray's threshold, and rearms after usage drops."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -98,7 +101,7 @@ class PressureWatch:
         threading.Thread(target=watch, name="rayraft-memory", daemon=True).start()
 
     def check(self) -> float:
-        """Return the seconds until the next check: it should come before the kill, as a restart may never succeed."""
+        """Return the seconds until the next check, which should precede a kill: a restart may never succeed."""
         shortest, longest = CHECK_SECONDS
         if (found := usage()) is None:
             return longest
@@ -111,6 +114,6 @@ class PressureWatch:
 
 def _pressure(found: Usage) -> str:
     return (
-        f"memory is low: {megabytes(found.used)} of {megabytes(found.limit)} are in use, {megabytes(heap_bytes())} by "
-        f"this node, and OOM kills begin at {megabytes(found.threshold)}. {ADVICE}"
+        f"is low on memory: {megabytes(found.used)} of {megabytes(found.limit)} are in use, "
+        f"{megabytes(heap_bytes())} by this node, and OOM kills begin at {megabytes(found.threshold)}. {ADVICE}"
     )

@@ -1,7 +1,7 @@
-"""The priority and the memory of a node's process.
+"""CPU priority and memory tuning for a node process.
 
-Every step of an election waits for a node, so nodes go before tasks that only compute. Ray runs its workers at a
-niceness of 15, behind its own processes. A node with that niceness would wait for busy tasks before each answer.
+Every phase of an election waits on a node, so nodes take priority over compute tasks. Ray runs its workers at a
+niceness of 15, below its own processes. At that niceness, a node would wait for busy tasks before each reply.
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ import sys
 from pathlib import Path
 from typing import Final
 
-NICENESS: Final = -5  # a little before Ray's own processes
+NICENESS: Final = -5  # a slightly higher priority than Ray's own processes
 M_ARENA_MAX = -8
 HEAPS = 4
 WORKER_OOM_SCORE: Final = 1000
-SLICE_NS: Final = 100_000  # the shortest that Linux allows
-_SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}  # numbers of the system call; most C libraries lack it
+SLICE_NS: Final = 100_000  # the minimum that Linux allows
+_SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}  # syscall numbers; most C libraries have no wrapper
 
 
 def use_few_heaps() -> None:
-    """Have the threads of this process share a few heaps, not eight per processor: that saves a fifth of its memory.
+    """Limit the number of malloc arenas, which defaults to eight per CPU. This saves a fifth of the memory.
 
-    When a process is killed, others learn of it only after the kernel has taken all its memory back.
+    Peers detect a killed process only after the kernel has reclaimed all its memory.
     """
     if sys.platform == "linux":
-        with contextlib.suppress(OSError, AttributeError):  # another C library
+        with contextlib.suppress(OSError, AttributeError):  # not glibc
             ctypes.CDLL(None).mallopt(M_ARENA_MAX, HEAPS)
 
 
 def lower_oom_score() -> None:
-    """Let the kernel's OOM killer take ordinary workers first. Ray gives all of them the highest score, 1000.
+    """Make the kernel's OOM killer prefer ordinary workers. Ray gives every worker the highest score, 1000.
 
-    The target is the raylet's score, that of the nearest ancestor with a lower one. Going below it would need
-    privileges and gain nothing: the node ends with its raylet.
+    The target is the raylet's score, taken from the nearest ancestor with a lower one. Going below it would need
+    privileges and gain nothing, because the node exits with its raylet.
     """
     with contextlib.suppress(OSError, ValueError):
         own = Path("/proc/self/oom_score_adj")
@@ -50,9 +50,9 @@ def lower_oom_score() -> None:
 
 
 def use_short_slices() -> None:
-    """Let this thread run soon after it is woken, for a short time: a turn is short, and somebody waits for it.
+    """Request short time slices, so this thread is scheduled soon after waking. Its work is brief and urgent.
 
-    Its share of the processor stays the same, so this needs no right. Linux before 6.12 ignores it.
+    The thread's CPU share is unchanged, so this needs no privileges. Linux before 6.12 ignores the request.
     """
     number = _SCHED_SETATTR.get(platform.machine())
     if sys.platform == "linux" and number is not None and os.sched_getscheduler(0) == os.SCHED_OTHER:
@@ -61,15 +61,15 @@ def use_short_slices() -> None:
 
 
 def set_niceness(niceness: int) -> bool:
-    """Set the niceness of every thread of this process, and so of those that they start.
+    """Set the niceness of every thread in this process. New threads inherit it.
 
-    Returns False, with nothing changed, where the system does not allow it: it needs root, CAP_SYS_NICE or RLIMIT_NICE.
+    Return False and change nothing if the process lacks permission: root, CAP_SYS_NICE or RLIMIT_NICE.
     """
     try:
         os.setpriority(os.PRIO_PROCESS, 0, niceness)
     except OSError:
         return False
     for thread in os.listdir("/proc/self/task") if sys.platform == "linux" else ():  # elsewhere threads share it
-        with contextlib.suppress(ProcessLookupError):  # it has ended meanwhile
+        with contextlib.suppress(ProcessLookupError):  # the thread has exited
             os.setpriority(os.PRIO_PROCESS, int(thread), niceness)
     return True

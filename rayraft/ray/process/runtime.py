@@ -1,4 +1,4 @@
-"""What a node needs of Ray: the actors of other nodes, the address of its machine, and a place for its metrics."""
+"""The Ray services that a node depends on: peer actors, its machine's address, and metrics export."""
 
 from __future__ import annotations
 
@@ -16,47 +16,47 @@ from rayraft.ray.offers import Offer
 from rayraft.ray.pending import OnEnd, PendingCall
 from rayraft.ray.spec import Vitals
 
-GREET_SECONDS = 10.0  # for the answer to a greeting: the process may be starting
-Instrument = Callable[[str, str, tuple[str, ...]], Any]  # makes a metric of its name, its description and its tags
+GREET_SECONDS = 10.0  # timeout for a greeting; the peer may still be starting
+Instrument = Callable[[str, str, tuple[str, ...]], Any]  # creates a metric from a name, description and tag keys
 
 
 class Runtime(Protocol):
-    """The surroundings of one node. Its methods may be called in any thread, and all but `call` may block."""
+    """A node's interface to Ray. Every method is thread-safe, and all except `call` may block."""
 
     gauge: Instrument
     counter: Instrument
 
     def address(self) -> str:
-        """Return the address of this machine, at which other nodes and clients reach it."""
+        """Return the address at which other nodes and clients reach this machine."""
         ...
 
     def find(self, group: str, node: NodeId) -> Any:
-        """Return the actor of a node, asked of Ray's head. Raises ValueError if there is none."""
+        """Look up a node's actor on the Ray head. Raises ValueError if it does not exist."""
         ...
 
     def call(self, actor: Any, method: str, arguments: Sequence[Any], on_end: OnEnd) -> None:
-        """Call a method of another node. ``on_end`` gets the result or the error, in any thread."""
+        """Call a method on another node. ``on_end`` receives the result or the error, on any thread."""
         ...
 
     def greet(self, actor: Any, node: NodeId, offer: Offer | None) -> Offer | None:
-        """Tell ``actor`` where ``node``, this one, accepts links. Returns where the other one does."""
+        """Send this node's ID and offer to ``actor``, and return the offer of that peer."""
         ...
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:
-        """Ask the machines of processes whether they have ended. Those of which nobody knows it are left out."""
+        """Query the processes' machines for whether they have exited. Processes with an unknown status are omitted."""
         ...
 
     def reported(self) -> None:
-        """Note that all metrics of one report were set."""
+        """Signal that all metrics in one report have been set."""
         ...
 
     def report_vitals(self, vitals: Vitals | None) -> None:
-        """Note how the node is, which is repeated now and then. None: it has ended, or does not run."""
+        """Publish the node's vitals. Called periodically, and with None if the node is not running."""
         ...
 
 
 class InRay:
-    """The surroundings of a node whose process is one of Ray's workers."""
+    """The runtime of a node that runs in a Ray worker process."""
 
     gauge: Instrument = Gauge
     counter: Instrument = Counter
@@ -81,7 +81,7 @@ class InRay:
         return ask_machines(group, nodes, processes)
 
     def reported(self) -> None:
-        """Ray collects them by itself."""
+        """Do nothing, because Ray collects the metrics itself."""
 
     def report_vitals(self, vitals: Vitals | None) -> None:
-        """Who wants to know it asks the node."""
+        """Do nothing, because callers query this node directly."""

@@ -1,4 +1,4 @@
-"""Messages between nodes: over links, or as remote calls where there are none."""
+"""Carry Raft messages between nodes over links, falling back to Ray remote calls."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from rayraft.replica import Replica
 if TYPE_CHECKING:
     from rayraft.ray.process.loop import RaftLoop
 
-MAX_CALLS = 32  # open calls to one peer: Ray's own queue to a peer that hangs has no limit
-MAX_PROBE_SECONDS = 60.0  # between two calls to a peer that has not answered for long
-CALL_DEADLINE = 5.0  # seconds after which an open call may never be answered
-MAX_WAITING_BYTES = 32 << 20  # on a link whose other side does not read; after that messages are dropped
-FIRST_BACKOFF, LONGEST_BACKOFF = 0.05, 5.0  # seconds between two attempts to reach a peer; they grow while it is away
-# Seconds without a word from a peer that gets messages, after which new connections are tried. When a broken network is
-# mended, TCP sends on an old connection only after twice the time since its last try; a new one works sooner.
+MAX_CALLS = 32  # in-flight calls per peer; Ray's own queue to a hung peer is unbounded
+MAX_PROBE_SECONDS = 60.0  # the longest interval between calls to an unresponsive peer
+CALL_DEADLINE = 5.0  # seconds after which a pending call may never complete
+MAX_WAITING_BYTES = 32 << 20  # send buffer per link; messages beyond this are dropped
+FIRST_BACKOFF, LONGEST_BACKOFF = 0.05, 5.0  # seconds between attempts to reach a peer
+# Seconds without a response from a peer before new connections are tried. After a partition heals, an old TCP
+# connection is still in exponential backoff, so a new one works sooner.
 SILENT_SECONDS = 0.4
-MAX_LINKS = 2  # to one peer: both sides may connect at the same time
-KNOCK_SECONDS = 0.3  # for a connection to a silent peer; the system itself would try again after 1 s, 3 s, 7 s
-ASK_EVERY = 16  # attempts, after which Ray is asked where the peer is; if that is away, the answer may take long
+MAX_LINKS = 2  # per peer, because both sides may connect at once
+KNOCK_SECONDS = 0.3  # connect timeout for a silent peer; the kernel would retry only after 1 s, 3 s and 7 s
+ASK_EVERY = 16  # locate the peer through Ray once in this many attempts; that is slow if the Ray head is down
 FOREVER = float("inf")
 
 
@@ -44,32 +44,33 @@ def receive_all(replica: Replica, messages: list[AnyMessage]) -> None:
 
 
 class Peer:
-    """Another node: its actor once that is known, the links to its process, and the open remote calls to it."""
+    """Another node: its actor handle, the links to its process, and the remote calls in flight to it."""
 
     __slots__ = ("actor", "connecting", "deadman", "links", "offer", "opened", "spoken_to", "unanswered_since")
 
     def __init__(self, actor: ActorResolver) -> None:
         self.actor = actor
-        self.offer: Offer | None = None  # where it listened when it last reported that
-        self.links: list[Connection] = []  # the newest is used; others may be from before the network broke
-        self.deadman: Connection | None = None  # ends as soon as its process does; the others end some ms later
-        self.spoken_to = 0.0  # when a message was last sent to it
-        # When the first message was sent that it has not reacted to; `FOREVER` as soon as it is heard.
+        self.offer: Offer | None = None  # its last reported listening address
+        self.links: list[Connection] = []  # the newest is used; older ones may predate a partition
+        self.deadman: Connection | None = None  # closes as soon as its process exits, a few ms before the others
+        self.spoken_to = 0.0  # when the last message was sent to it
+        # When the oldest unanswered message was sent. Reset to `FOREVER` by any message from the peer.
         self.unanswered_since = FOREVER
         self.opened: dict[int, float] = {}
         self.connecting = False
 
     def is_silent(self, now: float) -> bool:
-        """Note that something is sent to it now, and return whether it should have answered earlier messages by now."""
-        if self.unanswered_since == FOREVER or now - self.spoken_to > SILENT_SECONDS:  # it was left alone for a while
+        """Record a send at ``now``, and return whether a response to earlier messages is overdue."""
+        if self.unanswered_since == FOREVER or now - self.spoken_to > SILENT_SECONDS:  # no recent traffic
             self.unanswered_since = now
         self.spoken_to = now
         return now - self.unanswered_since > SILENT_SECONDS
 
     def may_be_called(self, now: float) -> bool:
-        """Return whether another remote call may be opened.
+        """Return whether another remote call may be started.
 
-        With `MAX_CALLS` open, one more is allowed after `CALL_DEADLINE`, then fewer and fewer: Ray keeps each of them.
+        With `MAX_CALLS` in flight, one more is allowed after `CALL_DEADLINE`, then at growing intervals, because Ray
+        retains every pending call.
         """
         opened = list(self.opened.values())
         if len(opened) < MAX_CALLS:
@@ -77,19 +78,19 @@ class Peer:
         return now - max(opened) > max(CALL_DEADLINE, min((now - min(opened)) / 8, MAX_PROBE_SECONDS))
 
     def forget_old_calls(self, now: float) -> None:
-        """It has called this node: forget calls that it has not answered for long, for it never will."""
+        """Drop overdue calls. The peer has just called this node, so they will never complete."""
         for call, opened in list(self.opened.items()):
             if opened < now - CALL_DEADLINE:
                 self.opened.pop(call, None)
 
 
 class RayTransport:
-    """Sends messages to the other nodes. Only the node's thread calls this; its own threads post their news.
+    """Sends messages to peers. Used only on the node thread; background threads post their results to it.
 
-    1. `send` never waits: if there is no way to a peer, or too much is under way, messages are dropped (Raft repeats
-       them). So the memory that a hanging peer costs grows with the logarithm of the time, and later by one call a
+    1. `send` never blocks. Messages are dropped if a peer is unreachable or too much is in flight, and Raft resends
+       them. The memory used for a hung peer therefore grows logarithmically with time, and later by one call per
        minute.
-    2. Every slot gets exactly one reply, at the end of the turn at the latest.
+    2. Every slot gets exactly one reply, no later than the end of the iteration.
     """
 
     def __init__(self, group: str, node: NodeId, offer: Offer | None, runtime: Runtime, loop: RaftLoop) -> None:
@@ -97,14 +98,14 @@ class RayTransport:
         self._runtime, self._loop = runtime, loop
         self._peers: dict[NodeId, Peer] = {}
         self._members: frozenset[NodeId] = frozenset()
-        self.slots: dict[NodeId, list[SimpleQueue[bytes]]] = {}  # for the replies to remote calls that came in
+        self.slots: dict[NodeId, list[SimpleQueue[bytes]]] = {}  # reply slots for incoming remote calls
         self._next_call = 0
         self._closed = threading.Event()
-        self._switch: DeadManSwitch | None = None  # once this node takes part
-        self.due = FOREVER  # when to look for missing peers
+        self._switch: DeadManSwitch | None = None  # created on first use
+        self.due = FOREVER  # when to next reconnect to missing peers
 
     def close(self) -> None:
-        """Stop looking for peers, because the node stops."""
+        """Stop reconnecting to peers. Called when the node stops."""
         self._closed.set()
         if self._switch is not None:
             self._switch.close()
@@ -157,58 +158,58 @@ class RayTransport:
         if peer.offer is not None:
             try:
                 self._switch = self._switch or DeadManSwitch()
-            except OSError:  # out of file descriptors: the link itself shows a death, some ms later
+            except OSError:  # out of file descriptors; the link itself reveals a crash a few ms later
                 return
             whom = link.node, peer.offer, self._switch
             threading.Thread(target=self._open_deadman, args=whom, name="rayraft-deadman-link", daemon=True).start()
 
     def _open_deadman(self, node: NodeId, offer: Offer, switch: DeadManSwitch) -> None:
-        """Give ``node`` a connection that ends at once when this process is killed."""
+        """Open a connection to ``node`` that closes immediately if this process is killed."""
         with contextlib.suppress(OSError):
             sock, _ = offer.accept(is_peer=True)
             FrameWriter(sock).put(Kind.DEADMAN, self._node, b"")
             switch.adopt(node, sock)
 
     def watch_end(self, node: NodeId, link: Connection) -> None:
-        """Note that ``link`` ends as soon as the process of ``node`` does."""
+        """Register ``link`` as the deadman link of ``node``, which closes as soon as that process exits."""
         link.node = node
         self._peer(node).deadman = link
 
     def remove_link(self, link: Connection, now: float) -> bool:
-        """Remove a link that has ended.
+        """Remove a closed link.
 
-        Returns whether it was the last one, or was kept for this: then the process has ended, or is cut off.
+        Return whether it was the last link or the deadman link, which means that the peer has exited or is unreachable.
         """
         peer = self._peers[link.node]
         if link not in peer.links:
             return link is peer.deadman
         peer.links.remove(link)
         if not peer.links:
-            self.due = min(self.due, now + FIRST_BACKOFF)  # first let an election take place
+            self.due = min(self.due, now + FIRST_BACKOFF)  # let an election finish first
         return not peer.links
 
     def set_members(self, members: Iterable[NodeId], now: float) -> None:
-        """Find new ``members`` while Ray's head is there: it may be away when an election needs them."""
+        """Resolve new ``members`` now, because the Ray head may be down when an election needs them."""
         self._members = frozenset(members)
         strangers = self._members - self._peers.keys()
         self.due = min(self.due, now if strangers else now + FIRST_BACKOFF)
 
     def find_missing_peers(self, now: float) -> None:
-        """Look for missing peers, if it is time."""
+        """Reconnect to missing peers if an attempt is due."""
         if now >= self.due:
             self.due = FOREVER
             for node in self._members:
                 self._find_peer(node)
 
     def greeted(self, node: NodeId, offer: Offer | None) -> None:
-        """Note that the process of ``node`` is new, or has lost its link to this one."""
+        """Record that ``node`` has restarted or has lost its link to this node."""
         peer = self._peer(node)
         if offer is None or offer != peer.offer:  # a new process, which may belong to a new actor
             peer.actor.refresh()
         peer.offer = offer
 
     def _find_peer(self, node: NodeId) -> Peer:
-        """Find the peer's actor and connect, in another thread, because Ray's head or the peer may be slow or away."""
+        """Resolve the peer's actor and connect in the background, because the Ray head or the peer may be down."""
         peer = self._peer(node)
         if not peer.connecting and self._is_missing(node, peer):
             peer.connecting = True
@@ -226,7 +227,7 @@ class RayTransport:
         try:
             while self._is_missing(node, peer):
                 attempts += 1
-                with contextlib.suppress(Exception):  # the peer or Ray's head is away
+                with contextlib.suppress(Exception):  # the peer or the Ray head is unreachable
                     if self._connect(node, peer, insist=attempts % ASK_EVERY == 0) or self._offer is None:
                         return
                 if self._closed.wait(min(FIRST_BACKOFF + (time.monotonic() - began) / 50, LONGEST_BACKOFF)):
@@ -235,9 +236,9 @@ class RayTransport:
             peer.connecting = False
 
     def _connect(self, node: NodeId, peer: Peer, *, insist: bool) -> bool:
-        """Connect to where the peer listened last, or else ask it where it listens.
+        """Connect to the peer's last known address, or else request its current address through Ray.
 
-        Returns whether there is a new link.
+        Return whether a new link was established.
         """
         if self._offer is not None and peer.offer is not None:
             try:
@@ -262,14 +263,14 @@ class RayTransport:
     # --- remote calls -------------------------------------------------------------------------------------------------
 
     def open_slot(self, src: NodeId, slot: SimpleQueue[bytes]) -> None:
-        """Keep the slot of a remote call from ``src`` for messages to it."""
+        """Hold the reply slot of a remote call from ``src``, to piggyback messages to that node."""
         peer = self._peers.get(src)
         if peer is not None and len(peer.opened) >= MAX_CALLS:
             peer.forget_old_calls(time.monotonic())
         self.slots.setdefault(src, []).append(slot)
 
     def close_slots(self) -> None:
-        """End the turn: answer the remote calls that got no message."""
+        """Send an empty reply to the remote calls that got no message in this iteration."""
         for slots in self.slots.values():
             for slot in slots:
                 slot.put(b"")
@@ -287,11 +288,11 @@ class RayTransport:
         self._runtime.call(peer.actor.handle, "deliver", parts, partial(self._on_reply, node, peer, call))
 
     def _on_reply(self, node: NodeId, peer: Peer, call: int, answer: Any) -> None:
-        """Take the answer to a remote call, in a thread of Ray's."""
+        """Handle the reply to a remote call. Runs on a Ray thread."""
         peer.opened.pop(call, None)
         try:
             messages = decode_messages(answer) if answer else []
-        except Exception:  # an error of Ray's, or an answer that cannot be decoded
+        except Exception:  # a Ray error or an undecodable reply
             peer.actor.suspect()
             self._loop.post(lambda replica: replica.raft.report_unreachable(node))
             return
@@ -299,9 +300,9 @@ class RayTransport:
             self._loop.post(lambda replica: receive_all(replica, messages))
 
     def watch_presence(self, node: NodeId, on_end: Callable[[bool], None]) -> bool:
-        """Hold a call open on the peer. ``on_end`` learns, in another thread, whether it broke.
+        """Keep a call pending on the peer. ``on_end`` is called on another thread with whether the call failed.
 
-        Returns False, without a call, while the peer's actor is being looked up.
+        Return False, without calling, while the peer's actor is still being resolved.
         """
         actor = self._find_peer(node).actor
         if actor.handle is None:

@@ -1,1 +1,1 @@
-"""One object over many groups: start them, find them, and look after them as one."""
+"""Sharded objects: start, find and manage all shards as a unit."""

@@ -1,4 +1,4 @@
-"""The backup of a sharded object: a directory with one file per shard, which is only usable as a whole."""
+"""Backups of a sharded object: a directory with one file per shard, usable only as a complete set."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ _BACKUP = re.compile(rf"{SHARD_DIRECTORY}\d+-of-(\d{{1,4}})\.backup")
 
 
 def backup_files(directory: Path, groups: int = 0) -> list[Path]:
-    """Return the backup of each group, of ``groups`` or of as many as ``directory`` has files for.
+    """Return each shard's backup file. Without ``groups``, infer the shard count from ``directory``.
 
-    Raises DamagedBackup if one of those is missing.
+    Raises DamagedBackup if a file is missing.
     """
     if groups:
         return [directory / f"{SHARD_DIRECTORY}{number}-of-{groups}.backup" for number in range(groups)]
     there = {match[1] for file in directory.iterdir() if (match := _BACKUP.fullmatch(file.name))}
     if len(there) != 1:
-        found = f"those of {' and of '.join(sorted(there))} groups" if there else "no backup"
-        raise DamagedBackup(f"{directory} has {found}, and not the files of one backup of a spread object")
+        found = f"backups of {' and '.join(sorted(there))} shards" if there else "no backup"
+        raise DamagedBackup(f"{directory} contains {found}, but it must contain exactly one backup of a sharded object")
     files = backup_files(directory, int(there.pop()))
     if missing := [file.name for file in files if not file.exists()]:
-        raise DamagedBackup(f"{directory} is not a whole backup: {', '.join(missing)} is missing")
+        raise DamagedBackup(f"{directory} is an incomplete backup: {', '.join(missing)} is missing")
     return files
 
 
 def verify_complete(path: Path) -> dict[Path, BackupHeader]:
-    """Verify the file or directory ``path``, and return the header of each file, in the order of the shards.
+    """Verify the file or directory ``path``, and return each file's header in shard order.
 
-    Raises DamagedBackup, also if the names and headers show that it is not all of one object.
+    Raises DamagedBackup, including when the names and headers show that the set is incomplete or mixed.
     """
     if not path.is_dir():
         header, named = verify_backup(path), _BACKUP.fullmatch(path.name)
@@ -50,14 +50,17 @@ def verify_complete(path: Path) -> dict[Path, BackupHeader]:
         is_plain = len(headers) == 1 and header.group == whole
         if header.group != shard_name(whole, number) and not is_plain:
             raise DamagedBackup(
-                f"{path} is not one backup: {file.name} holds {header.group!r}, not {shard_name(whole, number)!r}. "
-                "Restore a directory with the files of one backup, under their original names"
+                f"{path} is not a single backup: {file.name} holds {header.group!r}, not "
+                f"{shard_name(whole, number)!r}. Restore a directory that contains the files of one backup under "
+                "their original names"
             )
     return headers
 
 
 def only_one_shard(path: Path, header: BackupHeader) -> DamagedBackup:
-    directory = f"its directory, {path.parent}" if _BACKUP.fullmatch(path.name) else "the directory of a whole backup"
+    directory = (
+        f"its directory, {path.parent}" if _BACKUP.fullmatch(path.name) else ("the directory of a complete backup")
+    )
     return DamagedBackup(
         f"{path} holds only shard {number_of(header.group)} of {whole_of(header.group)!r}, so the keys of the other "
         f"shards would be missing. Restore {directory}"
@@ -66,9 +69,10 @@ def only_one_shard(path: Path, header: BackupHeader) -> DamagedBackup:
 
 @contextlib.contextmanager
 def replacing_backup(directory: Path, groups: int) -> Iterator[list[Path]]:
-    """Yield a temporary path for each shard. They replace the backup in ``directory`` unless the block raises.
+    """Yield a temporary path for each shard. These replace the backup in ``directory`` unless the block raises.
 
-    The old files go first, so a crash in between leaves a set that is refused, never a mix. Raises DiskFailed.
+    The old files are deleted first, so a crash leaves an incomplete set, which is rejected, and never a mix. Raises
+    DiskFailed.
     """
     with disk_errors(directory):
         directory.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Looks after an object that is spread over groups, as a whole; each group has its `GroupSupervisor` besides."""
+"""Maintain a sharded object as a whole. Each shard also has its own `GroupSupervisor`."""
 
 from __future__ import annotations
 
@@ -11,41 +11,41 @@ from rayraft.ray.placement import Place
 from rayraft.ray.spread.cluster import ShardedCluster, end_empty_groups
 from rayraft.ray.supervision import Rules
 
-POLL_SECONDS, CALM_SECONDS = 5.0, 20.0  # between two looks; the latter after one that has found nothing to do
-INTERRUPTED_SECONDS = 15.0  # without a move, after which nobody is taken to be resharding any more
-EVEN_SECONDS = 60.0  # for which new machines must stay before nodes move to them
+POLL_SECONDS, CALM_SECONDS = 5.0, 20.0  # between passes; the second applies after a pass with nothing to do
+INTERRUPTED_SECONDS = 15.0  # resharding counts as abandoned after this long without a move
+EVEN_SECONDS = 60.0  # how long new machines must stay up before nodes move to them
 
 
 class Balancer:
-    """Finishes what was interrupted, ends groups without keys, and moves nodes to new machines.
+    """Finishes interrupted resharding, shuts down empty shards, and moves nodes to new machines.
 
-    1. It does one of these at a time. Doing it twice, or beside an operator, does no harm.
-    2. Nodes move only when machines have come: an operator may have placed them as they are.
+    1. It does one of these at a time. Each is idempotent and safe to run concurrently with an operator.
+    2. Nodes move only after machines are added, because an operator may have chosen the current placement.
     """
 
     def __init__(self, name: str, rules: Rules) -> None:
-        """``name`` is that of the object."""
+        """``name`` is the name of the sharded object."""
         self._name, self._rules = name, rules
         self._stopped = threading.Event()
-        self._table = (-1, 0.0)  # its version, and since when it has been so
-        self._known: frozenset[Place] = frozenset()  # the machines for which the nodes are placed
+        self._table = (-1, 0.0)  # the routing table's version, and when it was first seen
+        self._known: frozenset[Place] = frozenset()  # the machines that the current placement accounts for
         self._seen: tuple[frozenset[Place], float] = frozenset(), 0.0
         threading.Thread(target=self._main, name="rayraft-balancer", daemon=True).start()
 
     def stop(self) -> None:
-        """Begin nothing more."""
+        """Start no further work."""
         self._stopped.set()
 
     def _main(self) -> None:
         pause = POLL_SECONDS
         while not self._stopped.wait(pause):
             pause = POLL_SECONDS
-            with contextlib.suppress(Exception):  # a group does not serve, or Ray's head is away: try again
+            with contextlib.suppress(Exception):  # a shard or the Ray head is unavailable; retry
                 if self.reconcile(time.monotonic()):
                     pause = CALM_SECONDS
 
     def reconcile(self, now: float) -> bool:
-        """Do what there is to do. Return whether the next look can wait, because nothing is left."""
+        """Run one pass. Return True if nothing is left to do, so the next pass can wait."""
         cluster = ShardedCluster(self._name)
         table = cluster.table()
         if not table.settled:
@@ -64,7 +64,7 @@ class Balancer:
         return machines == self._known and len(table.joined) == table.groups
 
     def _is_abandoned(self, table: Table, now: float) -> bool:
-        """Return whether nobody seems to be resharding any more."""
+        """Return whether an unfinished resharding has stopped making progress."""
         if table.version != self._table[0]:
             self._table = table.version, now
         return now - self._table[1] >= INTERRUPTED_SECONDS

@@ -1,4 +1,4 @@
-"""Objects that are spread over several groups: find them, and look after them as one."""
+"""Find sharded objects and manage their shards as a unit."""
 
 from __future__ import annotations
 
@@ -45,34 +45,34 @@ T = TypeVar("T")
 
 
 def groups_of(name: str, running: Mapping[str, Any] | None = None) -> list[str]:
-    """Return the names of the groups that the object ``name`` has: more than one if it is spread over several.
+    """Return the names of the groups that make up the object ``name``, one per shard if it is sharded.
 
-    ``running`` is what `list_groups` has returned just now.
+    ``running`` is a recent result of `list_groups`.
     """
     running = list_groups() if running is None else running
     return [shard_name(name, number) for number in shards_in(running, name)] or [name]
 
 
 def find_one(name: str) -> Cluster:
-    """Return the group that has all of the object ``name``. Raises NoSuchGroup, also if there are several."""
+    """Return the only group of the object ``name``. Raises NoSuchGroup if it has none or several."""
     groups = groups_of(name)
     return find_cluster(groups[0] if len(groups) == 1 else name)
 
 
 def check_number(shards: object) -> None:
     if not isinstance(shards, int) or not 1 <= shards <= MAX_SHARDS:
-        raise BadConfiguration(f"shards must be a number of groups from 1 to {MAX_SHARDS}, not {shards!r}")
+        raise BadConfiguration(f"shards must be an integer from 1 to {MAX_SHARDS}, not {shards!r}")
 
 
 def end_empty_groups(name: str) -> None:
-    """End the groups that are not needed any more and have no keys, unless programs are still connected to them.
+    """Shut down surplus shards that hold no keys and have no connected clients.
 
-    Such a program may have a command under way. It learns at its next call that the keys are elsewhere.
+    A connected client may have a command in flight. Its next call tells it that the keys have moved.
     """
     cluster, numbers = ShardedCluster(name), shards_in(list_groups(), name)
     if all(number < cluster.table().groups for number in numbers):
         return
-    table = cluster._newest_table()  # by an old one, a group with keys would be ended
+    table = cluster._newest_table()  # a stale table could shut down a shard that holds keys
     for number in numbers[::-1]:
         if table.settled and number >= table.groups:
             group = Cluster(shard_name(name, number))
@@ -81,15 +81,15 @@ def end_empty_groups(name: str) -> None:
 
 
 def check_routes(cls: type, shards: int) -> dict[str, Route]:
-    """Return where the calls of each method go. Raises BadConfiguration if the class cannot be spread."""
+    """Return the route of each method. Raises BadConfiguration if the class cannot be sharded."""
     check_number(shards)
     marks = marked_methods(cls)
     routes = {name: route_of(mark) for name, mark in marks.items()}
     if missing := sorted(name for name, route in routes.items() if route is None):
         kind = "command" if marks[missing[0]].is_command else "query"
         raise BadConfiguration(
-            f"{cls.__name__} cannot be spread over groups: {', '.join(missing)} must say which of them to call. "
-            f'Write @rayraft.{kind}(key="...") with the argument that decides, or merge=sum to ask every group'
+            f"{cls.__name__} cannot be sharded: {', '.join(missing)} must declare which shard to call. "
+            f'Use @rayraft.{kind}(key="...") to name the shard key argument, or merge=sum to call every shard'
         )
     return {name: route for name, route in routes.items() if route is not None}
 
@@ -97,23 +97,23 @@ def check_routes(cls: type, shards: int) -> dict[str, Route]:
 def lead_apart(
     groups: Mapping[int, Cluster], homes: Mapping[int, Mapping[NodeId, Place]], timeout_s: float = 30.0
 ) -> None:
-    """Have each group that has ``homes`` led on another machine, as far as there are enough."""
+    """Place the leaders of the shards in ``homes`` on different machines where possible."""
     leaders = leaders_apart(homes)
     side_by_side(lambda number: groups[number].prefer_leader(leaders[number], timeout_s=timeout_s), leaders)
 
 
 def _homes(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Place]]:
-    """Return the machine of each voter of each group."""
+    """Return the machine of each voter in each shard."""
     homes = {}
     for number, group in groups.items():
-        group.look_again()
+        group.refresh()
         places = places_of(answered(group.reports()).values())
         homes[number] = {node: places[node] for node in group.configuration().voters if node in places}
     return homes
 
 
 def handle_of_all(name: str, handles: Sequence[Handle], routes: Mapping[str, Route], table: Table) -> ShardedHandle:
-    """Return a handle of an object, given those of its groups."""
+    """Combine the handles of the shards into a handle to the sharded object."""
     group = handles[0]._group
     spread = ShardedObject(name, group.commands, group.queries, routes, ShardedCluster, _connect_group, group.sealed)
     return ShardedHandle((), spread, router=spread.router(handles, table if table.version else None))
@@ -121,7 +121,7 @@ def handle_of_all(name: str, handles: Sequence[Handle], routes: Mapping[str, Rou
 
 @pickled_as("rayraft.ray.sharding")
 def _connect_group(spread: ShardedObject, number: int, config: ClientConfig, shared: bool) -> Handle:
-    """Return a handle of one group, for a router that has learnt of it."""
+    """Return a handle to a shard that a router has just discovered."""
     if not shared:
         return Cluster(shard_name(spread.name, number)).handle(config, DEFAULT_TIMEOUT_S)
     passed = Passed(shard_name(spread.name, number), spread.commands, spread.queries, config, spread.sealed)
@@ -129,7 +129,7 @@ def _connect_group(spread: ShardedObject, number: int, config: ClientConfig, sha
 
 
 def _leaders_table(name: str, founded: int, timeout_s: float) -> Table:
-    """Ask the leader of the first group who has which keys. Raises NoSuchGroup, NoQuorum."""
+    """Fetch the routing table from the leader of the first shard. Raises NoSuchGroup or NoQuorum."""
     client = client_of(GroupActors(shard_name(name, 0)))
     try:
         return stored(client.query(encode_call(TABLE, (), {}), timeout_s).result(), founded)
@@ -138,7 +138,7 @@ def _leaders_table(name: str, founded: int, timeout_s: float) -> Table:
 
 
 def connect_sharded(name: str, config: ClientConfig, timeout_s: float) -> ShardedHandle:
-    """Return a handle of an object that is spread over groups. Raises NoSuchGroup, NoQuorum."""
+    """Return a handle to a sharded object. Raises NoSuchGroup or NoQuorum."""
     cluster = ShardedCluster(name)
     groups, routes = cluster.groups, cluster.routes()
     handles = side_by_side(lambda group: group.handle(config, timeout_s), groups.values())
@@ -147,18 +147,18 @@ def connect_sharded(name: str, config: ClientConfig, timeout_s: float) -> Sharde
 
 @pickled_as("rayraft.ray.sharding")
 class ShardedCluster:
-    """All groups of one object, to look after them as one: ``handle.cluster`` of an object with ``shards``."""
+    """Manages all shards of an object as a unit. This is ``handle.cluster`` for a sharded object."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.found: dict[int, Found] | None = None  # what `rayraft.start` found of each group; None after `connect`
+        self.found: dict[int, Found] | None = None  # each shard's start result; None after `connect`
 
     @cached_property
     def _parts(self) -> tuple[Table, int, bytes]:
-        """Who has which keys, how many groups there were at first, and the routes of the methods."""
+        """The routing table, the initial number of shards, and the pickled method routes."""
         running = shards_in(list_groups(), self.name)
         if not running:
-            raise NoSuchGroup(f"no object {self.name!r} runs in this Ray cluster")
+            raise NoSuchGroup(f"no object {self.name!r} is running in this Ray cluster")
         for number in running:
             nodes = find_nodes(shard_name(self.name, number))
             answers = gather({node: handle.sharding.remote() for node, handle in nodes.items()}, 5.0).values()
@@ -166,14 +166,14 @@ class ShardedCluster:
             tables = [(stored(part.get("table", b""), part["of"]), part["of"], routes) for part, routes in known]
             if tables:
                 table, founded, routes = max(tables, key=lambda found: found[0].version)
-                if len(table.joined) != len(running):  # all of them may be behind, as while they replay their logs
+                if len(table.joined) != len(running):  # all nodes may be stale, as during log replay
                     with contextlib.suppress(RayraftError):
                         table = _leaders_table(self.name, founded, 5.0)
                 return table, founded, routes
-        raise NoQuorum(f"no node of {self.name!r} answers")
+        raise NoQuorum(f"no node of {self.name!r} is responding")
 
     def table(self) -> Table:
-        """Return which group has which keys, as far as the nodes that answer know."""
+        """Return the newest routing table known to the responding nodes."""
         return self._parts[0]
 
     def routes(self) -> dict[str, Route]:
@@ -184,29 +184,33 @@ class ShardedCluster:
     def numbers(self) -> range:
         return range(len(self.table().joined))
 
-    def look_again(self) -> None:
-        """Forget what is known of the groups: keys, or groups, may have moved."""
+    def refresh(self) -> None:
+        """Discard the cached routing table, because keys or shards may have moved."""
         vars(self).pop("_parts", None)
+
+    def look_again(self) -> None:
+        """Call `refresh`, which is the preferred name."""
+        self.refresh()
 
     @property
     def groups(self) -> dict[int, Cluster]:
-        """The `Cluster` of each group by its number, to look after one alone. Raises NoSuchGroup if one is gone."""
-        with contextlib.suppress(NoSuchGroup):  # one without keys may just have ended
+        """Each shard's `Cluster`, by shard number. Raises NoSuchGroup if a shard is not running."""
+        with contextlib.suppress(NoSuchGroup):  # an empty shard may have just shut down
             return self._find_groups()
         return self._find_groups()
 
     def _find_groups(self) -> dict[int, Cluster]:
-        self.look_again()
+        self.refresh()
         names, groups = {number: shard_name(self.name, number) for number in self.numbers}, list_groups()
         return {number: Cluster(name, find_nodes(name, groups)) for number, name in names.items()}
 
     def __getattr__(self, name: str) -> Any:
-        """Have the group do what `Cluster` can do for one, if there is only one."""
+        """Delegate `Cluster` attributes to the shard if there is only one."""
         if name.startswith("_") or not hasattr(Cluster, name):
-            raise AttributeError(f"a ShardedCluster has no {name!r}")
+            raise AttributeError(f"ShardedCluster has no attribute {name!r}")
         if len(groups := self.groups) > 1:
             raise AttributeError(
-                f"{self.name!r} is spread over {len(groups)} groups, and {name} works with one: say which, as in "
+                f"{self.name!r} has {len(groups)} shards, but {name} applies to a single shard. Choose one, as in "
                 f"handle.cluster.groups[0].{name}"
             )
         return getattr(groups[0], name)
@@ -219,44 +223,44 @@ class ShardedCluster:
         return dict(zip(groups, side_by_side(work, groups.values()), strict=True))
 
     def status(self, timeout_s: float = 5.0) -> dict[int, dict[NodeId, NodeReport | Exception]]:
-        """Return what each node of each group reports, or why it did not within ``timeout_s`` seconds."""
+        """Return each node's report by shard, or the error if it did not respond within ``timeout_s`` seconds."""
         return self._each(lambda group: group.status(timeout_s))
 
     def leader(self, timeout_s: float = 30.0) -> dict[int, NodeId]:
-        """Wait until each group has a leader that serves, and return these. Raises NoQuorum."""
+        """Wait until every shard has a serving leader, and return the leaders. Raises NoQuorum."""
         return self._each(lambda group: group.leader(timeout_s))
 
     def scale(self, nodes: int, *, timeout_s: float = 600.0) -> None:
-        """Give each group 1, 3, 5, 7 or 9 voters while it serves. Raises as `Cluster.scale`."""
+        """Resize every shard to 1, 3, 5, 7 or 9 voters without downtime. Raises the same errors as `Cluster.scale`."""
         self._each(lambda group: group.scale(nodes, timeout_s=timeout_s))
 
     def reshard(self, shards: int, *, timeout_s: float = 3600.0, on_progress: OnProgress = lambda table: None) -> None:
-        """Spread the object over ``shards`` groups while it serves. New groups are started, and empty ones end.
+        """Change the number of shards without downtime. New shards are started, and empty ones are shut down.
 
-        Keys go to other groups some at a time. Calls with these keys wait meanwhile, for some hundredths of a second.
-        Programs that use the object go on. If this is interrupted, call it again: it goes on, too.
+        Keys move in batches. Calls for the keys in a batch wait for tens of milliseconds, and clients keep working. If
+        resharding is interrupted, call this again to resume it.
 
-        Raises BadConfiguration if the class does not say which attributes are by key (`rayraft.by_key`), NoQuorum,
-        NotEnoughMachines, and WrongVersion if nodes still run an older version of rayraft.
+        Raises BadConfiguration if the class does not declare which attributes are partitioned by key
+        (`rayraft.by_key`), NoQuorum, NotEnoughMachines, or WrongVersion if nodes still run an older version of rayraft.
         """
         check_number(shards)
-        self.look_again()
+        self.refresh()
         with deadline(timeout_s):
             reshard(self.name, self._parts[1], shards, on_progress)
-            self.look_again()
+            self.refresh()
             follow_all(self.name)
             self._lead_apart()
         end_empty_groups(self.name)
 
     def take_snapshot(self, timeout_s: float = 600.0) -> dict[int, dict[NodeId, str]]:
-        """Have every node save its state and cut its log. Returns for each group who has not finished, and why."""
+        """Make every node take a snapshot and compact its log. Return each shard's unfinished nodes, with reasons."""
         return self._each(lambda group: group.take_snapshot(timeout_s))
 
     @sets_deadline
     def rebalance(self, *, timeout_s: float = 3600.0) -> int:
-        """Spread the nodes and leaders evenly over the machines that are up, and return how many nodes have moved.
+        """Distribute nodes and leaders evenly over the live machines, and return the number of nodes moved.
 
-        Call it when machines have come. One node moves at a time, while the object serves. Raises as
+        Call this after adding machines. Nodes move one at a time, without downtime. Raises the same errors as
         `Cluster.replace_node`.
         """
         groups = self.groups
@@ -275,17 +279,17 @@ class ShardedCluster:
         lead_apart(groups, _homes(groups), seconds_left())
 
     def machines(self) -> list[Place]:
-        """Return the machines that are up and where nodes may live. Raises NoQuorum."""
+        """Return the live machines that the placement allows. Raises NoQuorum."""
         rules = self._spec().placement
         return [machine.place for machine in eligible(alive_machines(rules.label), rules)]
 
     def _spec(self) -> NodeSpec:
-        """Return the spec of any node: each one knows the placement. Raises NoQuorum."""
+        """Return the spec of any node, since every spec includes the placement. Raises NoQuorum."""
         for group in self:
             for spec in gather({node: group.actor(node).spec.remote() for node in group.nodes}, 5.0).values():
                 if isinstance(spec, NodeSpec):
                     return spec
-        raise NoQuorum(f"no node of {self.name!r} answers")
+        raise NoQuorum(f"no node of {self.name!r} is responding")
 
     def restart_nodes(
         self,
@@ -295,46 +299,50 @@ class ShardedCluster:
         on_progress: Progress = ignore,
         runtime_env: Mapping[str, Any] | None = None,
     ) -> None:
-        """Restart the process of every node while the object serves, group after group. See `Cluster.restart_nodes`."""
+        """Perform a rolling restart of every node, one shard at a time. See `Cluster.restart_nodes`."""
         renewed: set[Any] = set()
         environment = None if runtime_env is None else NewEnvironment(runtime_env)
         for group in self:
             with deadline(timeout_s):
-                group.look_again()  # its hosts may have been replaced
+                group.refresh()  # its hosts may have been replaced
                 restart_nodes(group, allow_downtime, on_progress, renewed, environment)
         with deadline(timeout_s):
             restart_supervisor(self.groups[0], environment)
 
     def upgrade(self, machine: type, *, without_absent: bool = False, timeout_s: float = 120.0) -> int:
-        """Replace the class in one group after another, and return its version. To call new methods, connect again.
+        """Upgrade the class one shard at a time, and return its version. Reconnect to call new methods.
 
-        Raises as `Cluster.upgrade`. The groups before the one that failed have the new class then: mend the reason, and
-        upgrade again.
+        Raises the same errors as `Cluster.upgrade`. If a shard fails, the shards before it already run the new class.
+        Fix the cause and upgrade again.
         """
         check_routes(plain_class(machine), len(self.numbers))
         return max([group.upgrade(machine, without_absent=without_absent, timeout_s=timeout_s) for group in self])
 
     def backup(self, path: str | Path, *, timeout_s: float = 3600.0) -> dict[int, BackupHeader]:
-        """Write each group to a file of its own in the directory ``path``, which is made. `rayraft.restore` takes it.
+        """Write one backup file per shard to the directory ``path``, creating it if needed. See `rayraft.restore`.
 
-        The files are not of one moment: each has every command that its group had answered before. Raises
-        BadConfiguration if keys go to other groups meanwhile: some would be missing.
+        The files are not a single point in time. Each contains every command that its shard acknowledged before this
+        call. Raises BadConfiguration if keys move between shards during the backup, because some would be missing.
         """
         before = self._newest_table()
         if not before.settled:
-            raise BadConfiguration(f"keys of {self.name!r} are moving between its groups: take the backup after that")
+            raise BadConfiguration(
+                f"keys of {self.name!r} are moving between shards. Take the backup after resharding finishes"
+            )
         with replacing_backup(Path(path).expanduser(), len(self.numbers)) as files:
             headers = self._each(lambda group: group.backup(files[number_of(group.name)], timeout_s=timeout_s))
             if self._newest_table().version != before.version:
-                raise BadConfiguration(f"keys of {self.name!r} have moved between its groups: take the backup again")
+                raise BadConfiguration(
+                    f"keys of {self.name!r} moved between shards during the backup. Take the backup again"
+                )
         return headers
 
     def _newest_table(self) -> Table:
-        self.look_again()
+        self.refresh()
         return _leaders_table(self.name, self._parts[1], DEFAULT_TIMEOUT_S)
 
     def shutdown(self, timeout_s: float = 30.0) -> None:
-        """End all groups. Their data stays, and `rayraft.start` resumes from it."""
+        """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it."""
         end_supervisor(self.name)
         groups = list_groups()
         names = [shard_name(self.name, number) for number in shards_in(groups, self.name)]

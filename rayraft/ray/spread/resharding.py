@@ -1,4 +1,4 @@
-"""Spread an object that runs over another number of groups."""
+"""Change the number of shards of a running object."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.spread.resharding import OnProgress, Order, Pause, Start, stored
 from rayraft.spread.resharding import reshard as steps_of_resharding
 
-ORDER_SECONDS = 60.0  # for a group to carry out an order: without a majority it cannot, and somebody must know
-ATTEMPTS = 5  # to start new groups
+ORDER_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
+ATTEMPTS = 5  # attempts to start new shards
 
 
 def reshard(name: str, founded: int, groups: int, on_progress: OnProgress) -> None:
-    """Give the groups of the object ``name`` their orders (`rayraft.spread.resharding`), and start the missing ones.
+    """Send the resharding requests (`rayraft.spread.resharding`) to the shards of ``name``, and start new shards.
 
-    ``founded`` is how many groups there were at first. Several programs may do this for the same object at a time, and
-    each may be interrupted. Raises BadConfiguration, NoQuorum, and what a start raises.
+    ``initial_shards`` is the number of shards at bootstrap. Several clients may reshard the same object concurrently,
+    and any of them may be interrupted. Raises BadConfiguration, NoQuorum, or any error from `rayraft.start`.
     """
     clients: dict[int, Client] = {}
 
@@ -50,11 +50,11 @@ def reshard(name: str, founded: int, groups: int, on_progress: OnProgress) -> No
 
     try:
         table = stored(carry_out(Order(0, TABLE, (-1, b""))), founded)
-        # All groups must run, and all nodes be able to carry out the orders: the others would get another state.
+        # Every shard must be running and every node must support the requests, or the replicas would diverge.
         for number in range(len(table.joined)):
             GroupActors(shard_name(name, number)).reports()  # raises WrongVersion
         steps = steps_of_resharding(founded, groups, time.monotonic, on_progress)
-        with contextlib.suppress(StopIteration):  # the steps are over
+        with contextlib.suppress(StopIteration):  # the plan is complete
             step = next(steps)
             while True:
                 try:
@@ -69,7 +69,7 @@ def reshard(name: str, founded: int, groups: int, on_progress: OnProgress) -> No
 
 
 def _start(name: str, numbers: Iterable[int]) -> None:
-    """Start groups like the first one, except for those that run. If a node fails meanwhile, start them again."""
+    """Start the shards that are not running, modeled on the first shard. Retry if a node fails meanwhile."""
     for attempt in range(1, ATTEMPTS + 1):
         try:
             running = list_groups()
@@ -87,7 +87,7 @@ def _start_like_first(name: str, numbers: Iterable[int]) -> None:
     leader = first.actor(report.node_id)
     spec, packed = gather({0: leader.spec.remote(), 1: leader.upgraded_class.remote()}).values()
     if not isinstance(spec, NodeSpec) or not isinstance(packed, bytes):
-        raise NoQuorum(f"the leader of {first.name!r} does not answer")
+        raise NoQuorum(f"the leader of {first.name!r} is not responding")
     cls, *_ = open_founding(spec.machine)
     nodes, witnesses = len(status.configuration.voters), len(status.configuration.witnesses)
     whole = StartOptions(spec, cls, describe(cls), nodes, witnesses)
@@ -95,7 +95,7 @@ def _start_like_first(name: str, numbers: Iterable[int]) -> None:
     parts = [whole.for_shard(number) for number in numbers]
     launches = launch(parts, create=partial(in_group_environment, first, create_nodes))
     if not launches:
-        raise NoQuorum(f"somebody else starts {parts[0].name!r} at this moment: reshard again")
+        raise NoQuorum(f"another client is starting {parts[0].name!r}. Reshard again")
 
     def found(part: StartOptions) -> None:
         group = finish(launches.pop(part.name))

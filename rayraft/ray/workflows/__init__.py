@@ -1,1 +1,1 @@
-"""What the actors in `rayraft.ray.flows` are built from: runtime environments, actor lifecycle, dispatching, steps."""
+"""Building blocks for `rayraft.ray.flows`: runtime environments, actor lifecycle, dispatching and steps."""

@@ -17,8 +17,8 @@ from rayraft.ray.names import actor_names, is_worker_of, worker_names
 from rayraft.ray.operate.actors import DETACHED, creating
 from rayraft.ray.scheduling import beside_nodes
 
-WORKERS = 2  # of a pool: if one dies, the other takes over at once
-AGAIN_SECONDS, GONE_SECONDS = 1.0, 180.0  # between two attempts to find the group, and in all
+WORKERS = 2  # per pool, so that one can take over at once if the other dies
+AGAIN_SECONDS, GONE_SECONDS = 1.0, 180.0  # retry interval and total timeout for finding the group
 
 
 def pool_actors(group: str, pool: str, generation: int) -> list[str]:
@@ -30,7 +30,7 @@ def pool_actors(group: str, pool: str, generation: int) -> list[str]:
 
 
 def live_workers(group: str) -> list[str]:
-    """Return the names of the group's workers in all pools, without the dispatcher."""
+    """Return the names of the group's workers in all pools, excluding the dispatcher."""
     names = [name for name in actor_names() if is_worker_of(group, name)]
     return [name for name in names if not name.startswith(f"{group}:worker-{DISPATCHER}-")]
 
@@ -48,7 +48,7 @@ def _actor_class(cls: type) -> Any:
 def create_actors(
     cls: type, group: str, names: Collection[str], args: tuple[Any, ...], runtime_env: dict[str, Any] | None = None
 ) -> None:
-    """Create those of these detached actors that do not exist, on the machines of the group's nodes."""
+    """Create the named detached actors that do not exist yet, on the machines of the group's nodes."""
     for index, name in enumerate(names):
         options = DETACHED | beside_nodes(group, index) | ({"runtime_env": runtime_env} if runtime_env else {})
         with creating:
@@ -56,7 +56,7 @@ def create_actors(
 
 
 def serve_group(group: str, serve: Callable[[Handle], None]) -> None:
-    """Call ``serve`` until it returns or the group has been gone for long, then end this actor for good."""
+    """Retry ``serve`` until it returns or the group has been missing for too long, then kill this actor."""
     misses = 0
     while misses * AGAIN_SECONDS < GONE_SECONDS:
         try:

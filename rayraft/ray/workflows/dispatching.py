@@ -1,4 +1,4 @@
-"""Gives workers to the pools that need them, and preserves the environments of the pools that have none."""
+"""Create workers for the pools that need them, and preserve the environments of pools without workers."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from rayraft.ray.workflows.environment import (
 log = logging.getLogger("rayraft")
 CreateWorkers = Callable[[str, str, int, dict[str, Any]], None]  # takes group, pool, generation and runtime_env
 
-LAUNCHERS = 4  # pools whose workers are created at the same time
-ATTEMPTS, BACKOFF_SECONDS = 3, 2.0  # launches without a worker before the runs fail; the delay doubles after each
+LAUNCHERS = 4  # the number of pools whose workers are created concurrently
+ATTEMPTS, BACKOFF_SECONDS = 3, 2.0  # failed launches before the runs fail, and the initial backoff
 MAX_BACKOFF_SECONDS = 60.0
-ABANDONED_SECONDS = 10.0  # for the program that opens a pool to create its workers
+ABANDONED_SECONDS = 10.0  # time for the client that opens a pool to create its workers
 NO_WORKERS = (
     "no worker can be started in the runtime environment of this run: {}. Call start() on rayraft.Flow(coordinator, "
-    "name, function, ...) to resume it in that program's environment, or remove the cause and call retry()"
+    "name, function, ...) to resume it in the caller's environment, or fix the cause and call retry()"
 )
 LOST = "this Ray cluster does not have the environment or one of its packages"
 BROKEN = "Ray cannot set it up, or rayraft is not installed in it (see runtime_env_setup-*.log in Ray's logs)"
@@ -41,7 +41,7 @@ BROKEN = "Ray cannot set it up, or rayraft is not installed in it (see runtime_e
 
 @dataclass(slots=True)
 class Launches:
-    """The attempts to create a pool's workers since all of them were last seen to serve."""
+    """The attempts to create a pool's workers since they were last all seen serving."""
 
     last: Future[None] | None = None
     count: int = 0
@@ -51,8 +51,8 @@ class Launches:
 class Dispatching:
     """Reconciles the actors of a coordinator's worker pools with their runs.
 
-    1. At most one launch per pool is under way.
-    2. After `ATTEMPTS` launches whose actors all die before they serve, the waiting runs fail with the reason.
+    1. At most one launch per pool is in progress.
+    2. After `MAX_ATTEMPTS` launches whose actors all die before serving, the waiting runs fail with the reason.
     """
 
     def __init__(self, coordinator: Handle, create_workers: CreateWorkers) -> None:
@@ -61,7 +61,7 @@ class Dispatching:
         self._launches: dict[str, Launches] = {}
 
     def reconcile(self, pools: Mapping[str, Mapping[str, int]]) -> None:
-        """Act on what the query ``worker_pools`` has returned."""
+        """Launch or close pools according to a result of the ``worker_pools`` query."""
         self._launches = {
             key: launches
             for key, launches in self._launches.items()
@@ -104,7 +104,7 @@ class Dispatching:
 
     def maintain_environments(self) -> None:
         """Renew the pins of the environments that runs still need, and discard the others."""
-        preserved = preserved_pools(self._group)  # first: a pool is opened before its environment is saved
+        preserved = preserved_pools(self._group)  # read first, because a pool is opened before its environment is saved
         needed = self._coordinator.worker_pools()
         for key in preserved:
             if key not in needed:

@@ -1,8 +1,8 @@
-"""The runtime environment of a workflow: how it is identified, preserved after its job has ended, and recreated.
+"""Identify a workflow's runtime environment, preserve it after its job exits, and recreate it.
 
-Environments may hold secrets. They are saved only in the key-value store of Ray's head, which has them anyway, and
-never appear in a message. That store and the pinning of packages are private Ray APIs: without them `preserve` returns
-False, and the workers stay alive to hold the environment.
+Environments may hold secrets. They are saved only in the Ray head's key-value store, which already has them, and never
+appear in a message. That store and package pinning are private Ray APIs. Without them, `preserve` returns False and the
+workers stay alive to hold the environment.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from ray.job_config import JobConfig
 
 log = logging.getLogger("rayraft")
 
-STORE: Final = "rayraft-environments"  # a namespace of Ray's key-value store
-PIN_SECONDS: Final = 900  # for which Ray keeps a package that no job or actor refers to
+STORE: Final = "rayraft-environments"  # a namespace in Ray's key-value store
+PIN_SECONDS: Final = 900  # how long Ray keeps a package that no job or actor refers to
 HASH_ROUNDS: Final = 20_000  # the key is stored on disk, and must not make a secret easy to guess
 LAUNCH_SECONDS: Final = 120.0
-ROOT: Final = os.sep  # the launcher's directory, which Ray adds to its job's import path
+ROOT: Final = os.sep  # the launcher's working directory, which Ray adds to the job's import path
 SETUP_FUNCTION: Final = "ray_runtime_env_func::"  # marks a setup hook that Ray deletes together with its job
 SESSION_DIRECTORY: Final = re.compile(rb'(?<=")[^"]*/runtime_resources/')  # differs between Ray clusters
 # These make `ray.init` add to the runtime environment.
@@ -39,11 +39,11 @@ INHERITED: Final = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK", "RAY_
 
 @dataclass(frozen=True, repr=False)
 class Environment:
-    """What a Ray task inherits from the process that submits it."""
+    """The environment that a Ray task inherits from the process that submits it."""
 
     runtime_env: dict[str, Any]
     import_path: list[str]  # the directories of the job's driver
-    namespace: str | None  # None if it is anonymous
+    namespace: str | None  # None for an anonymous namespace
 
     @classmethod
     def current(cls) -> Environment:
@@ -54,12 +54,12 @@ class Environment:
         return json.dumps(asdict(self), sort_keys=True).encode()
 
     def key(self, group: str) -> str:
-        """Return the key of its worker pool, which is the same in every job and Ray cluster."""
+        """Return the key of this environment's worker pool, which is the same in every job and Ray cluster."""
         return _hash(SESSION_DIRECTORY.sub(b"", self.serialize()), group)
 
     @property
     def packages(self) -> list[str]:
-        """The URIs of the uploads that Ray's head keeps for it."""
+        """The URIs of this environment's packages on the Ray head."""
         uris = [self.runtime_env.get("working_dir"), *(self.runtime_env.get("py_modules") or ())]
         return [uri for uri in uris if isinstance(uri, str) and uri.startswith("gcs://")]
 
@@ -99,7 +99,7 @@ def _store() -> Any:
 
 
 def preserve(group: str, pool: str, environment: Environment) -> bool:
-    """Save an environment and pin its packages for `PIN_SECONDS`. Return whether it can be recreated from that."""
+    """Save an environment and pin its packages for `PIN_SECONDS`. Return whether it can be recreated."""
     if not environment.outlives_job:
         return False
     try:
@@ -115,7 +115,7 @@ def preserve(group: str, pool: str, environment: Environment) -> bool:
 def find_environment(group: str, pool: str) -> Environment | None:
     """Return a pool's environment, or None if this Ray cluster lacks it or one of its packages.
 
-    A failure to reach Ray's head is raised: it does not mean that the environment is lost.
+    A failure to reach the Ray head is raised, because it does not mean that the environment is lost.
     """
     try:
         data = _store()._internal_kv_get(f"{group}:{pool}".encode(), namespace=STORE)
@@ -141,10 +141,10 @@ def discard_environment(group: str, pool: str) -> None:
 
 
 def create_in(environment: Environment, create: Callable[[dict[str, Any]], None]) -> None:
-    """Call ``create(runtime_env)`` where the detached actors that it creates get exactly this environment.
+    """Call ``create(runtime_env)`` such that the detached actors it creates get exactly this environment.
 
-    Ray merges an actor's environment into its creator's and cannot remove anything from that. So unless this process
-    has the environment, a new Ray job without any makes the call. Raises ChildProcessError if that job fails.
+    Ray merges an actor's environment into its creator's and cannot remove anything. Unless this process already has the
+    environment, the call therefore runs in a new Ray job with an empty one. Raises ChildProcessError if that job fails.
     """
     if environment == Environment.current():
         create({})
@@ -153,16 +153,16 @@ def create_in(environment: Environment, create: Callable[[dict[str, Any]], None]
     variables |= {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
     order = pickle.dumps((ray.get_runtime_context().gcs_address, environment, create))
     command = [sys.executable, "-c", f"import {__name__} as module; module.launcher_main()"]
-    try:  # its output is dropped: Ray's errors quote the environment
+    try:  # discard the output, because Ray's errors quote the environment
         subprocess.run(
             command, input=order, env=variables, cwd=ROOT, capture_output=True, timeout=LAUNCH_SECONDS, check=True
         )
     except subprocess.SubprocessError as error:
-        raise ChildProcessError(f"the Ray job that creates workflow workers has failed: {error}") from None
+        raise ChildProcessError(f"the Ray job that creates workflow workers failed: {error}") from None
 
 
 def launcher_main() -> None:
-    """Run the Ray job of `create_in`."""
+    """Run the Ray job started by `create_in_environment`."""
     address, environment, create = pickle.load(sys.stdin.buffer)
     config = JobConfig()
     config._py_driver_sys_path = environment.import_path

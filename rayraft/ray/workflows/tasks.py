@@ -27,14 +27,14 @@ from rayraft.coordination.replay.code import Modules
 from rayraft.coordination.replay.remote import Boxed, RemoteCall, attempt_here, perform, timed_out
 from rayraft.errors import FlowStopped
 
-SHARED_BYTES: Final = 100 << 10  # from which a function or an array goes through the object store, once
-KILL_SECONDS: Final = 2.0  # for a step to unwind after its timeout; then its process exits
+SHARED_BYTES: Final = 100 << 10  # a function or array this large is put in the object store once
+KILL_SECONDS: Final = 2.0  # time for a step to unwind after its timeout, before its process exits
 POLL_SECONDS: Final = 0.05
 _in_flight: dict[Any, None] = {}  # the tasks that this process has launched
 
 
 def externalize(value: Any, is_argument: bool) -> Any:
-    """See `Workshop.externalize`: references pass as they are, and Ray serializes what it has a better way for."""
+    """Implement `Workshop.externalize`: pass references as they are, and use Ray's serializers where better."""
     cls = type(value)
     if isinstance(value, (ray.ObjectRef, ray.actor.ActorHandle)):
         return [value]
@@ -56,7 +56,7 @@ def _shared(value: Any, size: int) -> Any:
 
 @lru_cache(maxsize=1024)
 def _task(name: str, max_calls: int | None) -> Any:
-    """Return one Ray function for all steps of a name, because Ray sends each new one to the whole cluster."""
+    """Return one Ray function per step name, because Ray exports each new function to the whole cluster."""
 
     def task(*args: Any) -> tuple[bytes, str]:
         return run_step(*args)
@@ -66,10 +66,10 @@ def _task(name: str, max_calls: int | None) -> Any:
 
 
 async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
-    """Run a step as a Ray task. Its error is FlowStopped if its process dies."""
+    """Run a step as a Ray task. The outcome's error is FlowStopped if the process dies."""
     step, began = call.step, time.monotonic()
     options = {**step.resources}
-    max_calls = options.pop("max_calls", 1 if options.get("num_gpus") else None)  # as Ray does, to free the GPU
+    max_calls = options.pop("max_calls", 1 if options.get("num_gpus") else None)  # like Ray, to free the GPU
     boxed = [at for at, each in enumerate(call.externals) if type(each) is Boxed]
     externals = [each.reference if type(each) is Boxed else each for each in call.externals]
     function, modules = _shared(call.function, len(call.function)), _shared(code.hosted, len(code.hosted.sources))
@@ -86,20 +86,20 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
         if not ray.wait([task], timeout=0, fetch_local=False)[0]:
             ray.cancel(task)
         raise
-    except RayTaskError as error:  # of a reference among the arguments
+    except RayTaskError as error:  # raised by a reference among the arguments
         return Outcome(error=error.cause)
     except RayError as error:
         if step.timeout is not None and time.monotonic() - began >= step.timeout + KILL_SECONDS:
             return Outcome(error=timed_out(this, step.timeout))
-        return Outcome(error=FlowStopped(f"the process of {this.call} has ended: {error}"))
-    except Exception as error:  # its outcome cannot be read here
+        return Outcome(error=FlowStopped(f"the process running {this.call} exited: {error}"))
+    except Exception as error:  # the outcome cannot be deserialized here
         return Outcome(error=error)
     finally:
         del _in_flight[task]
 
 
 def block(wait: Callable[[float], bool], seconds: float) -> bool:
-    """Wait for remote steps. A task lends them its CPUs meanwhile, which Ray does only during a Ray call."""
+    """Wait for remote steps. A task releases its CPUs while waiting, which Ray does only inside a Ray call."""
     if threading.current_thread() is not threading.main_thread() or not _is_task():
         return wait_for(wait, seconds)
     deadline = time.monotonic() + seconds
@@ -118,11 +118,11 @@ def _is_task() -> bool:
     return False
 
 
-# --- in the task ------------------------------------------------------------------------------------------------------
+# --- inside the task --------------------------------------------------------------------------------------------------
 
 
 class _Expired(BaseException):
-    """Interrupts a step at its timeout, past any ``except Exception``."""
+    """Interrupts a step at its timeout, bypassing any ``except Exception``."""
 
 
 def run_step(
@@ -146,7 +146,7 @@ def run_step(
 
 
 def _attempt(timeout: float | None, function: Any, args: Any, kwargs: Any, this: ThisStep) -> Outcome:
-    """Attempt a step in the task's main thread. An async one leaves that thread free to lend CPUs to nested steps."""
+    """Attempt a step on the task's main thread. An async step leaves it free to release CPUs to nested steps."""
     is_async = inspect.iscoroutinefunction(function)
     attempt = partial(_attempt_async if is_async else attempt_here, function, args, kwargs, this)
     if timeout is None:
@@ -181,7 +181,7 @@ def _attempt_async(function: Any, args: Any, kwargs: Any, this: ThisStep) -> Out
     done = in_thread(partial(attempt_here, call, (), {}, this))
     try:
         block(done.has_come, threading.TIMEOUT_MAX)
-    except BaseException:  # a timeout, or the task was cancelled
+    except BaseException:  # a timeout, or the task was canceled
         for task in filter(None, running):
             with suppress(RuntimeError):  # its loop is closed
                 task.get_loop().call_soon_threadsafe(task.cancel)
@@ -192,5 +192,5 @@ def _attempt_async(function: Any, args: Any, kwargs: Any, this: ThisStep) -> Out
 
 
 def _exit() -> None:
-    print("rayraft: a step ignores its timeout, so its process exits", file=sys.stderr, flush=True)
+    print("rayraft: a step did not stop at its timeout, so its process is exiting", file=sys.stderr, flush=True)
     os._exit(1)

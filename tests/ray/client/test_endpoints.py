@@ -74,7 +74,7 @@ def test_an_answer_that_is_none_is_named() -> None:
     call = submit(Node({"no": "bytes"}), outcomes)
     assert call is not None
     call.wait(1.0)
-    assert [str(outcome) for outcome in outcomes] == [str(CommandFailed("a node answered with dict"))]
+    assert [str(outcome) for outcome in outcomes] == [str(CommandFailed("a node replied with an unexpected dict"))]
 
 
 def test_without_ray_nothing_is_called(monkeypatch: pytest.MonkeyPatch) -> None:

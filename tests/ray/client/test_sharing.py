@@ -57,7 +57,7 @@ def test_a_head_that_is_silent_keeps_nobody_from_another_group_and_is_not_waited
         second = threads.submit(sharing._hold, "there", CONFIG, 0.01)
         assert sharing._hold("here", CONFIG, PATIENCE)
         for waiting in (first, second):
-            with pytest.raises(NoQuorum, match="Ray's head has not said within"):
+            with pytest.raises(NoQuorum, match=r"Ray head did not locate the nodes of .* within"):
                 waiting.result(PATIENCE)
         silent.set()
     assert sharing._hold("there", CONFIG, PATIENCE)

@@ -56,7 +56,7 @@ def test_a_backup_that_nobody_fetches_does_not_stay(node: Node, order: Order, mo
     monkeypatch.setattr(backup_source, "IDLE_SECONDS", 0.0)
     look(node)
     assert files(order) == []
-    with pytest.raises(StorageError, match="does not have this backup"):
+    with pytest.raises(StorageError, match="no longer has this backup"):
         node.backup_read(ticket, 0)
     monkeypatch.undo()
     assert node.backup_read(saved(node), 0), "the next one is not disturbed"

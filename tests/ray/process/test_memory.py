@@ -41,7 +41,7 @@ def test_pressure_is_noted_once_until_it_has_ended(container: Container, tmp_pat
         container.write("cgroup/memory.current", used * GB)
         watch.check()
         assert len(events(tmp_path)) == noted
-    assert "memory is low: 15,032 MB of 17,180 MB" in events(tmp_path)[0]
+    assert "is low on memory: 15,032 MB of 17,180 MB" in events(tmp_path)[0]
 
 
 @pytest.mark.parametrize(("kills", "stopped", "noted"), [(5, False, True), (4, False, False), (5, True, False)])

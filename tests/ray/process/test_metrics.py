@@ -125,4 +125,4 @@ def test_a_node_without_metrics_goes_on(
     monkeypatch.setattr(found, "report", lambda: 1 / 0)
     with caplog.at_level(logging.WARNING):
         found._run()
-    assert "node 1 of 'kv' reports no more metrics: division by zero" in caplog.text
+    assert "node 1 of 'kv' stopped reporting metrics: division by zero" in caplog.text

@@ -63,7 +63,7 @@ def test_the_only_shard_is_complete(tmp_path: Path) -> None:
 @pytest.mark.parametrize("groups", [("kv#1", "kv#0"), ("kv#0", "kv#0"), ("kv#0", "other#1"), ("kv", "kv#1")])
 def test_files_that_do_not_belong_together_are_refused(tmp_path: Path, groups: tuple[str, ...]) -> None:
     write_set(tmp_path, *groups)
-    with pytest.raises(DamagedBackup, match="is not one backup"):
+    with pytest.raises(DamagedBackup, match="is not a single backup"):
         verify_complete(tmp_path)
 
 

@@ -82,7 +82,7 @@ def test_programs_go_on_while_the_number_of_groups_changes(options: dict[str, An
 
     assert ray.get(read.remote([passed])) == len(KEYS) + rounds, "a handle from before finds them, too"
     kv.cluster.shutdown()
-    with pytest.raises(BadConfiguration, match=r"spread over 3 groups, not 2: start it with shards=3, then .*reshard"):
+    with pytest.raises(BadConfiguration, match=r"has 3 shards, not 2\. Start it with shards=3, then .*reshard"):
         rayraft.start(KeyValue, shards=2, **options)
     kv = rayraft.start(KeyValue, shards=3, **options)
     assert kv.get_many(KEYS) == dict.fromkeys(KEYS, rounds)
@@ -110,7 +110,9 @@ def test_a_backup_is_restored_to_another_number_of_groups(options: dict[str, Any
     kv = rayraft.restore(backup_of_three, shards=2, **options)
     assert shards_in(list_groups(), "spread") == [0, 1]
     assert kv.count() == len(KEYS) + 2
-    with pytest.raises(AttributeError, match=r"over 2 groups, and transfer_leadership works with one: .*groups\[0\]"):
+    with pytest.raises(
+        AttributeError, match=r"has 2 shards, but transfer_leadership applies to a single shard.*groups\[0\]"
+    ):
         kv.cluster.transfer_leadership(1)
 
 

@@ -89,7 +89,7 @@ def test_the_life_of_a_spread_store(options: dict[str, Any]) -> None:
     kv.cluster.shutdown()
     assert not shards_in(list_groups(), "spread")
 
-    with pytest.raises(BadConfiguration, match="over 3 groups, not 5: start it with shards=3"):
+    with pytest.raises(BadConfiguration, match=r"has 3 shards, not 5\. Start it with shards=3"):
         rayraft.start(KeyValue, shards=5, **options)
     assert not shards_in(list_groups(), "spread"), "what was started for the attempt is ended"
     assert not (options["data_dir"] / "shard-3").exists()
@@ -157,14 +157,14 @@ def test_a_class_of_ones_own(silent: None, options: dict[str, Any]) -> None:
 
 
 def test_a_backup_without_one_of_its_files_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DamagedBackup, match="has no backup"):
+    with pytest.raises(DamagedBackup, match="contains no backup"):
         backup_files(tmp_path)
     for file in backup_files(tmp_path, 3)[:2]:
         file.touch()
-    with pytest.raises(DamagedBackup, match=r"not a whole backup: shard-2-of-3.backup is missing"):
+    with pytest.raises(DamagedBackup, match=r"an incomplete backup: shard-2-of-3.backup is missing"):
         backup_files(tmp_path)
     backup_files(tmp_path, 4)[0].touch()
-    with pytest.raises(DamagedBackup, match="those of 3 and of 4 groups"):
+    with pytest.raises(DamagedBackup, match="backups of 3 and 4 shards"):
         backup_files(tmp_path)
 
 
@@ -175,7 +175,7 @@ def test_one_group_is_not_started_as_many(options: dict[str, Any], start_group: 
     for where in (data_dir, data_dir.parent / "elsewhere"):
         with pytest.raises(BadConfiguration, match="'whole' is one group: start it without shards="):
             rayraft.start(KeyValue, shards=2, **{**options, "name": "whole", "data_dir": where})
-    with pytest.raises(BadConfiguration, match=r"is one group.*over 4, back it up"):
+    with pytest.raises(BadConfiguration, match=r"is not sharded.*back it up.*shards=4"):
         handle.cluster.reshard(4)
     handle.cluster.shutdown()
     with pytest.raises(BadConfiguration, match="is one group"):
@@ -184,7 +184,7 @@ def test_one_group_is_not_started_as_many(options: dict[str, Any], start_group: 
 
 def test_a_wrong_number_of_groups_is_refused_at_once(options: dict[str, Any]) -> None:
     for shards in (0, -1, 2000, "8"):
-        with pytest.raises(BadConfiguration, match="shards must be a number of groups from 1 to 1024"):
+        with pytest.raises(BadConfiguration, match="shards must be an integer from 1 to 1024"):
             rayraft.start(KeyValue, shards=shards, **options)  # type: ignore[arg-type]
-    with pytest.raises(BadConfiguration, match="a group's name is"):
+    with pytest.raises(BadConfiguration, match="a group name must be"):
         rayraft.start(KeyValue, **{**options, "name": "spread#7"})

@@ -1,5 +1,5 @@
-"""Many nodes on one machine: each in a process of its own, and one actor for all of them.
+"""Run many nodes on one machine, each in its own process, behind a single host actor.
 
-A worker of Ray takes 110 MB, and nearly one per cent of a core while nobody uses it. A process without Ray that is
-forked from one which has loaded everything takes a tenth of the memory, and no time.
+An idle Ray worker uses 110 MB and nearly 1% of a core. A process without Ray, forked from a preloaded parent, uses a
+tenth of the memory and no CPU time.
 """

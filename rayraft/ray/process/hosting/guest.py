@@ -1,4 +1,4 @@
-"""The process of a node that has a host: it runs without Ray, and reaches it through the host."""
+"""The process of a hosted node. It runs without Ray and reaches Ray through its host."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from rayraft.ray.process.runtime import Instrument as Make
 from rayraft.ray.spec import NodeSpec, Vitals
 
 _SET_PARENT_DEATH_SIGNAL = 1
-VITALS_SECONDS = 10.0  # after which a node says that it still is as it was
-OTHER_CALLS = 8  # threads for the calls of operators
+VITALS_SECONDS = 10.0  # unchanged vitals are resent at this interval
+OTHER_CALLS = 8  # threads for admin calls
 
 
 class Instrument:
-    """A metric, which the host passes on to Ray."""
+    """A metric that the host forwards to Ray."""
 
     def __init__(self, kind: str, rows: list[Any], name: str, text: str, tags: tuple[str, ...]) -> None:
         self._what = kind, name, text, tags
@@ -42,7 +42,7 @@ class Instrument:
 
 
 class ThroughHost:
-    """The surroundings of this process's node."""
+    """The runtime of a hosted node, which forwards every request to the host."""
 
     def __init__(self, host: PipeEnd, address: str) -> None:
         self._host, self._address = host, address
@@ -81,12 +81,12 @@ class ThroughHost:
 
 
 def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
-    """Be the node of ``spec`` until the host ends or kills this process: then Ray starts the host again."""
+    """Run the node for ``spec`` until the host kills this process or exits. Ray restarts an exited host."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
     node: Future[Node] = Future()
     pools = {
-        kind: ThreadPoolExecutor(threads, f"rayraft-{kind}")  # they start as they are needed
+        kind: ThreadPoolExecutor(threads, f"rayraft-{kind}")  # threads start on demand
         for kind, threads in {**concurrency_groups(links=False), "": OTHER_CALLS}.items()
     }
 

@@ -1,4 +1,4 @@
-"""The handle of a node that has a host. It is used like that of an actor."""
+"""The handle of a hosted node, which behaves like an actor handle."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ class HostedMethod(NamedTuple):
 
 @pickled_as("rayraft.ray.hosting.handle")
 class HostedNode(ActorHandle):  # type: ignore[misc]
-    """One node among those of ``host``.
+    """A handle to one of the nodes on ``host``.
 
-    It is an `ActorHandle` for `ray.kill`, which ends the host's process, and so restarts all nodes of that machine.
+    It subclasses `ActorHandle` to support `ray.kill`, which terminates the host process and so restarts all its nodes.
     """
 
     def __init__(self, host: Any, group: str, node: NodeId) -> None:
         self.host, self.group, self.node = host, group, node
-        # What `ray.kill` looks at. Without these names in a later Ray only that call would fail.
+        # `ray.kill` reads these attributes. If a later Ray renames them, only that call fails.
         self._ray_actor_id, self._ray_weak_ref = getattr(host, "_ray_actor_id", None), True
 
     def __getattr__(self, method: str) -> Any:

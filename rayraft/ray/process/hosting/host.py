@@ -1,4 +1,4 @@
-"""The actor that has several nodes of one object on its machine, each in a process of its own."""
+"""The host actor, which runs a sharded object's nodes on one machine, each in its own process."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ from rayraft.ray.wire import join
 from rayraft.versions import pickled_as
 
 log = logging.getLogger("rayraft")
-LONGEST_PATH = 60  # of the directory with the socket of the fork server, whose path may have 107 characters
-SHORT_LIFE, LONGEST_BACKOFF = 5.0, 30.0  # seconds: a process that ended sooner is started again after a pause
-FRESH_SECONDS = 3 * VITALS_SECONDS  # for which a node is taken to be as it was
-NO_FORK_SERVER = 255  # the exit code of a process whose fork server was killed, as `multiprocessing` gives it
-END_SECONDS = 1.0  # for this process to end: then Ray kills its children first, and no others may start
-RETRY_SECONDS = 1.0  # after a process could not be started
-STOP_SECONDS = 10.0  # for a node to close its disk
+LONGEST_PATH = 60  # for the fork server's socket directory; a socket path is limited to 107 characters
+SHORT_LIFE, LONGEST_BACKOFF = 5.0, 30.0  # seconds; a short-lived process is restarted with backoff
+FRESH_SECONDS = 3 * VITALS_SECONDS  # how long reported vitals stay valid
+NO_FORK_SERVER = 255  # the exit code that `multiprocessing` reports if the fork server was killed
+END_SECONDS = 1.0  # time for this process to exit; Ray kills its children first, and they must not be restarted
+RETRY_SECONDS = 1.0  # delay after a process fails to start
+STOP_SECONDS = 10.0  # time allowed for a node to close its disk
 
 
 @pickled_as("rayraft.ray.hosting.host")
 class Host:
-    """The actor. Each call names the node that it is for.
+    """The host actor. Each call names its target node.
 
-    1. Each node has a process until `end` names it. One that ends is started again.
-    2. No call waits in a thread of this process for what a node does.
+    1. Each node has a process until `end` is called for it. A process that exits is restarted.
+    2. No call blocks a thread in this process while waiting for a node.
     """
 
     def __init__(self, specs: Sequence[NodeSpec], name: str, *machine: bytes) -> None:
-        """``name`` is unique to this actor, and stays when Ray restarts it. ``machine`` is as for a `Node`."""
+        """``name`` is unique to this actor and survives restarts. ``machine`` is the same as for `Node`."""
         if machine:
             whole = join(machine)
             specs = [replace(spec, machine=spec.machine or whole) for spec in specs]
@@ -68,41 +68,41 @@ class Host:
         threading.Thread(target=_end_with_main_thread, name="rayraft-end", daemon=True).start()
 
     def _has_left(self, spec: NodeSpec) -> bool:
-        """Ray looks for this method when it restarts a host that a released version has created."""
+        """Return whether the node has a tombstone. Ray needs this method to restart hosts from earlier releases."""
         return has_tombstone(spec, self._name)
 
     async def call(self, group: str, node: NodeId, method: str, *arguments: Any) -> Any:
-        """Have a node carry out one of its methods (`rayraft.ray.node.Node`)."""
+        """Call a method of `rayraft.ray.node.Node` on one of the hosted nodes."""
         found = self._nodes.get((group, node))
         if found is None:
-            raise NodeRemoved(f"node {node} of {group!r} has ended")
+            raise NodeRemoved(f"node {node} of {group!r} has been stopped")
         return await asyncio.wrap_future(found.pipe.call(method, *arguments))
 
     async def nodes(self) -> dict[Key, Vitals | None]:
-        """Return the nodes that this actor has, and how they are as far as they have said it lately."""
+        """Return the hosted nodes, each with its vitals if it reported them recently."""
         return {key: process.vitals for key, process in self._nodes.items()}
 
     async def renew(self, group: str, node: NodeId) -> None:
-        """End the process of a node that answers nobody. A new one is started."""
+        """Kill the process of an unresponsive node so that it is restarted."""
         if (found := self._nodes.get((group, node))) is not None:
             found.kill()
 
     async def end(self, group: str, node: NodeId) -> int:
-        """End a node for good. Returns how many others there are."""
+        """Stop a node permanently, and return the number of remaining nodes."""
         if (found := self._nodes.pop((group, node), None)) is not None:
-            await asyncio.to_thread(write_tombstone, found.spec, self._name)  # first: this process may die meanwhile
+            await asyncio.to_thread(write_tombstone, found.spec, self._name)  # first, in case this process dies
             await asyncio.to_thread(found.end)
         return len(self._nodes)
 
 
 def _end_with_main_thread() -> None:
-    """End this process, and so its nodes, as soon as Ray wants that. Python would wait for other threads first."""
+    """Exit this process and its nodes as soon as the main thread ends. Python would wait for other threads."""
     threading.main_thread().join()
     os._exit(1)
 
 
 class NodeProcess:
-    """The process of one node, again and again. A thread takes what it says, and starts the next one when it ends."""
+    """Keeps one node's process running. A thread handles its messages and restarts it when it exits."""
 
     def __init__(self, spec: NodeSpec, address: str, services: RayServices) -> None:
         self.spec, self._address, self._services = spec, address, services
@@ -146,14 +146,14 @@ class NodeProcess:
             while not self._restart():
                 if self._over.wait(RETRY_SECONDS):
                     return
-            if self._over.is_set():  # it was ended just before
+            if self._over.is_set():  # stopped during the restart
                 self.kill()
 
     def _restart(self) -> bool:
         try:
             self.pipe = self._start()
         except (OSError, EOFError) as error:  # out of file descriptors or memory
-            log.warning("cannot start node %s of %r, trying again: %s", self.spec.node_id, self.spec.group, error)
+            log.warning("cannot start node %s of %r, retrying: %s", self.spec.node_id, self.spec.group, error)
             return False
         return True
 
@@ -161,9 +161,9 @@ class NodeProcess:
         self._process.kill()
 
     def end(self) -> None:
-        """Have the node close its disk, and end its process."""
+        """Let the node close its disk, then kill its process."""
         self._over.set()
-        with contextlib.suppress(Exception):  # it hangs, or has ended
+        with contextlib.suppress(Exception):  # it is hung or has exited
             self.pipe.call("stop").result(STOP_SECONDS)
         self.kill()
 

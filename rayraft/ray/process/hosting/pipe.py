@@ -1,4 +1,4 @@
-"""Calls between two processes of one machine, in both directions, over a pipe."""
+"""Bidirectional RPC over a pipe between two local processes."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ _NO_ANSWER = -1
 
 
 class PipeClosed(RayraftError):
-    """The process at the other end has ended: whether it has done what it was asked for is not known."""
+    """The process at the other end has exited. The outcome of the call is unknown."""
 
 
 class PipeEnd:
     """One end of a pipe.
 
-    1. Every call is answered once: with `PipeClosed` if the other process ends before.
-    2. The thread in `run` waits for no call, except for those that ``serve`` gives no other threads.
-    3. Sending never blocks: a process that hangs must not stall the other one.
+    1. Every call completes exactly once, with `PipeClosed` if the other process exits first.
+    2. The thread in `run` blocks only on calls for which ``serve`` returns no executor.
+    3. Sending never blocks, so a hung process cannot stall the other one.
     """
 
     def __init__(self, pipe: Connection, serve: Serve) -> None:
-        """``serve`` returns, for the name of a call that has come, what to call and in which threads.
+        """``serve`` maps the name of an incoming call to an executor and a function.
 
-        If that function returns a `Future`, the call is answered when the future is done.
+        If the function returns a `Future`, the reply is sent when the future completes.
         """
         self._pipe = pipe
         self._serve = serve
@@ -55,11 +55,11 @@ class PipeEnd:
         return done
 
     def notify(self, method: str, *arguments: Any) -> None:
-        """Call without waiting for an answer."""
+        """Send a call that gets no reply."""
         self._send((_NO_ANSWER, method, arguments))
 
     def run(self) -> None:
-        """Take calls and answers until the other process ends."""
+        """Dispatch incoming calls and replies until the other process exits."""
         with contextlib.suppress(EOFError, OSError):
             while True:
                 number, method, content = cloudpickle.loads(self._pipe.recv_bytes())
@@ -97,7 +97,7 @@ class PipeEnd:
             return
         try:
             self._send((number, None, answer))
-        except Exception as error:  # it cannot be pickled
+        except Exception as error:  # the reply cannot be pickled
             self._send((number, None, (None, RayraftError(f"{answer[1] or answer[0]!r} ({error})"))))
 
     def _answer_with(self, number: int, done: Future[Any]) -> None:
@@ -109,12 +109,12 @@ class PipeEnd:
 
     def _write(self) -> None:
         while (data := self._outbox.get()) is not None:
-            with contextlib.suppress(OSError):  # its end is noticed in `run`
+            with contextlib.suppress(OSError):  # `run` detects the closed pipe
                 self._pipe.send_bytes(data)
         self._pipe.close()
 
     def _fail_all(self) -> None:
         while self._open:
-            with contextlib.suppress(KeyError):  # another thread does the same
+            with contextlib.suppress(KeyError):  # another thread is also failing the calls
                 _, done = self._open.popitem()
-                done.set_exception(PipeClosed("the node's process has ended, and is started again"))
+                done.set_exception(PipeClosed("the node's process has exited and is being restarted"))

@@ -1,4 +1,4 @@
-"""Everything that a node needs. This is imported once, by the process from which those of the nodes are forked."""
+"""Preload every module that a node needs. The fork server imports this once."""
 
 import gc
 
@@ -6,4 +6,4 @@ import rayraft.ray.process.hosting.guest
 
 __all__ = ["rayraft"]
 gc.collect()
-gc.freeze()  # a collection writes to every object that it visits, and so copies pages that the processes share
+gc.freeze()  # a collection writes to every object it visits, which defeats copy-on-write

@@ -1,4 +1,4 @@
-"""What hosted nodes need of Ray, which only their host can use: lookups, calls to other nodes, and metrics."""
+"""The Ray services that a host provides to its nodes: actor lookups, calls to peers, and metrics."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from rayraft.ray.ends import ask_machines
 from rayraft.ray.names import Key, ask_for_address, node_handle
 from rayraft.ray.pending import PendingCall
 
-THREADS = 8  # for each kind of request that blocks
+THREADS = 8  # per kind of blocking request
 
 
 class ActorToken(NamedTuple):
-    """Stands for an actor handle in a process without Ray."""
+    """A stand-in for an actor handle in a process without Ray."""
 
     key: Key
-    actor: int  # differs between two actors of one node
+    actor: int  # distinguishes successive actors of the same node
 
 
 class RayServices:
-    """Serves the requests of all nodes of one host. A relayed call occupies no thread while it is open."""
+    """Serves the requests of all nodes on one host. A pending relayed call does not occupy a thread."""
 
     def __init__(self) -> None:
         self._handles: dict[Key, Any] = {}
         self._metrics: dict[str, Any] = {}
         self._methods: dict[str, tuple[Executor | None, Callable[..., Any]]] = {
-            "find": (ThreadPoolExecutor(THREADS, "rayraft-lookups"), self._find),  # blocks while Ray's head is away
+            "find": (ThreadPoolExecutor(THREADS, "rayraft-lookups"), self._find),  # blocks if the Ray head is down
             "ended": (ThreadPoolExecutor(THREADS, "rayraft-ends"), ask_machines),
             "relay": (None, self._relay),
             "measure": (None, self._measure),
         }
 
     def serve(self, method: str) -> tuple[Executor | None, Callable[..., Any]]:
-        """Return the function for a request and the threads that run it, as `PipeEnd` needs them."""
+        """Return the executor and the function for a request, as `PipeEnd` expects."""
         return self._methods[method]
 
     def _find(self, group: str, node: NodeId) -> ActorToken:
@@ -59,7 +59,7 @@ class RayServices:
     def _measure(self, rows: Iterable[tuple[str, str, str, tuple[str, ...], float, Mapping[str, str]]]) -> None:
         for kind, name, text, keys, value, tags in rows:
             metric = self._metrics.get(name)
-            if metric is None:  # two threads may make one: Ray takes both for the same
+            if metric is None:  # two threads may race here; Ray treats both objects as one metric
                 metric = self._metrics[name] = (Gauge if kind == "gauge" else Counter)(name, text, keys)
             if kind == "gauge":
                 metric.set(value, dict(tags))

@@ -1,7 +1,8 @@
-"""Which nodes a host has ended. Ray restarts a host with all that it began with, and those must stay down.
+"""Tombstones for the nodes that a host has stopped, so they stay down when Ray restarts the host.
 
-The file lies beside the directories of the groups: one that is no longer used may be deleted, and that of a node which
-was never founded has to stay empty. Lines are only appended, so several hosts may write at once.
+The file is kept next to the group directories rather than inside them: an unused directory may be deleted, and the
+directory of a node that was never bootstrapped must stay empty. The file is append-only, so several hosts can write to
+it at once.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.storage.files import private, sync_directory
 
 TOMBSTONES_FILE = "ended-nodes"
-LAST_HOST_FILE = "left-host"  # of commit 62b379c, in a node's directory: the last host that has ended it
+LAST_HOST_FILE = "left-host"  # legacy file in a node's directory, naming the last host that stopped the node
 
 
 def write_tombstone(spec: NodeSpec, host: str) -> None:
-    """Note durably that ``host`` ends the node. A disk that is full or gone does not keep a node from ending."""
+    """Durably record that ``host`` is stopping the node. A full or lost disk does not prevent the stop."""
     path = _path(spec)
     with contextlib.suppress(OSError), open(path, "ab", buffering=0, opener=private) as file:
         file.write(_line(spec, host))
@@ -27,7 +28,7 @@ def write_tombstone(spec: NodeSpec, host: str) -> None:
 
 
 def has_tombstone(spec: NodeSpec, host: str) -> bool:
-    """Return whether ``host`` has ended the node, which may have another actor since."""
+    """Return whether ``host`` has stopped the node, which may now run under another actor."""
     return _line(spec, host) in _read(_path(spec)) or _read(Path(spec.directory) / LAST_HOST_FILE) == host.encode()
 
 
