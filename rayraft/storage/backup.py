@@ -1,10 +1,10 @@
-"""Read and write the file of a backup: a header that says what it holds, then a snapshot as nodes keep them.
+"""Read and write backup files: a descriptive header followed by a snapshot in the on-disk format.
 
-1. A file under its own name is whole and durable: it was synced before it got that name.
-2. Only its owner can access it, like the disks of nodes.
-3. A checksum covers every byte. A file that is too short or too long is refused as well.
-4. The snapshot has no sessions. If a client of the old group had sent a command without an answer, it fails in the new
-   group (SessionExpired) where it may have been applied. No command is applied twice.
+1. A file with its final name is complete and durable: it is synced before it is renamed.
+2. Only its owner can access the file, as with node data directories.
+3. Every byte is covered by a checksum. A file that is too short or too long is also rejected.
+4. The snapshot contains no sessions. A command that a client of the old group sent without getting a reply may have
+   been applied, so it fails in the new group with SessionExpired. No command is applied twice.
 """
 
 from __future__ import annotations
@@ -26,37 +26,37 @@ from rayraft.storage.files import private, sync_directory
 from rayraft.storage.snapshot_format import verify_snapshot
 from rayraft.storage.space import disk_errors
 
-_MAGIC = b"rayraft backup\x01\n"  # the byte before the last is the version of this format
+_MAGIC = b"rayraft backup\x01\n"  # the second-to-last byte is the format version
 _WRITING = "writing the backup"
-_PREFIX = struct.Struct(f">{len(_MAGIC)}sII")  # magic, bytes of the header, crc32 of the header
-_MAX_HEADER = 256 << 20  # a longer one is damaged; the header has the class and the arguments of its constructor
+_PREFIX = struct.Struct(f">{len(_MAGIC)}sII")  # magic, header length, CRC-32 of the header
+_MAX_HEADER = 256 << 20  # a longer header is damaged; it holds the class and its constructor arguments
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """What a backup holds. ``machine`` is pickled code: unpickle it only to restore, never to look at the file."""
+    """The metadata of a backup. ``machine`` is pickled code: unpickle it only to restore, never to inspect."""
 
     group: str
     cluster_id: str
-    index: int  # the last entry in the state, which has every command that was acknowledged before the backup began
+    index: int  # last applied entry; covers every command acknowledged before the backup began
     term: int
-    taken_at: float  # seconds since 1970, by the clock of the process that took it
+    taken_at: float  # Unix time, by the clock of the process that took the backup
     machine_name: str
-    machine: bytes  # as `NodeSpec.machine`
-    rayraft: str  # the version that wrote it
+    machine: bytes  # same format as `NodeSpec.machine`
+    rayraft: str  # the version that wrote the backup
     snapshot_bytes: int
 
     @property
     def meta(self) -> SnapshotMeta:
-        """The index and term that name the snapshot. Its configuration is up to the new group."""
+        """The index and term that identify the snapshot. The new group supplies the configuration."""
         return SnapshotMeta(self.index, self.term)
 
 
 class BackupWriter:
-    """Writes a backup from beginning to end. Without `commit` nothing is left of it. Raises DiskFailed."""
+    """Writes a backup sequentially, and leaves no file behind unless `commit` is called. Raises DiskFailed."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        # A random name: in a container the process id may be that of an earlier backup, which was killed.
+        # Use a random name: in a container, an earlier backup that was killed may have had the same PID.
         self._temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
         with disk_errors(path, _WRITING):
             self._file = open(self._temporary, "xb", opener=private)  # noqa: SIM115
@@ -73,12 +73,12 @@ class BackupWriter:
         self.write(_PREFIX.pack(_MAGIC, len(data), zlib.crc32(data)) + data)
 
     def write(self, data: bytes) -> None:
-        """Write the next part of the snapshot."""
+        """Write the next chunk of the snapshot."""
         with disk_errors(self._path, _WRITING):
             self._file.write(data)
 
     def commit(self) -> BackupHeader:
-        """Verify what was written, and give the file its name, durably. Raises DamagedBackup."""
+        """Verify the written file and durably rename it to its final name. Raises DamagedBackup."""
         with disk_errors(self._path, _WRITING):
             self._file.flush()
             os.fsync(self._file.fileno())
@@ -89,9 +89,9 @@ class BackupWriter:
 
 
 def verify_backup(path: Path) -> BackupHeader:
-    """Read the whole file, and return what it holds. Raises DamagedBackup."""
+    """Verify the entire file and return its header. Raises DamagedBackup."""
     with open_backup(path) as (header, file):
-        with contextlib.suppress(OSError, AttributeError):  # pipes, some file systems and macOS cannot do this
+        with contextlib.suppress(OSError, AttributeError):  # unsupported on pipes, macOS and some file systems
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_SEQUENTIAL)
         try:
             start = file.tell()
@@ -101,15 +101,15 @@ def verify_backup(path: Path) -> BackupHeader:
             raise DamagedBackup(f"{error}. This backup cannot be used: take another one") from error
         if found != header.snapshot_bytes:
             raise DamagedBackup(
-                f"{path} is damaged: its snapshot has {found} bytes, and its header says {header.snapshot_bytes}. Take "
-                "another backup"
+                f"{path} is damaged: its snapshot has {found} bytes, but its header specifies "
+                f"{header.snapshot_bytes}. Take another backup"
             )
         return header
 
 
 @contextlib.contextmanager
 def open_backup(path: Path) -> Iterator[tuple[BackupHeader, BinaryIO]]:
-    """Yield the header, and the file at the beginning of its snapshot, which is not verified. Raises DamagedBackup."""
+    """Yield the header and the file, positioned at the unverified snapshot. Raises DamagedBackup."""
     try:
         file = open(path, "rb")  # noqa: SIM115
     except OSError as error:
@@ -121,13 +121,13 @@ def open_backup(path: Path) -> Iterator[tuple[BackupHeader, BinaryIO]]:
 def _read_header(file: BinaryIO, path: Path) -> BackupHeader:
     prefix = file.read(_PREFIX.size)
     if not prefix.startswith(_MAGIC[: len(prefix)]) or not prefix:
-        raise DamagedBackup(f"{path} is not a backup of rayraft, or has a format that this version does not know")
+        raise DamagedBackup(f"{path} is not a rayraft backup, or uses a format that this version does not support")
     if len(prefix) < _PREFIX.size:
-        raise DamagedBackup(f"{path} is cut short: it has fewer than {_PREFIX.size} bytes. Take another backup")
+        raise DamagedBackup(f"{path} is truncated: it has fewer than {_PREFIX.size} bytes. Take another backup")
     _, length, crc = _PREFIX.unpack(prefix)
     data = file.read(length) if length <= _MAX_HEADER else b""
     if len(data) != length or zlib.crc32(data) != crc:
-        raise DamagedBackup(f"{path} has a damaged header, or is cut short there. Take another backup")
+        raise DamagedBackup(f"{path} has a damaged or truncated header. Take another backup")
     try:
         return msgspec.msgpack.decode(data, type=BackupHeader)
     except msgspec.DecodeError as error:

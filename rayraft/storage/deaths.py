@@ -1,8 +1,8 @@
-"""Note which entry a node is applying, in memory that outlives the process: this finds a command that ends it.
+"""Detect poison commands by recording the entry being applied in memory that outlives the process.
 
-One page of a file is mapped into memory, so that a note needs no system call. After the death of the process the kernel
-still has the page, and writes it to the disk some time later. After a loss of power the disk may have an older page:
-then a death is counted later, or not at all.
+The record is a memory-mapped page of a file, so an update needs no system call. The kernel keeps the page when the
+process crashes and eventually writes it to disk. After a power loss the disk may hold an older page, in which case a
+crash is counted late or not at all.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from pathlib import Path
 from rayraft.storage.files import write_file
 from rayraft.storage.space import disk_errors, is_there
 
-_PAGE = 4096  # the file has the whole page: writing to a part that a full disk has no room for would end the process
+_PAGE = 4096  # fully allocated, because writing to an unallocated part on a full disk would kill the process
 
 
 class DeathNotes(ctypes.Structure):
-    """The notes in the order of the file. Positions count from 1 here, and 0 means none."""
+    """The layout of the marker file. Positions are 1-based, and 0 means none."""
 
-    applying: int  # the entry that is being applied, or was the last one
+    applying: int  # the entry being applied, or the most recent one
     applied: int  # the last entry that was applied
     request: int
     call: int
-    suspect: int  # this and the rest: of all processes before this one
+    suspect: int  # this field and the following ones describe earlier processes
     deaths: int
     suspect_request: int
     suspect_call: int
@@ -35,16 +35,16 @@ class DeathNotes(ctypes.Structure):
 
 
 class Deaths:
-    """Counts how often the processes of one node have ended while they applied the same entry.
+    """Counts how many times a node's process has crashed while applying the same entry.
 
-    1. ``suspect`` is the entry at which a process ended last, until that entry is applied; 0 means none.
-    2. A process that ends between two entries, or by an error that it has noticed, does not count.
+    1. ``suspect`` is the entry at which a process last crashed, until that entry is applied; 0 means none.
+    2. An exit between two entries, or because of a handled error, does not count.
 
-    Whoever applies an entry notes its index in ``notes.applying``, and in ``notes.applied`` when that is done.
+    The caller stores an entry's index in ``record.applying`` before applying it, and in ``record.applied`` afterwards.
     """
 
     def __init__(self, notes: DeathNotes | None = None) -> None:
-        """``notes`` are those of the processes before. With None nothing is known, and nothing is kept."""
+        """``record`` was left by earlier processes. With None, there is no history and nothing is persisted."""
         self.notes = DeathNotes() if notes is None else notes
         last, applied = self.notes.applying, self.notes.applied
         self.notes.highest = max(self.notes.highest, applied)
@@ -55,13 +55,13 @@ class Deaths:
 
     @classmethod
     def on_disk(cls, path: Path) -> Deaths:
-        """Use the file at ``path``, and create it if it is missing. Raises DiskFailed."""
+        """Map the file at ``path``, creating it if necessary. Raises DiskFailed."""
         with disk_errors(path):
             if not is_there(path) or path.stat().st_size < _PAGE:
                 write_file(path, bytes(_PAGE))
             with open(path, "r+b") as file:
                 page = mmap.mmap(file.fileno(), _PAGE)
-            if hasattr(mmap, "MADV_DONTFORK"):  # a forked child would keep the disk in use after the node's end
+            if hasattr(mmap, "MADV_DONTFORK"):  # a forked child would keep the disk busy after the node exits
                 page.madvise(mmap.MADV_DONTFORK)
         return cls(DeathNotes.from_buffer(page))
 
@@ -75,7 +75,7 @@ class Deaths:
             notes.suspect_request, notes.suspect_call = notes.request, notes.call
 
     def close(self) -> None:
-        """Release the disk. What is noted from now on is lost."""
+        """Unmap the file. Later updates are not persisted."""
         self.notes = DeathNotes.from_buffer_copy(self.notes)
 
     @property
@@ -84,26 +84,26 @@ class Deaths:
 
     @property
     def count(self) -> int:
-        """How often a process has ended at the suspect since its last repair."""
+        """The number of crashes at the suspect entry since its last repair."""
         return self.notes.deaths
 
     @property
     def position(self) -> tuple[int, int] | None:
-        """(request, call) in the suspect, counted from 0, or None if that is not known."""
+        """The 0-based (request, call) position within the suspect entry, or None if unknown."""
         request, call = self.notes.suspect_request, self.notes.suspect_call
         return (request - 1, call - 1) if request else None
 
     @property
     def reached(self) -> int:
-        """The last entry that an earlier process of this node has applied: its callers may have an answer."""
+        """The highest entry applied by an earlier process of this node. Its callers may have received replies."""
         return self.notes.highest
 
     def note_refused(self) -> None:
-        """Note that the entry was not applied, and that the process has noticed why."""
+        """Record that the entry was not applied because of a handled error."""
         self.notes.applying = self.notes.applied
 
     def begin_call(self, request: int, call: int) -> None:
-        """Note that this call of the entry is about to be made."""
+        """Record that this call of the entry is about to run."""
         self.notes.call = call + 1
         self.notes.request = request + 1
 
@@ -111,7 +111,7 @@ class Deaths:
         self.notes.request = self.notes.call = 0
 
     def repaired(self, repairs: int) -> None:
-        """Note how many repairs the suspect has. With a new one it gets all its chances again."""
+        """Record the number of repairs for the suspect entry. A new repair resets its crash count."""
         if self.is_news(repairs):
             self.notes.repairs = repairs
             self.notes.deaths = self.notes.suspect_request = self.notes.suspect_call = 0
@@ -120,9 +120,9 @@ class Deaths:
         return repairs > self.notes.repairs
 
     def forgive(self) -> None:
-        """Let the suspect be applied again, as if nothing had happened."""
+        """Reset the crash count, so that the suspect entry is applied again."""
         self.notes.deaths = 0
 
     def acquit(self) -> None:
-        """Forget the suspect, because it was applied, or a state from behind it is here."""
+        """Clear the suspect entry, because it was applied or a later state was installed."""
         self.notes.suspect = self.notes.deaths = 0

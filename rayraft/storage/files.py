@@ -1,14 +1,14 @@
-"""Write files that survive a loss of power: sync what has to be synced, in the right order.
+"""Write files that survive a power loss by syncing data and directories in the right order.
 
-What a node's directory holds after a loss of power:
+After a power loss, a node's directory is in this state:
 
-1. ``identity``, ``class``, ``founding-class``, ``places`` and whole snapshots are as they were written last, or as
-   before: they are synced under another name first.
-2. The log has all that was synced (see `tail`), and its guard an older mark or none.
-3. ``events`` may lack lines, or have zeros in their place. ``applying`` may be older (see `deaths`).
-4. Snapshots that are half saved or half received may hold anything. The former are removed, the latter verified.
+1. ``identity``, ``class``, ``founding-class``, ``places`` and complete snapshots have either their old or their new
+   content, because they are synced under a temporary name first.
+2. The log contains everything that was synced (see `tail`). Its sync watermark may be stale or empty.
+3. Lines in ``events`` may be missing or zeroed. ``applying`` may be stale (see `crash_marker`).
+4. Partially saved or received snapshots may contain anything. The former are removed, the latter verified.
 
-The files hold users' data and pickles that nodes run, so only their owner may access them.
+The files contain user data and pickles that nodes execute, so only their owner may access them.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import os
 import secrets
 from pathlib import Path
 
-TEMPORARY = ".tmp"  # ends the name of a file that is half written, or was when its process ended
+TEMPORARY = ".tmp"  # suffix of a file that is being written, or whose writer crashed
 PRIVATE_DIRECTORY = 0o700
 PRIVATE_FILE = 0o600
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the names in ``directory`` durable: those created, renamed or deleted. Raises OSError."""
+    """Make file creations, renames and deletions in ``directory`` durable. Raises OSError."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
@@ -32,9 +32,9 @@ def sync_directory(directory: Path) -> None:
 
 
 def make_directory(directory: Path) -> None:
-    """Create ``directory`` and its missing parents, durably, for their owner alone. An existing one stays as it is.
+    """Durably create ``directory`` and any missing parents, accessible only to their owner.
 
-    Raises OSError.
+    An existing directory is left unchanged. Raises OSError.
     """
     if directory.is_dir():
         return
@@ -44,14 +44,14 @@ def make_directory(directory: Path) -> None:
 
 
 def private(path: str, flags: int) -> int:
-    """Serve as ``opener`` for `open`, so that a file that it creates is for its owner alone."""
+    """An ``opener`` for `open` that creates files accessible only to their owner."""
     return os.open(path, flags, PRIVATE_FILE)
 
 
 def write_file(path: Path, content: bytes) -> None:
-    """Write ``content`` to ``path``, durably: a reader finds the old file or all of the new one. Raises OSError.
+    """Write ``content`` to ``path`` atomically and durably. Raises OSError.
 
-    Several processes may do this at once; the file of one of them remains.
+    Several processes may write concurrently; one of them wins.
     """
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}{TEMPORARY}")
     try:
@@ -61,12 +61,12 @@ def write_file(path: Path, content: bytes) -> None:
             os.fsync(file.fileno())
         os.replace(temporary, path)
     except BaseException:
-        temporary.unlink(missing_ok=True)  # on a full disk this is tried again and again
+        temporary.unlink(missing_ok=True)  # on a full disk the write is retried repeatedly
         raise
     sync_directory(path.parent)
 
 
 def forget_temporary(directory: Path) -> None:
-    """Remove half-written files in ``directory``. Nobody may be writing there. Raises OSError."""
+    """Remove partially written files from ``directory``, which must have no active writers. Raises OSError."""
     for path in directory.glob("*" + TEMPORARY):
         path.unlink(missing_ok=True)

@@ -1,12 +1,13 @@
-"""Store how far the log was synced, to tell a synced tail that is gone from one that was never synced.
+"""The sync watermark: records how far the log was synced, to tell a lost tail from an unsynced one.
 
-A torn last write looks the same, whether it was synced or not. If it was, a vote or an acknowledged entry is gone. So
-after every sync a file of its own gets the number of the last synced write. Numbers only grow; truncation, compaction
-and hard state use them up like entries do. So the rule needs no exceptions:
+A torn final write looks the same whether or not it was synced. If it was, a vote or an acknowledged entry has been
+lost. After every sync, the sequence number of the last synced write is therefore stored in a separate file. Sequence
+numbers only increase, and truncation, compaction and hard state consume them just as entries do, so these rules have no
+exceptions:
 
-1. The file is never ahead of the disk: it is written after the sync has returned, and need not be synced itself.
-2. If the log ends with a lower number than the file, something synced is missing.
-3. After a loss of power the file may have an older number. `tail` knows what else tells how far the log was synced.
+1. The file is never ahead of the log on disk: it is written after the sync returns, and need not be synced itself.
+2. If the log ends at a lower number than the file records, synced data is missing.
+3. After a power loss the file may hold an older number. See `tail` for other evidence of how far the log was synced.
 """
 
 from __future__ import annotations
@@ -25,28 +26,28 @@ _CRC = struct.Struct(">I")
 
 
 class SyncPoint(msgspec.Struct, frozen=True):
-    """A point in the log's history, with the indexes to name if it is missing."""
+    """A point in the log's write history, with the indexes to report if that write is missing."""
 
-    number: int  # of the last write: RocksDB's number of its last operation
-    low: int  # the lowest index written since the mark before this one
+    number: int  # RocksDB's sequence number of the last operation in the last write
+    low: int  # the lowest index written since the previous sync point
     last: int  # the last index of the log
 
 
 class Guard:
-    """The file with the last synced `SyncPoint`. Its few bytes lie in one sector, so it is never half written."""
+    """The file that holds the latest `SyncPoint`. It fits in one sector, so it is never partially written."""
 
     def __init__(self, path: Path) -> None:
-        """Open an existing guard. Raises FileNotFoundError."""
+        """Open an existing watermark file. Raises FileNotFoundError."""
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
 
     @staticmethod
     def create(path: Path) -> Guard:
-        """Create a guard that promises nothing yet. Raises OSError."""
+        """Create a watermark file that records no synced writes. Raises OSError."""
         write_file(path, _pack(SyncPoint(0, 0, 0)))
         return Guard(path)
 
     def read(self) -> SyncPoint | None:
-        """Return the mark, or None when the file is damaged. Nothing but zeros promises nothing."""
+        """Return the sync point, or None if the file is damaged. An all-zero file records no synced writes."""
         data = os.pread(self._fd, _MARK.size + _CRC.size, 0)
         if not any(data):
             return SyncPoint(0, 0, 0)
@@ -56,7 +57,7 @@ class Guard:
         return mark if data == _pack(mark) else None
 
     def store(self, mark: SyncPoint) -> None:
-        """Store ``mark``, which must be durable already. Raises OSError."""
+        """Store ``point``. The log must already be durable up to that point. Raises OSError."""
         os.pwrite(self._fd, _pack(mark), 0)
 
     def close(self) -> None:

@@ -1,8 +1,8 @@
-"""Say in each data directory which node it belongs to, so that no node votes with another one's, or an empty one.
+"""Record which node owns a data directory, so that no node votes with an empty one or another node's.
 
-A group is founded in two steps, because no step can reach every machine at once. First every node writes an unsealed
-identity, then every one is sealed. A node takes part only when it is sealed. Once one node of a group is sealed, all
-had their identity; so a node whose directory is empty then has lost its disk.
+A group is bootstrapped in two phases, because no single operation can reach every machine atomically. First every node
+writes an unsealed identity, then every identity is sealed. A node participates only once it is sealed. If any node of a
+group is sealed, all of them had an identity, so a node with an empty directory must have lost its disk.
 """
 
 from __future__ import annotations
@@ -24,60 +24,61 @@ from rayraft.storage.space import disk_errors, disk_failed
 
 FORMAT = 1
 IDENTITY_FILE = "identity"
-_TIME, _RANDOM = 8, 6  # a ``cluster_id`` has so many digits of the time, then so many random bytes
+_TIME, _RANDOM = 8, 6  # a ``cluster_id`` is this many hex digits of time, then this many random bytes
 
 
 class FoundingClass(msgspec.Struct, frozen=True):
-    """What is known of the class that the log begins with: enough to recognise it."""
+    """A fingerprint of the initial class, which the first log entries are applied to."""
 
     name: str
     commands: tuple[str, ...]
     queries: tuple[str, ...]
-    code: str  # a hash, which depends on the version of Python; empty: not known
+    code: str  # a hash that depends on the Python version; empty if unknown
     python: tuple[int, int]
-    kept: bool = False  # the class itself is stored beside the log
+    kept: bool = False  # whether the class itself is stored next to the log
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
-    """Which node a data directory belongs to. On disk it is a line of JSON, which people can read, and its checksum.
+    """The node that owns a data directory. It is stored as a human-readable line of JSON plus a checksum.
 
-    ``disk_id`` is random: if two directories claim to be the same node, it shows which of them the group knows.
+    ``disk_id`` is random. If two directories claim to be the same node, it identifies the one that the group knows.
     """
 
     group: str
     cluster_id: str
     node_id: NodeId
     disk_id: str
-    voters: tuple[NodeId, ...]  # those that the group was founded with; none for a node that joined later
+    voters: tuple[NodeId, ...]  # the initial voters; empty for a node that joined later
     witnesses: tuple[NodeId, ...] = ()
     sealed: bool = False
-    removed: bool = False  # the node has left its group for good
-    awaiting: bool = False  # the state of a backup must be put here before the identity may be sealed
-    founding: FoundingClass | None = None  # None: sealed by an older version of rayraft, or with an upgraded state
-    recovered_from: str = ""  # the ``cluster_id`` before the last recovery of a lost majority
+    removed: bool = False  # the node has left its group permanently
+    awaiting: bool = False  # a backup must be restored here before the identity can be sealed
+    # The initial class; None if sealed by an older rayraft or with upgraded state.
+    founding: FoundingClass | None = None
+    recovered_from: str = ""  # the ``cluster_id`` before the last recovery from a lost majority
     format: int = FORMAT
 
     @property
     def configuration(self) -> Configuration:
-        """The configuration the group was founded with."""
+        """The group's initial configuration."""
         return Configuration(voters=self.voters, witnesses=self.witnesses)
 
 
 def new_cluster_id() -> str:
-    """Return an id for a group that is founded, restored or recovered now."""
+    """Return a new ID for a group that is being bootstrapped, restored or recovered."""
     return f"{int(time.time()):0{_TIME}x}{secrets.token_hex(_RANDOM)}"
 
 
 def founded_at(cluster_id: str) -> int:
-    """Return the time of day in seconds at which an id was made; 0 for one of the older form, which has no time."""
+    """Return the Unix time at which an ID was created, or 0 for the older format, which has no timestamp."""
     return int(cluster_id[:_TIME], 16) if len(cluster_id) == _TIME + 2 * _RANDOM else 0
 
 
 def read_identity(directory: str | Path) -> Identity | None:
-    """Return the identity of ``directory``, or None when that is missing or empty (see `leftovers`).
+    """Return the identity of ``directory``, or None if the directory is missing or empty (see `leftovers`).
 
-    Raises WrongDirectory when it holds other data but no identity, DamagedLog when the identity is damaged, DiskFailed
-    when it cannot be read.
+    Raises WrongDirectory if it holds other data but no identity, DamagedLog if the identity is damaged, and DiskFailed
+    if it cannot be read.
     """
     path = Path(directory) / IDENTITY_FILE
     try:
@@ -91,9 +92,7 @@ def read_identity(directory: str | Path) -> Identity | None:
         return _decode(content, path)
     if strangers := sorted(name for name in names if not is_leftover(Path(directory, name))):
         shown = ", ".join(strangers[:5])
-        raise WrongDirectory(
-            f"{directory} holds other data ({shown}), but no identity of a node: use an empty directory"
-        )
+        raise WrongDirectory(f"{directory} holds other data ({shown}) but no identity file: use an empty directory")
     return None
 
 
@@ -107,13 +106,14 @@ def create_identity(
     witnesses: tuple[NodeId, ...] = (),
     awaiting: bool = False,
 ) -> Identity:
-    """Give an empty or missing ``directory`` an unsealed identity, durably, and return it.
+    """Durably write an unsealed identity to an empty or missing ``directory``, and return it.
 
-    Raises WrongDirectory when it has one already or holds other data, DiskFailed when it cannot be written.
+    Raises WrongDirectory if the directory already has an identity or holds other data, and DiskFailed if it cannot be
+    written.
     """
     if (found := read_identity(directory)) is not None:
         raise WrongDirectory(
-            f"{directory} belongs to node {found.node_id} of group {found.group!r} already: use an empty directory"
+            f"{directory} already belongs to node {found.node_id} of group {found.group!r}: use an empty directory"
         )
     identity = Identity(
         group=group,
@@ -129,34 +129,33 @@ def create_identity(
 
 
 def seal(directory: str | Path, founding: FoundingClass | None = None) -> Identity:
-    """Seal the identity of ``directory``, durably, and return it. Sealing it again changes nothing.
+    """Durably seal the identity of ``directory`` and return it. This is idempotent.
 
-    From now on the log may begin with a command of the class ``founding``.
+    Once it is sealed, the log may contain commands for the initial class, ``initial_class``.
 
-    Raises WrongDirectory when there is no identity, DamagedLog when it is damaged, DiskFailed when it cannot be
-    written.
+    Raises WrongDirectory if there is no identity, DamagedLog if it is damaged, and DiskFailed if it cannot be written.
     """
     identity = _existing(directory)
     if identity.awaiting:
         raise WrongDirectory(
-            f"restoring a backup to {directory} was interrupted: empty the data directories of the group, and restore "
-            "the backup again"
+            f"restoring a backup to {directory} was interrupted: empty the group's data directories and restore the "
+            "backup again"
         )
     return identity if identity.sealed else _update(directory, sealed=True, founding=founding)
 
 
 def note_founding(directory: str | Path, founding: FoundingClass) -> Identity:
-    """Note which class the log of ``directory`` begins with, when that is found out later. Raises DiskFailed."""
+    """Record the initial class of ``directory`` when it becomes known after sealing. Raises DiskFailed."""
     return _update(directory, founding=founding)
 
 
 def note_planted(directory: str | Path) -> Identity:
-    """Note that the state of a backup was put into ``directory``, durably, so that it may be sealed."""
+    """Durably record that ``directory`` was seeded from a backup, so that it can be sealed."""
     return _update(directory, awaiting=False)
 
 
 def retire(directory: str | Path) -> Identity:
-    """Mark the node of ``directory`` as removed from its group, durably, so that it does not start again."""
+    """Durably flag the node in ``directory`` as removed from its group, so that it does not start again."""
     identity = _existing(directory)
     return identity if identity.removed else _update(directory, removed=True)
 
@@ -164,7 +163,7 @@ def retire(directory: str | Path) -> Identity:
 def _existing(directory: str | Path) -> Identity:
     identity = read_identity(directory)
     if identity is None:
-        raise WrongDirectory(f"{directory} is not the data directory of a node: it has no identity")
+        raise WrongDirectory(f"{directory} is not a node's data directory: it has no identity file")
     return identity
 
 
@@ -175,7 +174,7 @@ def _update(directory: str | Path, **changes: Any) -> Identity:
 
 
 def rewrite_identity(directory: str | Path, identity: Identity) -> None:
-    """Store ``identity`` durably, whatever the directory had before. Raises DiskFailed."""
+    """Durably store ``identity``, replacing any existing one. Raises DiskFailed."""
     path, line = Path(directory, IDENTITY_FILE), msgspec.json.encode(identity)
     with disk_errors(path, "writing it"):
         make_directory(path.parent)
@@ -185,9 +184,9 @@ def rewrite_identity(directory: str | Path, identity: Identity) -> None:
 def check_identity(
     identity: Identity, *, directory: str | Path, group: str, cluster_id: str | None, node_id: NodeId
 ) -> None:
-    """Raise WrongDirectory unless ``identity``, found in ``directory``, is that of this node.
+    """Raise WrongDirectory unless ``identity``, read from ``directory``, belongs to the given node.
 
-    A ``cluster_id`` of None matches any.
+    A ``cluster_id`` of None matches any cluster.
     """
     expected = {"group": group, "node_id": node_id} | ({"cluster_id": cluster_id} if cluster_id is not None else {})
     wrong = [
@@ -214,6 +213,7 @@ def _decode(content: bytes, path: Path) -> Identity:
         raise StorageError(f"{path} cannot be read by this version of rayraft: {error}") from error
     if identity.format != FORMAT:
         raise StorageError(
-            f"{path} has format {identity.format}, and this version of rayraft reads format {FORMAT}: use a newer one"
+            f"{path} has format {identity.format}, but this version of rayraft reads format {FORMAT}: use a newer "
+            "version"
         )
     return identity

@@ -1,4 +1,4 @@
-"""What has happened to a node: a file of lines, in its directory, that people can read without rayraft, too."""
+"""A node's event log: a file of JSON lines in its data directory that can be read without rayraft."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ MAX_EVENTS: Final = 10_000
 
 
 class Event(NamedTuple):
-    time: float  # of day
+    time: float  # Unix time
     what: str
-    of_group: bool = False  # every node notes it, in the same words
+    of_group: bool = False  # a group-wide event, which every node records with the same text
 
 
 class Journal:
-    """The events of one node. It keeps those of a week, but no more than `MAX_EVENTS` of them when it is shortened.
+    """The event log of one node. Trimming keeps one week of events, up to `MAX_EVENTS`.
 
-    It is for people, not for the node: what cannot be written, because the disk is full, is left out.
+    The log is only for operators. An event that cannot be written, for example on a full disk, is dropped.
     """
 
     def __init__(self, directory: str | Path) -> None:
@@ -36,13 +36,13 @@ class Journal:
         self._end_last_line()
 
     def _end_last_line(self) -> None:
-        """A loss of power may have cut it short, and the next event needs a line of its own."""
+        """Terminate a last line truncated by a power loss, so that the next event starts on a new line."""
         try:
             with open(self._path, "rb+") as file:
                 file.seek(-1, os.SEEK_END)
                 if file.read() != b"\n":
                     file.write(b"\n")
-        except OSError:  # there is no line yet, or the disk cannot be written
+        except OSError:  # the file is empty or missing, or the disk is not writable
             return
 
     def _shorten(self) -> None:
@@ -73,7 +73,7 @@ def _line(event: Event) -> bytes:
 
 
 def read_events(directory: str | Path) -> list[Event]:
-    """Return what the node of this directory has noted. Lines that a crash has cut short are left out."""
+    """Return the events recorded in ``directory``, skipping lines truncated by a crash."""
     try:
         lines = (Path(directory) / EVENTS_FILE).read_bytes().splitlines()
     except OSError:
@@ -81,7 +81,7 @@ def read_events(directory: str | Path) -> list[Event]:
     found = []
     for line in lines:
         try:
-            event = json.loads(line.strip(b"\0"))  # a loss of power leaves zeros where a line was cut short
+            event = json.loads(line.strip(b"\0"))  # a power loss leaves zeros where a line was truncated
             found.append(Event(float(event["time"]), str(event["what"]), bool(event.get("of_group"))))
         except (ValueError, KeyError, TypeError):
             continue

@@ -2,7 +2,7 @@
 
 The holder creates ``lease-N`` exclusively and increments a heartbeat counter in it. A successor watches that counter,
 creates ``lease-N+1``, deletes ``lease-N`` and waits until the old lease has expired. This needs an atomic ``O_EXCL``
-and close-to-open consistency, but neither locks nor synchronised clocks.
+and close-to-open consistency, but neither locks nor synchronized clocks.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from rayraft.storage.files import private
 from rayraft.storage.space import disk_errors
 
 HEARTBEAT_SECONDS = 2.0
-WATCH_SECONDS = 5.0  # without a heartbeat before a lease is revoked
-LEASE_SECONDS = 5.0  # from the start of a renewal
+WATCH_SECONDS = 5.0  # time without a heartbeat before a lease is revoked
+LEASE_SECONDS = 5.0  # measured from the start of a renewal
 CLOCK_DRIFT = 1.1  # a successor's clock may run this much faster than the holder's
 POLL_SECONDS = 0.25
 _FILE = re.compile(r"lease-(\d+)")
-_PENDING, _RELEASED = b"pending", b"released"  # in place of the counter
-_WIDTH = 16  # of the first line, which is overwritten in place
+_PENDING, _RELEASED = b"pending", b"released"  # written in place of the counter
+_WIDTH = 16  # width of the first line, which is overwritten in place
 
 
 class LeaseOwner(msgspec.Struct, frozen=True):
@@ -42,7 +42,7 @@ class LeaseOwner(msgspec.Struct, frozen=True):
 
 
 class _Stored(LeaseOwner, frozen=True):
-    inode: int = 0  # of the lease file when it was created
+    inode: int = 0  # the lease file's inode when it was created
 
 
 class LeaseState(NamedTuple):
@@ -61,7 +61,7 @@ def read_lease(directory: Path) -> LeaseState | None:
             heartbeat, _, rest = file.read().partition(b"\n")
             try:
                 owner = msgspec.json.decode(rest, type=_Stored)
-            except msgspec.DecodeError:  # it is being written, or was lost with the power
+            except msgspec.DecodeError:  # still being written, or lost in a power failure
                 return LeaseState(generation, _PENDING, LeaseOwner(), False)
             return LeaseState(generation, heartbeat.strip(), owner, owner.inode != os.fstat(file.fileno()).st_ino)
     return None
@@ -92,7 +92,7 @@ class DirectoryLease:
         self._directory, self._owner, self._has_ended = Path(directory), owner, has_ended
         self._clock, self._sleep = clock, sleep
         self._generation = self._heartbeats = 0
-        self._signature = b""  # what follows the heartbeat in this holder's file
+        self._signature = b""  # the content after the heartbeat in this holder's file
         self._expires = float("-inf")
         self._released = threading.Event()
         self._writing = threading.Lock()
@@ -130,7 +130,7 @@ class DirectoryLease:
         return not self.shared and (lease.is_copy or lease.owner.boot != self._owner.boot)
 
     def _watch(self, lease: LeaseState) -> None:
-        """Raise DirectoryInUse if the holder of ``lease`` shows a sign of life."""
+        """Raise DirectoryInUse if the holder of ``lease`` is running or sends a heartbeat."""
         if self._has_ended(lease.owner.process) is False and not lease.is_copy:
             raise self._in_use()
         end = self._clock() + WATCH_SECONDS
@@ -180,13 +180,13 @@ class DirectoryLease:
                 except (DirectoryInUse, LostDisk) as error:
                     on_lost(error)
                     return
-                except StorageError:  # `ensure_valid` raises it if it lasts
+                except StorageError:  # `ensure_valid` raises the error if it persists
                     continue
 
         threading.Thread(target=run, name="rayraft-lease", daemon=True).start()
 
     def release(self) -> None:
-        """Let a successor start at once. The caller has closed the log."""
+        """Let a successor start immediately. The caller must have closed the log."""
         with self._writing, contextlib.suppress(OSError):
             if not self._released.is_set():
                 self._released.set()
@@ -214,7 +214,7 @@ class DirectoryLease:
                 return self._in_use()
         return LostDisk(
             f"the data directory {self._directory} was deleted or replaced while its node was running (its lease is "
-            "gone), so the node stops: what it acknowledged now would be lost. Replace it with a new one"
+            "gone). The node is stopping, because any write it acknowledged now would be lost. Replace the node"
         )
 
     def _in_use(self) -> DirectoryInUse:

@@ -1,6 +1,6 @@
-"""Recognise what a data directory may contain and still count as empty.
+"""Recognize files that a data directory may contain and still count as empty.
 
-A node whose directory is emptied keeps writing until it notices. None of these files holds a vote, an entry or a state.
+A node whose directory is emptied keeps writing until it notices. None of these files holds votes, entries or state.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _DIRECTORIES = ("backup", "snapshots")
 
 
 def is_leftover(path: Path) -> bool:
-    """Return whether a fresh file system, an interrupted bootstrap or a node that lost its data leaves ``path``."""
+    """Return whether ``path`` is left by a new file system, an interrupted bootstrap or a node that lost its data."""
     if path.name == "lost+found":
         return True
     try:

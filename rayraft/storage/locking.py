@@ -21,10 +21,10 @@ _no_fork = threading.RLock()  # a child must not inherit a descriptor that `_hel
 
 
 class DirectoryLock:
-    """An exclusive ``flock`` on a directory. It ends with its process, and forked children do not keep it.
+    """An exclusive ``flock`` on a directory. It is released on exit, and forked children do not keep it.
 
-    Unlike a POSIX lock, it also excludes this process, and survives when other code opens and closes the same path.
-    On a file system without ``flock``, only RocksDB's lock and the lease apply.
+    Unlike a POSIX lock, it also excludes this process, and survives when other code opens and closes the same path. On
+    a file system without ``flock``, only RocksDB's lock and the lease apply.
     """
 
     _fd = -1
@@ -62,8 +62,8 @@ class DirectoryLock:
 
 def directory_in_use(directory: Path, detail: str = "") -> DirectoryInUse:
     return DirectoryInUse(
-        f"{directory} is in use by another process, or open in this one already. Give each node its own directory, "
-        f"or end that process first{detail}"
+        f"{directory} is in use by another process, or already open in this one. Give each node its own directory, "
+        f"or stop that process first{detail}"
     )
 
 

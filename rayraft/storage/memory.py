@@ -1,4 +1,4 @@
-"""Keep logs and snapshots in memory: for tests, and for the simulator, where a crash loses what was not synced."""
+"""In-memory log and snapshot stores for tests and the simulator, where a crash loses unsynced writes."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ _Name: TypeAlias = tuple[int, int]
 
 
 class MemoryLogStore:
-    """A log in a list. The object stands for the disk: it survives `close` and `crash`, and the next owner finds it so.
+    """A log stored in a list. The object models a disk: its content survives `close` and `crash`.
 
     Invariants, in addition to those of `rayraft.storage.protocol`:
 
-    1. ``_entries[i].index == _first + i``. Terms do not fall, and none is below ``_base_term``.
-    2. Undoing ``_undo`` from its end gives the synced image; each item is one unsynced `write`.
+    1. ``_entries[i].index == _first + i``. Terms never decrease, and none is below ``_base_term``.
+    2. Applying ``_undo`` in reverse restores the synced state; each item is one unsynced `write`.
     3. ``commit`` is at most the last index, and no entry has a term above the hard state's. `write` does not check
-       this, so that a test may build any log; the simulator calls `check`.
+       this, so that tests can build any log; the simulator calls `check`.
     """
 
     def __init__(self, initial: Configuration = Configuration()) -> None:  # noqa: B008 (immutable)
@@ -89,7 +89,7 @@ class MemoryLogStore:
                 )
             for entry in entries:
                 if entry.index != index:
-                    raise ValueError(f"entry {entry.index} where {index} was expected")
+                    raise ValueError(f"expected entry {index}, got {entry.index}")
                 index += 1
         self._undo.append((offset, self._entries[offset:], self._hard_state))
         if entries:
@@ -103,7 +103,7 @@ class MemoryLogStore:
             then()
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
-        """See `LogStore`. Raises ValueError when that would leave a gap or step back."""
+        """See `LogStore`. Raises ValueError if this would leave a gap or move the snapshot backward."""
         check_compact(self, snapshot, first_index)
         self.sync()
         self._snapshot = snapshot
@@ -123,17 +123,17 @@ class MemoryLogStore:
         self._entries = []
 
     def close(self) -> None:
-        """Do nothing. What was written stays, synced or not, as after the end of a process."""
+        """Do nothing. All writes remain, synced or not, as they do after a process exits."""
 
     # --- the simulated disk -------------------------------------------------------------------------------------------
 
     @property
     def unsynced(self) -> int:
-        """How many writes a crash may lose."""
+        """The number of writes that a crash may lose."""
         return len(self._undo)
 
     def crash(self, keep: int = 0) -> None:
-        """Lose power: of the unsynced writes only the first ``keep`` reached the disk."""
+        """Simulate a power loss in which only the first ``keep`` unsynced writes reached the disk."""
         while len(self._undo) > keep:
             offset, replaced, self._hard_state = self._undo.pop()
             self._entries[offset:] = replaced
@@ -143,15 +143,15 @@ class MemoryLogStore:
         """Raise AssertionError unless the invariants hold."""
         term = self._base_term
         for index, entry in enumerate(self._entries, self._first):
-            assert entry.index == index, f"entry {entry.index} at the place of {index} (1)"
-            assert entry.term >= term, f"term falls from {term} to {entry.term} at {index} (1)"
+            assert entry.index == index, f"entry {entry.index} is stored at index {index} (1)"
+            assert entry.term >= term, f"term decreases from {term} to {entry.term} at {index} (1)"
             term = entry.term
-        assert all(offset >= 0 for offset, _, _ in self._undo), "an undo before the log begins (2)"
+        assert all(offset >= 0 for offset, _, _ in self._undo), "an undo record precedes the start of the log (2)"
         check_bounds(self, term)
 
 
 class MemorySnapshotStore:
-    """Snapshots in a dict, in the same form as in a file, so that damage is found in the same way."""
+    """Snapshots stored in a dict. They use the file format, so damage is detected the same way."""
 
     def __init__(self) -> None:
         self._saved: dict[_Name, bytes] = {}
@@ -201,7 +201,7 @@ class MemorySnapshotStore:
         self._parts = {name: part for name, part in self._parts.items() if name > _name(keep)}
 
     def crash(self) -> None:
-        """Lose power: snapshots that were half received are gone."""
+        """Simulate a power loss, which drops partially received snapshots."""
         self._parts.clear()
 
 

@@ -1,4 +1,4 @@
-"""Put the state of a backup on the disk of a node that is not sealed yet, as if it had been there from the start."""
+"""Seed the disk of an unsealed node from a backup, as if the node had held that state from the start."""
 
 from __future__ import annotations
 
@@ -15,21 +15,23 @@ from rayraft.storage.snapshots import FileSnapshotStore
 
 
 def plant_chunk(directory: Path, meta: SnapshotMeta, offset: int, data: bytes) -> int:
-    """Store the next bytes of the snapshot, and return how many are held. Raises DiskFailed."""
+    """Store the next chunk of the snapshot and return the number of bytes stored so far. Raises DiskFailed."""
     return FileSnapshotStore(directory / "snapshots").receive(meta, offset, data)
 
 
 def finish_planting(
     directory: Path, identity: Identity, meta: SnapshotMeta, bare: Callable[[BinaryIO], None] | None
 ) -> Identity:
-    """Let the log begin behind the snapshot, durably. Only then may the identity be sealed.
+    """Durably start the log after the snapshot. The identity can be sealed only afterwards.
 
-    ``bare`` writes the snapshot of a witness, which stores no data. This may be repeated after an interruption. Raises
-    DamagedSnapshot when what came is not whole, WrongDirectory, DiskFailed.
+    ``write_witness_snapshot`` writes the snapshot of a witness, which stores no data. The call can be retried after an
+    interruption. Raises DamagedSnapshot if the received snapshot is incomplete or corrupt, WrongDirectory or
+    DiskFailed.
     """
     if identity.sealed or not identity.awaiting:
         raise WrongDirectory(
-            f"no backup can be restored to {directory}: its group was founded already, or not for a backup"
+            f"cannot restore a backup to {directory}: its group is already bootstrapped, or was not created for a "
+            "restore"
         )
     snapshots = FileSnapshotStore(directory / "snapshots")
     if bare is not None:

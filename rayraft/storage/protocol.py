@@ -1,11 +1,11 @@
-"""The interface of storage for the replica. RocksDB, memory and the simulator's disk all keep this contract.
+"""The replica's storage interface. The RocksDB, in-memory and simulated stores all follow this contract.
 
-1. `write` is atomic: after a crash either all of one call is there or none of it.
-2. Nothing is durable before `sync` returns. After it, everything written before is.
-3. After `DiskFailed` nothing more may be written: the owner stops, and reopens the store to learn what is there.
+1. `write` is atomic: after a crash, either all or none of a call's data is present.
+2. Nothing is durable until `sync` returns. Afterwards, all earlier writes are.
+3. After `DiskFailed`, no more writes are allowed: the owner stops and reopens the store to find out what persisted.
 4. Entries between `first_index` and `last_index` are contiguous; `first_index - 1` is at most `snapshot.index`, which
-   is at most `last_index`. So what a snapshot covers is never written again (ValueError).
-5. `commit` is at most `last_index`, and the last entry's term at most the hard state's. A store on a disk checks this
+   is at most `last_index`. Entries covered by a snapshot are therefore never rewritten (ValueError).
+5. `commit` is at most `last_index`, and the last entry's term is at most the hard state's. On-disk stores check this
    (ValueError).
 """
 
@@ -22,53 +22,54 @@ class LogStore(LogReader, Protocol):
     """The durable log and hard state of one node."""
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Append contiguous ``entries`` and set the hard state. Entries from ``entries[0].index`` on are replaced."""
+        """Append contiguous ``entries``, replacing any from ``entries[0].index`` on, and set the hard state."""
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
-        """Make everything written durable, and call ``then`` as soon as it is. Raises DiskFailed: do not retry it."""
+        """Make all writes durable and call ``then`` as soon as they are. Raises DiskFailed; do not retry."""
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
-        """Record ``snapshot``, whose bytes are saved already, and drop the entries below ``first_index``, durably.
+        """Durably record the already saved ``snapshot`` and drop the entries below ``first_index``.
 
-        Raises ValueError when the snapshot is older than the one recorded or past the log, or a gap would follow it.
+        Raises ValueError if the snapshot is older than the recorded one, is past the end of the log, or would be
+        followed by a gap.
         """
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState) -> None:
-        """Replace the whole log by ``snapshot``, which is saved already, durably. Raises ValueError if it is older."""
+        """Durably replace the entire log with the already saved ``snapshot``. Raises ValueError if it is older."""
 
     def close(self) -> None: ...
 
 
 class SnapshotStore(Protocol):
-    """The bytes of snapshots, by index and term."""
+    """Stores snapshot data by index and term."""
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
-        """Let ``write`` fill a new snapshot, make it durable under its name, and return its size in bytes."""
+        """Call ``write`` to fill a new snapshot, make it durable, and return its size in bytes."""
 
     def size(self, meta: SnapshotMeta) -> int:
-        """Return the size of a saved snapshot in bytes. Raises KeyError when there is none."""
+        """Return the size of a saved snapshot in bytes. Raises KeyError if it does not exist."""
 
     def read(self, meta: SnapshotMeta, offset: int, length: int) -> bytes:
-        """Return a part of the saved bytes. Raises KeyError when there is none."""
+        """Return a byte range of a saved snapshot. Raises KeyError if it does not exist."""
 
     def load(self, meta: SnapshotMeta) -> BinaryIO:
-        """Return the whole verified content as a stream. Raises KeyError, or DamagedSnapshot if the checksum fails."""
+        """Return the verified content as a stream. Raises KeyError, or DamagedSnapshot if the checksum fails."""
 
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
-        """Store a chunk that came from the leader, exactly the bytes that `read` returned there.
+        """Store a chunk from the leader, exactly as `read` returned it there.
 
-        Return how many bytes are held. A chunk that does not follow them is ignored, and so is one after `finish`. The
-        beginning of another snapshot replaces one that is half received.
+        Return the number of bytes stored so far. A chunk that is out of sequence or arrives after `finish` is ignored.
+        The first chunk of another snapshot replaces a partially received one.
 
-        If the whole, of ``total`` bytes, does not fit beside what the log may need, this and `finish` raise DiskFull
-        and drop what was received. The store can still be used.
+        If ``total`` bytes do not fit alongside the space reserved for the log, this method and `finish` raise DiskFull
+        and drop the received data. The store remains usable.
         """
 
     def finish(self, meta: SnapshotMeta) -> None:
-        """Verify a received snapshot and make it durable under its name. Do nothing if that was done already.
+        """Verify a received snapshot and make it durable. This is idempotent.
 
-        Raises DamagedSnapshot, and drops what was received; KeyError when nothing was received.
+        Raises DamagedSnapshot after dropping the received data, or KeyError if nothing was received.
         """
 
     def discard_except(self, keep: SnapshotMeta) -> None:
-        """Delete every other snapshot, and one that is half received unless it is newer."""
+        """Delete all other snapshots, including a partially received one unless it is newer."""

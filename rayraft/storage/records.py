@@ -1,6 +1,6 @@
-"""Encode the records of the log: a checksum, then the record in msgpack.
+"""Encode log records as a checksum followed by msgpack data.
 
-The checksum covers the key as well, so that a record that was moved to another key is found like a flipped bit.
+The checksum also covers the key, so a record moved to another key is detected just like a flipped bit.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from rayraft.raft.types import Entry, HardState, SnapshotMeta
 
 T = TypeVar("T")
 
-FORMAT = 1  # of everything in the log's key space; kept in the anchor
+FORMAT = 1  # version of the log's entire key space; stored in the anchor
 ANCHOR = b"a"
 HARD_STATE = b"h"
 ENTRY_PREFIX = b"e"
-# Returns the key of the entry at an index: the prefix, then 8 bytes big-endian, so that keys sort as indexes do.
+# Returns an entry's key: the prefix plus the index as 8 big-endian bytes, so that keys sort in index order.
 entry_key: Callable[[int], bytes] = partial(struct.Struct(">cQ").pack, ENTRY_PREFIX)
 
 _CRC_BYTES = 4
@@ -29,7 +29,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Anchor(msgspec.Struct, frozen=True, array_like=True):
-    """Where the log begins: the newest snapshot, the first index held, and the term of the index before that."""
+    """The start of the log: the latest snapshot, the first stored index, and the term of the preceding index."""
 
     format: int
     owner: str
@@ -39,11 +39,11 @@ class Anchor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The `HardState`, and which write of the log this is. It is a part of each write, as its last record.
+    """The `HardState` plus the sequence number of its write. Every write ends with this record.
 
-    ``synced`` is the last write that was known to be synced before this one (see `tail`), ``log`` is the `log_number`:
-    blocks of a deleted log can turn up in the files of another one. Older versions of rayraft did not store these three
-    numbers, and do not read them.
+    ``synced`` is the last write known to be synced before this one (see `tail`). ``log`` is the `log_number`, needed
+    because blocks of a deleted log can reappear in another log's files. Older versions of rayraft neither write nor
+    read these three numbers.
     """
 
     term: int
@@ -59,7 +59,7 @@ class StoredState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The first fields of an `Entry`: what can be read of it without copying its data."""
+    """The leading fields of an `Entry`, which can be decoded without copying its data."""
 
     index: int
     term: int
@@ -67,7 +67,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class BadRecord(Exception):
-    """A record fails its checksum or does not decode; the message says which."""
+    """A record fails its checksum or cannot be decoded; the message says which."""
 
 
 decode_anchor = msgspec.msgpack.Decoder(Anchor).decode
@@ -77,7 +77,7 @@ decode_head = msgspec.msgpack.Decoder(Head).decode
 
 
 def log_number(owner: str) -> int:
-    """Return a number that tells the log of this disk from others."""
+    """Return a number that distinguishes this disk's log from other logs."""
     return zlib.crc32(owner.encode())
 
 
@@ -88,7 +88,7 @@ def pack(key: bytes, record: Any) -> bytes:
 
 
 def unpack(key: bytes, value: bytes) -> memoryview:
-    """Return the payload of what was stored under ``key``, without copying it. Raises BadRecord."""
+    """Return the payload stored under ``key`` without copying it. Raises BadRecord."""
     payload = memoryview(value)[_CRC_BYTES:]
     if zlib.crc32(payload, zlib.crc32(key)) != int.from_bytes(value[:_CRC_BYTES], "big"):
         raise BadRecord(f"the record at key {key.hex()} fails its checksum")

@@ -1,8 +1,9 @@
-"""The last resort: recover a group that has lost a majority of its disks for good, from the disks that are left.
+"""Disaster recovery: rebuild a group that has permanently lost a majority of its disks.
 
-Raft cannot do this by itself, and must not: nobody can tell a lost majority from one that is only cut off. So an
-operator who knows that the other disks never come back has to start it. The most advanced log among the survivors
-becomes the truth, with the survivors as the only voters. What was acknowledged after the end of that log is lost.
+Raft cannot and must not do this automatically, because a lost majority is indistinguishable from a partitioned one.
+Only an operator who knows that the other disks will never return can start a recovery. The most advanced surviving log
+becomes authoritative, and the survivors become the only voters. Commands acknowledged after the end of that log are
+lost.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from rayraft.storage.rocks import RocksLogStore
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """The content of one disk that can be read."""
+    """The state of one readable disk."""
 
     node: NodeId
     directory: Path
@@ -37,13 +38,13 @@ class Survivor:
 
     @property
     def stores_data(self) -> bool:
-        """Whether its own log has it as a member with data. A node that has left or was about to join is none."""
+        """Whether the node's own log lists it as a member with data. False if it had left or not yet joined."""
         return self.configuration.has_member(self.node) and self.node not in self.configuration.witnesses
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """The effect of `recover`, and what it may cost. ``unreadable`` says why other directories do not count."""
+    """What `recover` would do and what may be lost. ``unreadable`` explains why other directories are ignored."""
 
     survivors: Sequence[Survivor]
     unreadable: Mapping[Path, str]
@@ -52,7 +53,7 @@ class RecoveryPlan:
 
     @property
     def configuration(self) -> Configuration:
-        """The survivors that are members as the only voters, with no more witnesses than nodes with data."""
+        """The new configuration: surviving members are the only voters, with no more witnesses than data nodes."""
         old, nodes = self.best.configuration, {survivor.node for survivor in self.survivors}
         members = nodes & set(old.members())
         with_data = members - set(old.witnesses)
@@ -63,45 +64,46 @@ class RecoveryPlan:
 
     @property
     def left_out(self) -> Sequence[Survivor]:
-        """The survivors that are no voters in this plan, although their disks can be read."""
+        """The survivors that have a readable disk but are not voters in this plan."""
         return [survivor for survivor in self.survivors if survivor.node not in self.configuration.voters]
 
     def explain(self) -> str:
-        """Say what is kept and what may be lost, for a person to decide."""
+        """Describe what is kept and what may be lost, so that an operator can decide."""
         best, used = self.best, ", ".join(str(s.directory) for s in self.survivors if s not in self.left_out)
         left_out = [survivor.node for survivor in self.left_out]
         not_used = (
-            f"NOT USED: nodes {left_out}. They are not members by that log, or there would be more witnesses than "
-            "nodes with data.\n"
+            f"NOT USED: nodes {left_out}. That log does not list them as members, or there would be more witnesses "
+            "than nodes with data.\n"
         )
         return (
-            f"The log of node {best.node} is the most advanced one that is left. It ends at index {best.last_index} "
+            f"The log of node {best.node} is the most advanced surviving log. It ends at index {best.last_index} "
             f"(term {best.last_term}); its first {best.hard_state.commit} entries are known to be committed.\n"
-            f"KEPT: every entry of that log, also those that were never acknowledged.\n"
+            "KEPT: every entry of that log, including those that were never acknowledged.\n"
             f"MAY BE LOST: acknowledged commands after index {best.last_index}, which only the lost nodes "
-            f"{list(self.lost)} had. Nobody can know how many there were.\n"
+            f"{list(self.lost)} had. There is no way to tell how many there were.\n"
             f"{not_used if left_out else ''}"
-            f"The voters will be {list(self.configuration.voters)}; the lost nodes can never come back, even if their "
-            "disks are found: their directories will be refused.\n"
-            f"USED: {used}. Name every disk that is left in this one call. Reach the disks of other machines through a "
-            "mount, or copy them here and back afterwards. Recovering disks one by one makes a separate group of each, "
-            "and such groups can never be joined again."
+            f"The voters will be {list(self.configuration.voters)}. The lost nodes can never rejoin: even if their "
+            "disks are found, their directories will be rejected.\n"
+            f"USED: {used}. List every surviving disk in this one call. To include disks on other machines, mount "
+            "them, or copy them here and back afterwards. Recovering disks one at a time creates a separate group for "
+            "each, and those groups can never be merged."
         )
 
 
 def plan_recovery(directories: Sequence[Path]) -> RecoveryPlan:
-    """Read every disk that is left, and return what a recovery would do. Nothing is changed.
+    """Read every surviving disk and return a recovery plan, without changing anything.
 
-    The group must not be running. Raises BadConfiguration when there is nothing to recover from, or no need to. Raises
-    DirectoryInUse while a node runs: its log may be the newest, and without it an older one would become the truth.
+    The group must not be running. Raises BadConfiguration if there is nothing to recover from or no recovery is needed.
+    Raises DirectoryInUse if a node is running: its log may be the newest, and ignoring it would make an older log
+    authoritative.
     """
     survivors, unreadable = _read_all(directories)
     data = [survivor for survivor in survivors if survivor.stores_data]
     if not data:
         reasons = "; ".join(f"{directory}: {reason}" for directory, reason in unreadable.items())
         raise BadConfiguration(
-            f"none of these disks has readable data ({reasons or 'only witnesses were named'}), so there is nothing to "
-            "recover from. Name the other disks, or restore a backup with `rayraft restore`"
+            f"none of these disks has readable data ({reasons or 'only witnesses were given'}), so there is nothing "
+            "to recover from. Specify the other disks, or restore a backup with `rayraft restore`"
         )
     _common_cluster(survivors)
     _refuse_twins(survivors)
@@ -110,10 +112,10 @@ def plan_recovery(directories: Sequence[Path]) -> RecoveryPlan:
 
 
 def _read_all(directories: Iterable[Path]) -> tuple[list[Survivor], dict[Path, str]]:
-    """Return the disks that can be read, and why others cannot. Raise DirectoryInUse while a node runs."""
+    """Return the readable disks and an error for each unreadable one. Raise DirectoryInUse if a node is running."""
     survivors: list[Survivor] = []
     unreadable: dict[Path, str] = {}
-    for directory in dict.fromkeys(path.resolve() for path in directories):  # named twice, it is still one vote
+    for directory in dict.fromkeys(path.resolve() for path in directories):  # a disk listed twice is still one vote
         try:
             with ExitStack() as held:
                 survivor, _ = _open(directory, held)
@@ -126,31 +128,31 @@ def _read_all(directories: Iterable[Path]) -> tuple[list[Survivor], dict[Path, s
 
 
 def _lost_voters(configuration: Configuration, survivors: Sequence[Survivor]) -> Sequence[NodeId]:
-    """Return the voters without a disk. Raise BadConfiguration if the others can elect a leader without them."""
+    """Return the voters without a disk. Raise BadConfiguration if the others still form a quorum."""
     here = {survivor.node for survivor in survivors}
     voters = configuration.all_voters()
     lost = sorted(voters - here)
     if vote_result(configuration, {voter: voter in here for voter in voters}) is VoteResult.WON:
         raise BadConfiguration(
-            f"{len(voters) - len(lost)} of {len(voters)} voters have their disks, so no recovery is needed. Start the "
-            f"group as usual, and replace the nodes that have lost theirs ({lost}) with replace_node"
+            f"{len(voters) - len(lost)} of {len(voters)} voters have their disks, so no recovery is needed. Start "
+            f"the group as usual, then use replace_node to replace the nodes that lost their disks ({lost})"
         )
     return lost
 
 
 def recover(plan: RecoveryPlan) -> None:
-    """Carry ``plan`` out. This may be repeated after an interruption.
+    """Execute ``plan``. The call can be retried after an interruption.
 
-    Raises DirectoryInUse when a node runs, and BadConfiguration when one has run since the plan was made; nothing is
-    changed then. Also raises StorageError and DiskFailed.
+    Raises DirectoryInUse if a node is running, and BadConfiguration if one has run since the plan was made; nothing is
+    changed in either case. Also raises StorageError and DiskFailed.
     """
     with ExitStack() as held:
         stores = _hold(plan, held)
-        old, new = _common_cluster(plan.survivors), new_cluster_id()  # the lost nodes' disks keep the old one
+        old, new = _common_cluster(plan.survivors), new_cluster_id()  # the lost nodes' disks keep the old ID
         left_out = plan.left_out
-        # First, because a repeated recovery knows the others by their new identities, which do not name these.
+        # Retire these first: a retried recovery recognizes the other nodes by their new identities, which omit these.
         for directory in [*plan.unreadable, *(survivor.directory for survivor in left_out)]:
-            with suppress(StorageError):  # then there is no node that could start again
+            with suppress(StorageError):  # without a usable identity the node cannot start anyway
                 retire(directory)
         for survivor in plan.survivors:
             if survivor in left_out:
@@ -160,7 +162,7 @@ def recover(plan: RecoveryPlan) -> None:
                 witnesses=plan.configuration.witnesses,
             )  # fmt: skip
             rewrite_identity(survivor.directory, changed)
-        # Last, because a log with only survivors as voters needs no recovery: so after an interruption all is repeated.
+        # Write the log last: once it lists only survivors as voters, a retried recovery would find nothing to do.
         term = max(survivor.hard_state.term for survivor in plan.survivors) + 1
         index = plan.best.last_index + 1
         entry = Entry(index, term, EntryKind.CONFIGURATION, encode_configuration(plan.configuration))
@@ -170,10 +172,10 @@ def recover(plan: RecoveryPlan) -> None:
 
 
 def _common_cluster(survivors: Sequence[Survivor]) -> str:
-    """Return the cluster of all ``survivors``, or the one they were in before a recovery that was interrupted.
+    """Return the cluster ID shared by ``survivors``, or their ID before an interrupted recovery.
 
-    Such a recovery has given some of them a new cluster already, each with all of them as its voters. A completed
-    recovery of fewer disks has made another group. Raises BadConfiguration.
+    An interrupted recovery has given some survivors a new ID, with all survivors as voters. A completed recovery of
+    fewer disks has created a different group. Raises BadConfiguration.
     """
     groups = {survivor.identity.group for survivor in survivors}
     clusters = {survivor.identity.cluster_id for survivor in survivors}
@@ -188,13 +190,15 @@ def _common_cluster(survivors: Sequence[Survivor]) -> str:
         f"{survivor.directory}: {survivor.identity.group!r}, cluster {survivor.identity.cluster_id}"
         for survivor in survivors
     )
-    raise BadConfiguration(f"the directories belong to different groups: {listed}. Name only those of one group")
+    raise BadConfiguration(
+        f"the directories belong to different groups: {listed}. Specify the directories of only one group"
+    )
 
 
 def _refuse_twins(survivors: Sequence[Survivor]) -> None:
-    """Raise BadConfiguration if two directories are of one node.
+    """Raise BadConfiguration if two directories belong to the same node.
 
-    A copy of a disk is no second voter, and nothing says for sure which of the two the group used last.
+    A copy of a disk is not a second voter, and there is no reliable way to tell which of the two the group used last.
     """
     by_node: dict[NodeId, list[Survivor]] = {}
     for survivor in survivors:
@@ -205,13 +209,13 @@ def _refuse_twins(survivors: Sequence[Survivor]) -> None:
                 f"{twin.directory} ends at index {twin.last_index} (term {twin.last_term})" for twin in twins
             )
             raise BadConfiguration(
-                f"several directories belong to node {node}: {listed}. Name only the one that the group used last: the "
-                "others are copies or leftovers"
+                f"several directories belong to node {node}: {listed}. Specify only the one that the group used "
+                "last; the others are copies or leftovers"
             )
 
 
 def _hold(plan: RecoveryPlan, held: ExitStack) -> dict[NodeId, RocksLogStore]:
-    """Lock every disk, so that no node can start on it, and check that it is as it was when the plan was made."""
+    """Lock every disk so that no node can start on it, and verify that it is unchanged since planning."""
     stores: dict[NodeId, RocksLogStore] = {}
     for survivor in plan.survivors:
         found, stores[survivor.node] = _open(survivor.directory, held)
@@ -224,18 +228,18 @@ def _hold(plan: RecoveryPlan, held: ExitStack) -> dict[NodeId, RocksLogStore]:
 
 
 def _open(directory: Path, held: ExitStack) -> tuple[Survivor, RocksLogStore]:
-    """Open the log of a node that took part, and lock it until ``held`` ends. Raises StorageError."""
+    """Open the log of a sealed node and keep it locked until ``stack`` exits. Raises StorageError."""
     identity = read_identity(directory)
     if identity is None or not identity.sealed:
-        raise StorageError(f"{directory} is empty, or its node never took part in a group")
+        raise StorageError(f"{directory} is empty, or its node never joined a group")
     if identity.removed:
         raise StorageError(f"node {identity.node_id} was removed from its group")
     try:
         store = RocksLogStore(directory / "log", Configuration(), owner=identity.disk_id, create=False)
     except DirectoryInUse as error:
         raise DirectoryInUse(
-            f"{directory} is in use: the group, or a part of it, is running. If it still answers, it needs no "
-            "recovery: replace its lost nodes with replace_node. Otherwise end it with `rayraft shutdown`, on every "
+            f"{directory} is in use: all or part of the group is running. If the group still responds, it needs no "
+            "recovery: replace its lost nodes with replace_node. Otherwise stop it with `rayraft shutdown` on every "
             "Ray cluster where it runs, and try again"
         ) from error
     held.callback(store.close)

@@ -1,4 +1,4 @@
-"""Keep the log on a disk with RocksDB: each `write` is one batch, each `sync` one sync of its write-ahead log."""
+"""The on-disk log in RocksDB. Each `write` is one batch, and each `sync` syncs the write-ahead log once."""
 
 from __future__ import annotations
 
@@ -32,27 +32,27 @@ from rayraft.storage.space import disk_errors, disk_failed, is_there
 
 T = TypeVar("T")
 _CLOSED = "the store is closed"
-EXTEND_EVERY = 128  # writes between two looks for a new write-ahead log (`extend_wal`)
+EXTEND_EVERY = 128  # writes between checks for a new write-ahead log (`extend_wal`)
 
 
 class RocksLogStore:
     """The `LogStore` of a running node.
 
-    Everything is in one key space (see `records`), so that one batch is one atomic write. Only the bounds of the log
-    are kept in memory: code that often reads the newest entries has to cache them.
+    All records share one key space (see `records`), so each batch is one atomic write. Only the bounds of the log are
+    kept in memory; callers that frequently read recent entries must cache them.
 
     Invariants, in addition to those of `rayraft.storage.protocol`:
 
-    1. There is one entry record for each index of ``[first, last]`` and none outside; its key, its index and its
-       checksum agree. Terms do not fall, and none is below the anchor's ``base_term``.
+    1. There is one entry record for each index in ``[first, last]`` and none outside that range; its key, index and
+       checksum agree. Terms never decrease, and none is below the anchor's ``base_term``.
     2. ``commit`` is at most the last index, and no entry has a term above the hard state's. `write` checks this.
-    3. ``_anchor``, ``_last``, ``_hard_state``, ``_looked_up`` and ``_sequence`` equal what is in RocksDB.
-    4. The guard's mark is at most what is durable (see `guard`), and ``_mark`` is at least the guard's.
-    5. Once ``_failure`` is set, the disk is not written again.
+    3. ``_anchor``, ``_last``, ``_hard_state``, ``_indexed_entries`` and ``_sequence`` match what RocksDB holds.
+    4. The watermark never exceeds what is durable (see `sync_watermark`), and ``_written`` is at least the watermark.
+    5. Once ``_failure`` is set, the disk is never written again.
     6. The directory is locked from before the first read until `close`.
 
-    One thread writes. `sync` may run in another thread at the same time, and covers the writes that returned before it
-    began. A forked child must end with ``os._exit`` and never touch the store.
+    Only one thread may write. `sync` may run concurrently in another thread, and covers the writes that returned before
+    it began. A forked child must exit with ``os._exit`` and never touch the store.
     """
 
     def __init__(
@@ -65,15 +65,16 @@ class RocksLogStore:
         fsync: bool = True,
         fence: Callable[[], None] | None = None,
     ) -> None:
-        """Open the log in the directory ``path`` and read all of it. What was read is durable then.
+        """Open the log in the directory ``path`` and read all of it. Everything read is durable afterwards.
 
-        ``initial`` is the configuration of a new log. ``owner`` names the disk (`Identity.disk_id`); a log that was
-        made for another one is refused. With ``create=False`` the log must exist, as it must for a sealed identity.
-        ``fsync=False`` leaves out every sync, so that a benchmark can show what they cost; a power loss then loses
-        data. ``fence`` is called before each write and after each sync, and raises if another process may have taken
-        the directory over.
+        ``initial`` is the configuration of a new log. ``owner`` identifies the disk (`Identity.disk_id`); a log created
+        for another disk is rejected. With ``create=False`` the log must exist, as it must for a sealed identity.
+        ``fsync=False`` skips all syncs so that benchmarks can measure their cost; a power loss then loses data.
+        ``fence`` is called before each write and after each sync, and raises if another process may have taken over the
+        directory.
 
-        Raises DamagedLog, LostDisk (no log, ``create=False``), WrongDirectory (``owner``), DirectoryInUse, DiskFailed.
+        Raises DamagedLog, LostDisk (no log, ``create=False``), WrongDirectory (``owner``), DirectoryInUse or
+        DiskFailed.
         """
         self._path = Path(path)
         self._fsync, self._fence = fsync, fence
@@ -82,14 +83,14 @@ class RocksLogStore:
         self._anchor = Anchor(records.FORMAT, owner, SnapshotMeta(configuration=initial), 1, 0)
         self._last = 0
         self._hard_state = HardState()
-        self._looked_up: list[tuple[int, int]] = []  # (index, kind) of the `LOOKED_UP` entries, old ones included
+        self._looked_up: list[tuple[int, int]] = []  # (index, kind) of entries of `INDEXED_KINDS`, including old ones
         self._mark = self._synced = SyncPoint(0, 1, 0)
-        self._sequence = 0  # RocksDB's number of the last operation; after a loss of power it may be above the mark's
+        self._sequence = 0  # RocksDB's latest sequence number; may exceed ``_written`` after a power loss
         self._writes = 0
         guard_path, database = self._path / "acknowledged", self._path / "rocksdb"
         with ExitStack() as undo:
             with disk_errors(guard_path):
-                self._lock = self._lock_directory(create)  # before anything is read: another store may change it
+                self._lock = self._lock_directory(create)  # lock before reading: another store may be writing
                 undo.callback(self._lock.release)
                 self._guard = self._open_guard(guard_path, database, create)
                 undo.callback(self._guard.close)
@@ -103,7 +104,7 @@ class RocksLogStore:
         try:
             self._load(promised, fresh)
         except BaseException:
-            self._failure = "the log was refused"
+            self._failure = "the log was rejected"
             self.close()
             raise
 
@@ -122,7 +123,7 @@ class RocksLogStore:
         return self._last
 
     def term(self, index: int) -> int:
-        """See `LogStore`. Raises DamagedLog when the record is bad, DiskFailed when it cannot be read."""
+        """See `LogStore`. Raises DamagedLog if the record is corrupt, or DiskFailed if it cannot be read."""
         if index == self._anchor.first - 1:
             return self._anchor.base_term
         if not self._anchor.first <= index <= self._last:
@@ -133,7 +134,7 @@ class RocksLogStore:
         return head.term
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """See `LogStore`. Raises DamagedLog when a record is bad, DiskFailed when one cannot be read."""
+        """See `LogStore`. Raises DamagedLog if a record is corrupt, or DiskFailed if one cannot be read."""
         if low >= high:
             return []
         if low < self._anchor.first or high - 1 > self._last:
@@ -159,7 +160,7 @@ class RocksLogStore:
         except Exception as error:
             raise self._unreadable(index, error) from error
         finally:
-            del cursor  # a traceback would keep it, and with it the lock on the directory
+            del cursor  # a traceback would keep the cursor alive, and with it the directory lock
         return found
 
     def configuration_indexes(self) -> list[int]:
@@ -177,7 +178,7 @@ class RocksLogStore:
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """See `LogStore`. Raises DiskFailed; or ValueError, with nothing written, for what would break a rule."""
+        """See `LogStore`. Raises DiskFailed, or ValueError before writing anything that violates an invariant."""
         low = entries[0].index if entries else self._last + 1
         if not self._anchor.snapshot.index < low <= self._last + 1:
             raise ValueError(f"entry {low} does not continue the log after {self._anchor.snapshot.index}..{self._last}")
@@ -191,7 +192,7 @@ class RocksLogStore:
             if entry.kind in LOOKED_UP:
                 looked_up.append((last, entry.kind))
             if entry.index != last:
-                raise ValueError(f"entry {entry.index} where {last} was expected")
+                raise ValueError(f"expected entry {last}, got {entry.index}")
             key = entry_key(last)
             batch.put(key, pack(key, entry))
         if last < self._last:
@@ -208,12 +209,12 @@ class RocksLogStore:
         mark = self._mark
         try:
             if self._fsync:
-                self._db.flush_wal(True)  # unlike a synced write, this does not hold the interpreter lock
+                self._db.flush_wal(True)  # unlike a synced write, this releases the GIL
         except Exception as error:
             raise self._fail("sync", error) from error
         if self._fence is not None:
             self._fence()
-        if then is not None:  # callers wait for the disk only, not for the guard
+        if then is not None:  # callers wait only for the log sync, not for the watermark
             then()
         try:
             self._guard.store(mark)
@@ -222,20 +223,20 @@ class RocksLogStore:
         self._synced = mark
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
-        """See `LogStore`. Raises DiskFailed; or ValueError when that would leave a gap or step back."""
+        """See `LogStore`. Raises DiskFailed, or ValueError if this would leave a gap or move backward."""
         check_compact(self, snapshot, first_index)
         first = max(first_index, self._anchor.first)
         anchor = replace(self._anchor, snapshot=snapshot, first=first, base_term=self.term(first - 1))
         self._put_anchor(anchor, self._hard_state, drop_below=first, last=self._last)
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState) -> None:
-        """See `LogStore`. Raises DiskFailed; or ValueError for a snapshot older than the one recorded."""
+        """See `LogStore`. Raises DiskFailed, or ValueError for a snapshot older than the recorded one."""
         check_install(self, snapshot)
         anchor = replace(self._anchor, snapshot=snapshot, first=snapshot.index + 1, base_term=snapshot.term)
         self._put_anchor(anchor, hard_state, drop_below=self._last + 1, last=snapshot.index)
 
     def _put_anchor(self, anchor: Anchor, state: HardState, *, drop_below: int, last: int) -> None:
-        """Let the log begin at ``anchor`` and end at ``last``, durably, without the entries below ``drop_below``."""
+        """Durably set the log's bounds to ``anchor`` and ``last``, dropping the entries below ``drop_below``."""
         batch = WriteBatch(raw_mode=True)
         if drop_below > self._anchor.first:
             batch.delete_range(entry_key(self._anchor.first), entry_key(drop_below))
@@ -246,7 +247,7 @@ class RocksLogStore:
         self.sync()
 
     def close(self) -> None:
-        """Release the directory. Closing again does nothing. Raises DiskFailed when RocksDB cannot write its rest."""
+        """Release the directory. This is idempotent. Raises DiskFailed if RocksDB cannot flush pending data."""
         if self._failure == _CLOSED:
             return
         failed, self._failure = self._failure, _CLOSED
@@ -267,26 +268,26 @@ class RocksLogStore:
         assert self._above_snapshot(found.looked_up) == known, "the configurations or repairs differ (3)"
         assert self._get(ANCHOR, records.decode_anchor, 1) == self._anchor, "the anchor differs (3)"
         stored = self._get(HARD_STATE, records.decode_stored_state, 1)
-        assert stored is not None, "there is no hard state (3)"
+        assert stored is not None, "the hard state is missing (3)"
         assert stored.hard_state == self._hard_state, f"the hard state is {stored}, not {self._hard_state} (3)"
         assert stored.number in (0, self._mark.number), f"the last write is {stored.number}, not {self._mark} (3)"
         promised = self._guard.read()
-        assert self._sequence == self._db.latest_sequence_number(), "RocksDB counts in another way (3)"
-        assert promised is not None, "the guard is damaged (4)"
-        assert promised.number <= self._mark.number, "the guard is ahead (4)"
+        assert self._sequence == self._db.latest_sequence_number(), "RocksDB's sequence number differs (3)"
+        assert promised is not None, "the watermark is damaged (4)"
+        assert promised.number <= self._mark.number, "the watermark is ahead of the log (4)"
         check_bounds(self, found.term)
 
     def check_heads(self) -> None:
-        """Read the records again that are not entries. Raises DamagedLog unless they are as they were written (3)."""
+        """Reread the anchor, hard state and watermark. Raises DamagedLog if they have changed on disk (3)."""
         if (anchor := self._get(ANCHOR, records.decode_anchor, 1)) != self._anchor:
-            raise self._damaged(1, f"the record of where it begins has {anchor} instead of {self._anchor}")
+            raise self._damaged(1, f"the record of where the log begins is {anchor} instead of {self._anchor}")
         state = self._get(HARD_STATE, records.decode_stored_state, self._last + 1)
         if state is None or state.hard_state != self._hard_state:
             raise self._damaged(self._last + 1, f"term and vote are {state} instead of {self._hard_state}")
-        with disk_errors(self._path, "reading the guard file"):
+        with disk_errors(self._path, "reading the watermark file"):
             promised = self._guard.read()
         if promised is None:
-            raise self._damaged(self._last + 1, "the guard file fails its checksum")
+            raise self._damaged(self._last + 1, "the watermark file fails its checksum")
 
     # --- opening ------------------------------------------------------------------------------------------------------
 
@@ -298,19 +299,19 @@ class RocksLogStore:
         return DirectoryLock(self._path)
 
     def _open_guard(self, path: Path, database: Path, create: bool) -> Guard:
-        """Open the guard. It is created before the database, so a database without a guard has lost it."""
+        """Open the watermark file. It is created before the database, so an existing database must have one."""
         if is_there(path):
             return Guard(path)
         if is_there(database):
-            raise self._damaged(1, f"the guard file {path.name} is missing")
+            raise self._damaged(1, f"the watermark file {path.name} is missing")
         if not create:
             raise self._lost()
         return Guard.create(path)
 
     def _lost(self) -> LostDisk:
         return LostDisk(
-            f"the log {self._path} is gone, although its node took part in the group. Without it the node must not "
-            "vote again: bring the directory back, or replace the node (replace_node)"
+            f"the log {self._path} is gone, but its node was a member of the group. The node must not vote without "
+            "its log: restore the directory, or replace the node (replace_node)"
         )
 
     def _load(self, promised: SyncPoint | None, fresh: bool) -> None:
@@ -323,13 +324,13 @@ class RocksLogStore:
             return
         if anchor.format != records.FORMAT:
             raise StorageError(
-                f"{self._path} has format {anchor.format}, and this version of rayraft reads format "
-                f"{records.FORMAT}: use a newer one"
+                f"{self._path} has format {anchor.format}, but this version of rayraft reads format "
+                f"{records.FORMAT}: use a newer version"
             )
         if anchor.owner != self._anchor.owner:
             raise WrongDirectory(
-                f"{self._path} holds the log of disk {anchor.owner!r}, not of {self._anchor.owner!r}: it was put here "
-                "from another data directory. Put it back"
+                f"{self._path} holds the log of disk {anchor.owner!r}, not {self._anchor.owner!r}, so it came from "
+                "another data directory. Move it back"
             )
         self._anchor = anchor
         found = self._scan()
@@ -344,19 +345,19 @@ class RocksLogStore:
             check_bounds(self, found.term)
         except AssertionError as error:
             raise self._damaged(self._last + 1, str(error)) from error
-        # RocksDB wrote what it recovered to a synced table before it opened, so all that was read is durable.
+        # RocksDB flushes recovered writes to a synced table while opening, so everything read is durable.
         self._mark = SyncPoint(held, self._last + 1, self._last)
         self.sync()
 
     def _check_promise(self, promised: SyncPoint | None, held: int) -> None:
-        """Raise DamagedLog when something that was synced is gone."""
+        """Raise DamagedLog if a synced write is missing."""
         if promised is None:
-            raise self._damaged(self._last + 1, "the guard file fails its checksum: synced entries may be missing")
+            raise self._damaged(self._last + 1, "the watermark file fails its checksum: synced entries may be missing")
         if held < promised.number:
             raise self._damaged(
                 min(promised.low, self._last + 1),
-                f"writes {held + 1}..{promised.number} had been synced and are gone; the log was acknowledged up to "
-                f"index {promised.last} and ends at {self._last}",
+                f"writes {held + 1}..{promised.number} had been synced but are missing; the log was acknowledged up "
+                f"to index {promised.last} but ends at {self._last}",
             )
 
     def _scan(self) -> Scan:
@@ -367,10 +368,10 @@ class RocksLogStore:
         except Exception as error:
             raise disk_failed(self._path, error, "reading") from error
 
-    # --- the disk -----------------------------------------------------------------------------------------------------
+    # --- disk access --------------------------------------------------------------------------------------------------
 
     def _get(self, key: bytes, decode: Callable[[memoryview], T], index: int) -> T | None:
-        """Return the record at ``key``. Raises DamagedLog, with ``index``, when it is bad."""
+        """Return the record at ``key``. Raises DamagedLog, reporting ``index``, if it is corrupt."""
         try:
             value: bytes | None = self._db.get(key)
             return None if value is None else decode(unpack(key, value))
@@ -399,14 +400,14 @@ class RocksLogStore:
             extend_wal(self._path / "rocksdb")
 
     def _refuse(self) -> NoReturn:
-        raise DiskFailed(f"{self._path}: {self._failure}; nothing more is written")
+        raise DiskFailed(f"{self._path}: {self._failure}; no further writes are accepted")
 
     def _fail(self, what: str, error: Exception) -> DiskFailed:
         self._failure = f"{what} failed: {error}"
         return disk_failed(self._path, error, what)
 
     def _unreadable(self, index: int, error: Exception) -> StorageError:
-        """Return what to raise for ``error``, which came when ``index`` was read."""
+        """Return the exception to raise for an ``error`` that occurred while reading ``index``."""
         if self._failure == _CLOSED:
             return StorageError(f"{self._path}: {_CLOSED}")
         return self._damaged(index, str(error)) if is_damage(error) else disk_failed(self._path, error, "reading")

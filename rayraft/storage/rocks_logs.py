@@ -1,7 +1,7 @@
-"""Read the files to which RocksDB appends: its write-ahead logs (WAL), and the MANIFEST with its list of files.
+"""Parse RocksDB's append-only files: the write-ahead logs (WAL) and the MANIFEST, which lists its files.
 
-Both consist of blocks of 32 KiB. A record is whole in one block, or has a fragment in each of several. A fragment has a
-header (checksum, length, kind). What remains of a block is zeros if no header fits in there.
+Both consist of 32 KiB blocks. A record either fits in one block or is split into one fragment per block. Each fragment
+has a header (checksum, length, kind). The end of a block is zero-padded if no header fits there.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 BLOCK = 32 << 10
-_SECTOR = 512  # a disk writes at least so many bytes as a whole
+_SECTOR = 512  # the smallest unit that a disk writes atomically
 _HEADER = struct.Struct("<IHB")  # checksum, length, kind
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
 _WORD = (1 << 32) - 1
-_POLYNOMIAL = 0x82F63B78  # of CRC-32C, reflected
-_BATCH = struct.Struct("<QI")  # a WAL's record begins with the number of its first operation, and their count
-# The fields that a record of the MANIFEST begins with; the lists of files follow.
+_POLYNOMIAL = 0x82F63B78  # CRC-32C, reflected
+_BATCH = struct.Struct("<QI")  # a WAL record starts with its first sequence number and its operation count
+# Tags of the leading fields of a MANIFEST record; the file lists follow them.
 _NUMBERS, _TEXTS, _MIN_LOG = {2, 3, 4, 9, 10, 203}, {1, 8193}, 10
 
 
 class Record(NamedTuple):
-    """A record that is whole, and where it is in its file."""
+    """An intact record and its position in the file."""
 
     start: int
     end: int
@@ -34,7 +34,7 @@ class Record(NamedTuple):
 
     @property
     def operations(self) -> tuple[int, int] | None:
-        """The numbers of its first operation and of the one that must follow the last; None if it is none of a WAL."""
+        """The record's half-open range of sequence numbers, or None if it is not a WAL record."""
         head = self.parts[0] if len(self.parts[0]) >= _BATCH.size else self.content
         if len(head) < _BATCH.size:
             return None
@@ -49,7 +49,7 @@ class _Fragment(NamedTuple):
 
 
 def _fragment(data: memoryview, at: int, checked: bool) -> _Fragment | None:
-    """Return the fragment whose header is at ``at``, or None if it is not whole."""
+    """Return the fragment whose header is at ``at``, or None if it is not intact."""
     if at + _HEADER.size > len(data):
         return None
     checksum, length, kind = _HEADER.unpack_from(data, at)
@@ -57,19 +57,19 @@ def _fragment(data: memoryview, at: int, checked: bool) -> _Fragment | None:
     end = begin + length
     if not kind or end > len(data) or at % BLOCK + _HEADER.size + length > BLOCK:
         return None
-    # RocksDB never ends to read at some kinds that a damaged header may name. With a right checksum a kind is true.
+    # RocksDB loops forever on some kinds that a damaged header can contain. A valid checksum vouches for the kind.
     whole = _checksum(data[begin - 1 : end]) == checksum if checked else kind <= _LAST
     return _Fragment(kind, begin, end) if whole else None
 
 
 def _header_from(at: int) -> int:
-    """Return where the next header is: not in the last bytes of a block."""
+    """Return the offset of the next header, skipping the padding at the end of a block."""
     room = BLOCK - at % BLOCK
     return at if room >= _HEADER.size else at + room
 
 
 def read_records(data: bytes, *, checked: bool) -> Iterator[Record]:
-    """Yield the records from the beginning to the first that is not whole. Only ``checked`` compares the checksums."""
+    """Yield records up to the first one that is not intact. Checksums are verified only if ``checked``."""
     view = memoryview(data)
     start = at = 0
     parts: list[memoryview] = []
@@ -79,7 +79,7 @@ def read_records(data: bytes, *, checked: bool) -> Iterator[Record]:
         if not parts:
             start = at
         at = found.end
-        if found.kind <= _LAST:  # others are RocksDB's own notes
+        if found.kind <= _LAST:  # other kinds are internal to RocksDB
             parts.append(view[found.begin : found.end])
             if found.kind in (_FULL, _LAST):
                 yield Record(start, at, tuple(parts))
@@ -87,14 +87,14 @@ def read_records(data: bytes, *, checked: bool) -> Iterator[Record]:
 
 
 def is_end(data: bytes, end: int) -> bool:
-    """Whether nothing follows the last record, which ends at ``end``, but perhaps the unused rest of its block."""
+    """Return whether only block padding follows the last record, which ends at ``end``."""
     return end == len(data) or (len(data) == _header_from(end) and not any(data[end:]))
 
 
 def fragments_behind(data: bytes, end: int) -> int:
-    """Count the whole fragments behind the first one that is not whole, wherever they begin.
+    """Count the intact fragments, at any offset, after the first damaged one.
 
-    ``end`` is the end of the last whole record.
+    ``end`` is the end of the last intact record.
     """
     view, found = memoryview(data), 0
     at = _first_bad(view, end) + 1
@@ -108,9 +108,9 @@ def fragments_behind(data: bytes, end: int) -> int:
 
 
 def has_flipped_bit(data: bytes, end: int) -> bool:
-    """Whether one changed bit is all that is wrong with the first fragment that is not whole.
+    """Return whether a single flipped bit is the only defect in the first damaged fragment.
 
-    ``end`` is the end of the last whole record. A loss of power takes whole sectors, so it leaves no such thing.
+    ``end`` is the end of the last intact record. A power loss affects whole sectors, so it cannot cause this.
     """
     view = memoryview(data)
     at = _first_bad(view, end)
@@ -136,20 +136,20 @@ def has_flipped_bit(data: bytes, end: int) -> bool:
     if changed is None:
         return False
     sector = changed - changed % _SECTOR
-    return any(view[max(at, sector) : min(begin + length, sector + _SECTOR)])  # otherwise it is lost, however small
+    return any(view[max(at, sector) : min(begin + length, sector + _SECTOR)])  # all zeros: a lost sector
 
 
 def _first_bad(data: memoryview, at: int) -> int:
-    """Return where the first fragment from ``at`` on is that is not whole."""
+    """Return the offset of the first damaged fragment at or after ``at``."""
     while (found := _fragment(data, at := _header_from(at), True)) is not None:
         at = found.end
     return at
 
 
 def _changed_bit(actual: int, stored: int, size: int) -> int | None:
-    """Return which bit of ``size`` bytes, counted from their end, must change to turn one checksum into the other.
+    """Return which bit of ``size`` bytes, counted from the end, turns one checksum into the other if flipped.
 
-    The difference that a bit makes to a CRC depends only on how many bits follow it.
+    A bit's effect on a CRC depends only on the number of bits that follow it.
     """
     difference, made = _unmasked(actual) ^ _unmasked(stored), _POLYNOMIAL
     for distance in range(8 * size):
@@ -163,7 +163,7 @@ def _checksum(data: memoryview) -> int:
     from google_crc32c import value  # only needed after a crash
 
     crc = int(value(bytes(data)))
-    return ((crc >> 15 | crc << 17) + 0xA282EAD8) & _WORD  # RocksDB masks them
+    return ((crc >> 15 | crc << 17) + 0xA282EAD8) & _WORD  # RocksDB stores masked checksums
 
 
 def _unmasked(checksum: int) -> int:
@@ -172,7 +172,7 @@ def _unmasked(checksum: int) -> int:
 
 
 def oldest_wal(edit: bytes) -> int:
-    """Return the lowest number of a WAL that is still needed, or 0 if this record of the MANIFEST does not say it."""
+    """Return the number of the oldest WAL still needed, or 0 if this MANIFEST record does not specify it."""
     at = 0
     try:
         while at < len(edit):

@@ -1,4 +1,4 @@
-"""Open RocksDB for a log, read the log through, and say what is wrong when either does not work."""
+"""Open a log's RocksDB database, scan the log, and diagnose failures in either operation."""
 
 from __future__ import annotations
 
@@ -20,27 +20,28 @@ from rayraft.storage.space import disk_failed
 from rayraft.storage.tail import is_whole, truncate_torn_tail, whole_part
 
 MIB = 1 << 20
-WRITE_BUFFER = 8 * MIB  # RocksDB begins a new write-ahead log after about so many bytes
+WRITE_BUFFER = 8 * MIB  # RocksDB starts a new write-ahead log after about this many bytes
 LOOKED_UP = frozenset({EntryKind.CONFIGURATION, EntryKind.REPAIR})  # kinds that take effect before they are applied
-BESIDE_TABLES = 4 << 10  # a record of at least this many bytes is kept beside the tables
+BESIDE_TABLES = 4 << 10  # records of at least this size go to blob files instead of tables
 
 
 def is_damage(error: Exception) -> bool:
-    """Whether ``error``, which came while a log was opened or read, says that data is gone or was changed.
+    """Return whether an ``error`` from opening or reading a log indicates lost or corrupted data.
 
-    Every other error comes from the system: too few files allowed, no memory, a full or absent disk. It may pass, and
-    the data is whole.
+    All other errors come from the system: the open file limit, lack of memory, or a full or missing disk. They may be
+    transient, and the data is intact.
     """
     if isinstance(error, (OSError, MemoryError)):
         return False
-    return type(error) is not Exception or _says_damage(str(error))  # RocksDB raises bare ones; others are bad records
+    # RocksDB raises plain Exception; subclasses mean bad records.
+    return type(error) is not Exception or _says_damage(str(error))
 
 
 def _says_damage(words: str) -> bool:
-    """Whether RocksDB means damage by ``words``.
+    """Return whether RocksDB's ``message`` indicates damage.
 
-    RocksDB calls it a corruption whenever it cannot read its list of files to the end, so what the file system said
-    counts first. A file that is not there does not come back.
+    RocksDB reports corruption whenever it cannot read its MANIFEST to the end, so the underlying file system error
+    takes precedence. A missing file is permanent.
     """
     if "No such file" in words or "does not exist" in words:
         return True
@@ -48,7 +49,7 @@ def _says_damage(words: str) -> bool:
 
 
 class Untrusted(Exception):
-    """The entry at ``index`` is the first that cannot be trusted."""
+    """The log cannot be trusted from the entry at ``index`` on."""
 
     def __init__(self, index: int, reason: str) -> None:
         super().__init__(reason)
@@ -56,24 +57,24 @@ class Untrusted(Exception):
 
 
 def options(*, create: bool = False) -> Options:
-    """Return the options of RocksDB for a log: appended, read near its end, dropped from its front.
+    """Return RocksDB options tuned for a log: appends, reads near the end, and deletes from the front.
 
-    Memory stays below some 150 MiB.
+    Memory use stays below about 150 MiB.
     """
     o = Options(raw_mode=True)
     o.create_if_missing(create)
-    # `tail` knows what a loss of power may take. All other modes may silently drop more, or read on behind a gap.
+    # `tail` handles torn writes. All other modes may silently drop more data or keep reading past a gap.
     o.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())
-    # Small buffers, because syncs of the log wait while one is written to a table, on ext4 for all of it. Many, because
-    # a write that has to wait for a table holds the interpreter lock meanwhile.
+    # Buffers are small because log syncs wait while one is flushed to a table (on ext4, for the entire flush). There
+    # are many because a write that stalls on a flush holds the GIL.
     o.set_write_buffer_size(WRITE_BUFFER)
     o.set_max_write_buffer_number(16)
     o.set_max_total_wal_size(128 * MIB)
     o.set_max_manifest_file_size(16 * MIB)
     o.set_max_open_files(256)
-    # Entries are dropped after the next snapshot, so they are not worth compressing, nor copying whenever tables are
-    # merged, which would take a quarter of a node's time. They are kept in files beside the tables, and each file is
-    # deleted once nothing in it is needed.
+    # Entries are dropped after the next snapshot, so they are not worth compressing, or copying whenever tables are
+    # merged, which would take a quarter of a node's time. They go to blob files, each of which is deleted once none of
+    # its records is needed.
     o.set_compression_type(DBCompressionType.none())
     o.set_enable_blob_files(True)
     o.set_min_blob_size(BESIDE_TABLES)
@@ -93,10 +94,10 @@ def options(*, create: bool = False) -> Options:
 
 
 def open_database(path: Path, owner: str, promised: SyncPoint | None, *, create: bool) -> Rdict:
-    """Open RocksDB at ``path``, and lock it. What a loss of power has left behind the last whole write is cut off.
+    """Open and lock RocksDB at ``path``, truncating any torn tail left by a power loss.
 
-    The caller holds the `DirectoryLock`. ``promised`` is what the guard calls synced, None if it is damaged: then
-    nothing is cut off. Raises DirectoryInUse, DiskFailed, DamagedLog, or OSError.
+    The caller holds the `DirectoryLock`. ``watermark`` is the last synced write, or None if the watermark file is
+    damaged, in which case nothing is truncated. Raises DirectoryInUse, DiskFailed, DamagedLog or OSError.
     """
     if is_whole(path) or promised is None:
         try:
@@ -120,29 +121,29 @@ def open_database(path: Path, owner: str, promised: SyncPoint | None, *, create:
 
 
 def _open(path: Path, o: Options) -> Rdict:
-    # If it is not named, the column family keeps the settings of the version that made the directory.
+    # Unless it is listed, the column family keeps the settings of the version that created the directory.
     return Rdict(str(path), o, column_families={"default": options()})
 
 
 def extend_wal(path: Path) -> None:
-    """Give the newest write-ahead log its full length now. RocksDB goes on writing where it was.
+    """Extend the newest write-ahead log to its full length. RocksDB keeps writing at its current offset.
 
-    A sync has to commit the file system's journal if the file has grown, which takes up to three times as long. `tail`
-    cuts off the zeros behind the last write before the log is opened again.
+    If the file has grown, a sync must also commit the file system's journal, which takes up to three times as long.
+    `tail` truncates the trailing zeros before the log is reopened.
     """
     if not hasattr(os, "posix_fallocate"):  # macOS
         return
-    with contextlib.suppress(OSError):  # a full disk is noticed by the next write
+    with contextlib.suppress(OSError):  # the next write detects a full disk
         newest = max((name for name in os.listdir(path) if name.endswith(".log")), key=lambda name: (len(name), name))
         with open(path / newest, "r+b", buffering=0) as file:
             if file.seek(0, os.SEEK_END) < WRITE_BUFFER:
-                os.posix_fallocate(file.fileno(), WRITE_BUFFER - 1, 1)  # unlike truncate, it can never cut anything off
+                os.posix_fallocate(file.fileno(), WRITE_BUFFER - 1, 1)  # unlike truncate, never shrinks the file
 
 
 def _refuse_if_in_use(path: Path) -> None:
-    """Raise DirectoryInUse if a process has the database open without a `DirectoryLock`, as earlier releases do.
+    """Raise DirectoryInUse if a process has the database open without a `DirectoryLock`, as older releases do.
 
-    RocksDB checks its own lock first, then this option.
+    RocksDB checks its own lock before it checks ``error_if_exists``.
     """
     o = options()
     o.set_error_if_exists(True)
@@ -155,7 +156,7 @@ def _refuse_if_in_use(path: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Scan:
-    """What reading the whole log found: its last index and term, and (index, kind) of the `LOOKED_UP` entries."""
+    """The result of a full scan: the last index and term, and (index, kind) for entries of `INDEXED_KINDS`."""
 
     last: int
     term: int
@@ -163,10 +164,10 @@ class Scan:
 
 
 def scan(db: Rdict, anchor: Anchor) -> Scan:
-    """Read every entry record. Raises Untrusted at the first gap or bad record, and other errors as they are.
+    """Read every entry record. Raises `DamagedEntry` at the first gap or corrupt record; other errors propagate.
 
-    This begins with a seek, because the tombstones of all that compaction dropped lie before the first entry. It uses
-    an iterator, because ``items()`` ends without an error at a block that cannot be read.
+    The scan starts with a seek to skip the tombstones that compaction left before the first entry. It uses an iterator
+    because ``items()`` stops silently at an unreadable block.
     """
     index, term = anchor.first, anchor.base_term
     looked_up: list[tuple[int, int]] = []
@@ -178,7 +179,7 @@ def scan(db: Rdict, anchor: Anchor) -> Scan:
             key = entry_key(index)
             if (found := cursor.key()) != key:
                 if found.startswith(ENTRY_PREFIX):
-                    raise Untrusted(index, f"entry {index} is missing, but later ones are there")
+                    raise Untrusted(index, f"entry {index} is missing, but later entries exist")
                 break
             head = records.decode_head(unpack(key, cursor.value()))
             if head.index != index or head.term < term:
@@ -195,7 +196,7 @@ def scan(db: Rdict, anchor: Anchor) -> Scan:
             raise
         raise Untrusted(index, str(error)) from error
     finally:
-        del cursor  # a traceback would keep it, and with it the lock on the directory
+        del cursor  # a traceback would keep the cursor alive, and with it the directory lock
     return Scan(index - 1, term, looked_up)
 
 
@@ -215,15 +216,14 @@ def _why(path: Path, words: str) -> StorageError:
 
 def damaged_log(directory: Path, index: int, reason: str) -> DamagedLog:
     message = (
-        f"the log in {directory} cannot be trusted from index {index} on: {reason}. Replace the node "
-        "(replace_node) while a majority of the group is well. If there is no other node, restore a backup "
-        "(`rayraft restore`)"
+        f"the log in {directory} cannot be trusted from index {index} on: {reason}. Replace the node (replace_node) "
+        "while a majority of the group is healthy. If there is no other node, restore a backup (`rayraft restore`)"
     )
     return DamagedLog(message, directory=str(directory), index=index)
 
 
 def _first_untrusted(path: Path) -> int:
-    """Return the index after the last entry that can be read, for a database that does not open; 1 if none can."""
+    """Return the index after the last readable entry of a database that fails to open, or 1 if there is none."""
     try:
         with whole_part(path) as db:
             anchor = records.decode_anchor(unpack(ANCHOR, db.get(ANCHOR)))

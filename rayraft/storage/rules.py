@@ -1,4 +1,4 @@
-"""Check the rules that every log store keeps, so that what the simulator proves holds for the disk too."""
+"""Invariant checks shared by all log stores, so that simulator results also hold for the on-disk store."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rayraft.storage.protocol import LogStore
 
 
 class SyncedDataGone(Exception):
-    """Something that was synced cannot be read any more. ``held`` is the last write that can, if that is known."""
+    """A synced write is no longer readable. ``last_intact`` is the last readable write, if known."""
 
     def __init__(self, reason: str, held: int | None = None) -> None:
         super().__init__(reason)
@@ -17,34 +17,39 @@ class SyncedDataGone(Exception):
 
 
 def last_to_keep(held: int, promised: int, behind: Iterable[int]) -> int:
-    """Return the last write to keep after a loss of power, if ``held`` is the last one before the first that is lost.
+    """Return the last write to keep after a power loss, given the last write before the first lost one.
 
-    ``promised`` is the last synced write that the guard knows, ``behind`` are those that later writes know. See `tail`
-    for the reasons. Raises SyncedDataGone.
+    ``watermark`` is the last synced write according to the watermark file, and ``later_synced`` holds the same
+    according to later writes. See `tail` for the reasoning. Raises SyncedDataGone.
     """
     if (synced := max([promised, *behind])) > held:
-        raise SyncedDataGone(f"writes {held + 1} to {synced} had been synced, and cannot be read", held)
+        raise SyncedDataGone(f"writes {held + 1} to {synced} had been synced but cannot be read", held)
     return held
 
 
 def check_compact(store: LogStore, snapshot: SnapshotMeta, first_index: int) -> None:
-    """Raise ValueError unless ``compact(snapshot, first_index)`` leaves no gap and steps nowhere back."""
+    """Raise ValueError if ``compact(snapshot, first_index)`` would leave a gap or move the snapshot backward."""
     known, last = store.snapshot().index, store.last_index()
     if not known <= snapshot.index <= last:
-        raise ValueError(f"snapshot {snapshot.index} is outside of what is recorded and logged, {known}..{last}")
+        raise ValueError(
+            f"snapshot {snapshot.index} is outside the range from the recorded snapshot to the last entry, "
+            f"{known}..{last}"
+        )
     if first_index > snapshot.index + 1:
-        raise ValueError(f"a log from {first_index} leaves a gap after snapshot {snapshot.index}")
+        raise ValueError(f"a log starting at {first_index} leaves a gap after snapshot {snapshot.index}")
 
 
 def check_install(store: LogStore, snapshot: SnapshotMeta) -> None:
     """Raise ValueError when ``snapshot`` is older than the one recorded."""
     if snapshot.index < store.snapshot().index:
-        raise ValueError(f"snapshot {snapshot.index} is older than {store.snapshot().index}, which is recorded")
+        raise ValueError(f"snapshot {snapshot.index} is older than the recorded snapshot {store.snapshot().index}")
 
 
 def check_bounds(store: LogStore, last_term: int) -> None:
-    """Raise AssertionError unless snapshot, log and hard state, each sound in itself, fit together."""
+    """Raise AssertionError unless the snapshot, log and hard state are consistent with each other."""
     first, last, snapshot, hard_state = store.first_index(), store.last_index(), store.snapshot(), store.hard_state()
-    assert first - 1 <= snapshot.index <= last, f"snapshot {snapshot.index} does not meet the log {first}..{last}"
+    assert first - 1 <= snapshot.index <= last, (
+        f"snapshot {snapshot.index} is not contiguous with the log {first}..{last}"
+    )
     assert hard_state.commit <= last, f"commit index {hard_state.commit} is above the last index {last}"
-    assert last_term <= hard_state.term, f"last entry has term {last_term}, the node has only {hard_state.term}"
+    assert last_term <= hard_state.term, f"the last entry has term {last_term}, above the node's term {hard_state.term}"

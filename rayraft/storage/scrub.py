@@ -1,18 +1,18 @@
-"""Read again, a little at a time, what nobody else reads, to find damage while other nodes still have the data."""
+"""Scrub the log: reread cold data incrementally to find damage while other nodes still have good data."""
 
 from __future__ import annotations
 
 from rayraft.storage.rocks import RocksLogStore
 
 SLICE_ENTRIES = 512
-SLICE_BYTES = 256 << 10  # a slice of this size takes the thread that owns the log about a millisecond
+SLICE_BYTES = 256 << 10  # reading this much blocks the log's thread for about 1 ms
 
 
 class Scrub:
-    """Reads one log again and again, a slice at a time. The thread that writes the log uses it.
+    """Repeatedly reads one log, a slice at a time, on the thread that writes it.
 
-    Every entry that stays in the log long enough is read once a round. The write-ahead log is read only when a log is
-    opened: until its records are in a table, memory has them too.
+    Every entry that stays in the log long enough is read once per round. The write-ahead log is read only when a log is
+    opened, because its records are also in memory until they reach a table.
     """
 
     def __init__(self, store: RocksLogStore) -> None:

@@ -1,4 +1,4 @@
-"""The bytes of a snapshot in files, in memory and on the wire: a header with name and checksums, then the content."""
+"""The snapshot format in files, in memory and on the wire: a header with checksums, then the content."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from rayraft.raft.types import SnapshotMeta
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-_MAGIC = b"rayraft\x01"  # the last byte is the version of this format
-_FIELDS = struct.Struct(">8sQQQI")  # magic, index, term, bytes of content, crc32 of content
-_CRC = struct.Struct(">I")  # crc32 of the fields
+_MAGIC = b"rayraft\x01"  # the last byte is the format version
+_FIELDS = struct.Struct(">8sQQQI")  # magic, index, term, content length, CRC-32 of the content
+_CRC = struct.Struct(">I")  # CRC-32 of the fields
 HEADER_BYTES = _FIELDS.size + _CRC.size
 _CHUNK = 1 << 20
 
@@ -34,7 +34,7 @@ class _Header(NamedTuple):
 
 
 class _Summing(io.RawIOBase):
-    """Passes what is written on to ``target``, and keeps its length and checksum. Closing it leaves ``target`` open."""
+    """Forwards writes to ``target`` and tracks their length and checksum. Closing it leaves ``target`` open."""
 
     def __init__(self, target: BinaryIO) -> None:
         super().__init__()
@@ -54,16 +54,16 @@ class _Summing(io.RawIOBase):
 
 
 def write_snapshot(file: BinaryIO, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
-    """Let ``write`` fill ``file``, which is empty and seekable, and return its size in bytes. Nothing is synced."""
+    """Call ``write`` to fill the empty, seekable ``file``, and return its size in bytes. Nothing is synced."""
     file.write(bytes(HEADER_BYTES))
     summing = _Summing(file)
-    content = io.BufferedWriter(summing, _CHUNK)  # without it, each small write costs a checksum
+    content = io.BufferedWriter(summing, _CHUNK)  # avoids a checksum update for every small write
     try:
         write(content)
         if not content.closed:
             content.close()
     except BaseException:
-        summing.close()  # or the buffer would write its rest to ``file`` when it is garbage-collected
+        summing.close()  # otherwise the buffer would flush to ``file`` when garbage-collected
         raise
     file.seek(0)
     file.write(_Header(_MAGIC, meta.index, meta.term, summing.length, summing.crc).pack())
@@ -71,21 +71,23 @@ def write_snapshot(file: BinaryIO, meta: SnapshotMeta, write: Callable[[BinaryIO
 
 
 def verify_snapshot(file: BinaryIO, meta: SnapshotMeta, name: str) -> None:
-    """Read ``file`` through. Raises DamagedSnapshot, with ``name``, unless it is whole and belongs to ``meta``."""
+    """Read all of ``file``. Raises DamagedSnapshot, citing ``name``, unless it is intact and matches ``meta``."""
     head = file.read(HEADER_BYTES)
     if len(head) < HEADER_BYTES:
-        raise DamagedSnapshot(f"snapshot {name} is cut short: its header has {len(head)} of {HEADER_BYTES} bytes")
+        raise DamagedSnapshot(f"snapshot {name} is truncated: its header has {len(head)} of {HEADER_BYTES} bytes")
     header = _Header(*_FIELDS.unpack_from(head))
     if head != header.pack() or header.magic != _MAGIC:
-        raise DamagedSnapshot(f"snapshot {name} has a damaged header, or is of another format")
+        raise DamagedSnapshot(f"snapshot {name} has a damaged header or a different format")
     if (header.last_index, header.term) != (meta.index, meta.term):
         found = f"index {header.last_index}, term {header.term}"
-        raise DamagedSnapshot(f"snapshot {name} is of {found}, not of index {meta.index}, term {meta.term}")
+        raise DamagedSnapshot(f"snapshot {name} has {found}, but expected index {meta.index}, term {meta.term}")
     length = crc = 0
     while chunk := file.read(_CHUNK):
         length += len(chunk)
         crc = zlib.crc32(chunk, crc)
     if length != header.length:
-        raise DamagedSnapshot(f"snapshot {name} has {length} bytes of content, and its header says {header.length}")
+        raise DamagedSnapshot(
+            f"snapshot {name} has {length} bytes of content, but its header specifies {header.length}"
+        )
     if crc != header.crc:
         raise DamagedSnapshot(f"snapshot {name} fails its checksum")

@@ -1,4 +1,4 @@
-"""Keep snapshots as files, each named by its index and term."""
+"""Store snapshots as files named by index and term."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 _SUFFIX = ".snapshot"
-_PART = ".part"  # half received
-_TEMPORARY = ".tmp"  # half saved
+_PART = ".part"  # partially received
+_TEMPORARY = ".tmp"  # partially saved
 _BUFFER = 1 << 20
-_SYNC_EVERY = 4 << 20  # bytes; a sync of the log waits 10 ms for them, and 40 ms for 16 MiB, 140 ms for 300 MB
-_FREED_AT_ONCE = 2 << 20  # bytes; a sync of the log waits 8 ms for them, 20 ms for 8 MiB, 60 to 140 ms for all
-_FREE_PAUSE = 0.02  # s
+_SYNC_EVERY = 4 << 20  # bytes; delays a log sync by 10 ms (40 ms for 16 MiB, 140 ms for 300 MB)
+_FREED_AT_ONCE = 2 << 20  # bytes; delays a log sync by 8 ms (20 ms for 8 MiB, 60 to 140 ms for a whole file)
+_FREE_PAUSE = 0.02  # seconds
 
 
 class NoSnapshot(KeyError):
-    """There is no file of that snapshot."""
+    """The snapshot's file does not exist."""
 
 
 class _GivingWay(io.BufferedWriter):
-    """A snapshot that is being written. It can wait; the log on the same disk cannot.
+    """Writes a snapshot at lower priority than the log on the same disk.
 
-    So it is written only as long as the disk's reserve stays free (otherwise DiskFull), and synced every
-    ``_SYNC_EVERY`` bytes: a file system may write all unwritten bytes, however many, before it ends a sync of the log.
+    It raises DiskFull rather than use the disk's reserve. It also syncs every ``_SYNC_EVERY`` bytes, because a file
+    system may flush all dirty data, however much, before it completes a log sync.
     """
 
     def __init__(self, path: Path) -> None:
@@ -58,17 +58,16 @@ class _GivingWay(io.BufferedWriter):
 
 
 class FileSnapshotStore:
-    """The snapshots of one node. Everything is in the directory, so a forked child may save for its parent.
+    """The snapshots of one node. All state is in the directory, so a forked child can save for its parent.
 
-    1. A file under a name that ends in ``.snapshot`` is whole and durable: it was synced before it got that name.
-    2. A snapshot that is half received or half saved has another suffix. One that is half saved is removed when the
-       store is opened again. One that is half received may be continued, since `finish` verifies the whole. At most one
-       is half received.
-    3. Neither takes room that the log needs: if there is too little, it is removed.
+    1. A file whose name ends in ``.snapshot`` is complete and durable: it is synced before it is renamed.
+    2. Partial snapshots have other suffixes. A partially saved one is removed when the store is reopened. A partially
+       received one can be resumed, since `finish` verifies all of it. At most one is partially received.
+    3. Partial snapshots never use space that the log needs: they are removed when space runs low.
     """
 
     def __init__(self, directory: str | Path) -> None:
-        """Open or create the directory, and remove what an earlier owner left half saved. Raises DiskFailed."""
+        """Open or create the directory and remove partially saved snapshots. Raises DiskFailed."""
         self._directory = Path(directory)
         with disk_errors(self._directory):
             make_directory(self._directory)
@@ -77,9 +76,9 @@ class FileSnapshotStore:
                     path.unlink(missing_ok=True)
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
-        """See `SnapshotStore`. Raises DiskFailed, or DiskFull while there is still room for the log.
+        """See `SnapshotStore`. Raises DiskFailed, or DiskFull while the log still has free space.
 
-        What ``write`` raises passes through, unless it is an OSError.
+        Exceptions from ``write`` other than OSError propagate unchanged.
         """
         final = self._path(meta)
         temporary = self._temporary(meta, os.getpid())
@@ -96,12 +95,12 @@ class FileSnapshotStore:
         return size
 
     def half_saved(self, meta: SnapshotMeta, process: int) -> int | None:
-        """Return how many bytes a child has saved by now; None before it begins and after it is done."""
+        """Return how many bytes a forked child has saved so far, or None if it has not started or has finished."""
         with disk_errors(self._directory):
             return _size(self._temporary(meta, process))
 
     def abandon(self, meta: SnapshotMeta, process: int) -> None:
-        """Remove the half-saved snapshot of a child that has ended."""
+        """Remove the partially saved snapshot of a forked child that has exited."""
         if self.half_saved(meta, process) is not None:
             _remove_beside([self._temporary(meta, process)])
 
@@ -116,7 +115,7 @@ class FileSnapshotStore:
             return os.pread(file.fileno(), length, offset)
 
     def load(self, meta: SnapshotMeta) -> BinaryIO:
-        """See `SnapshotStore`. The file is read twice, so that nothing unverified is ever returned."""
+        """See `SnapshotStore`. The file is read twice, so that unverified data is never returned."""
         file = self._open(meta)
         try:
             with disk_errors(self._path(meta)):
@@ -128,9 +127,9 @@ class FileSnapshotStore:
         return file
 
     def verify(self, meta: SnapshotMeta) -> None:
-        """Verify a saved snapshot, reading it from the disk and not from memory. This may run in a thread of its own.
+        """Verify a saved snapshot, bypassing the page cache. This can run in a separate thread.
 
-        Raises DamagedSnapshot, or NoSnapshot when there is none.
+        Raises DamagedSnapshot, or NoSnapshot if it does not exist.
         """
         with self._open(meta) as file, disk_errors(self._path(meta)):
             if hasattr(os, "posix_fadvise"):
@@ -155,7 +154,7 @@ class FileSnapshotStore:
             return held + len(data)
 
     def finish(self, meta: SnapshotMeta) -> None:
-        """See `SnapshotStore`. Does nothing when the snapshot is there. Raises KeyError when none was received."""
+        """See `SnapshotStore`. Does nothing if the snapshot exists. Raises KeyError if nothing was received."""
         part = self._part(meta)
         if _size(self._path(meta)) is not None:
             return
@@ -173,7 +172,7 @@ class FileSnapshotStore:
             sync_directory(self._directory)
 
     def discard_except(self, keep: SnapshotMeta) -> None:
-        """See `SnapshotStore`. What a child is saving at the moment stays. Raises DiskFailed."""
+        """See `SnapshotStore`. Keeps a snapshot that a forked child is still saving. Raises DiskFailed."""
         with disk_errors(self._directory):
             kept, old = self._path(keep), []
             for path in self._directory.iterdir():
@@ -184,7 +183,7 @@ class FileSnapshotStore:
             _remove_beside(old)
 
     def forget_received(self) -> None:
-        """Remove what is half received, to make room. Raises DiskFailed."""
+        """Remove partially received snapshots to free space. Raises DiskFailed."""
         with disk_errors(self._directory):
             for path in self._directory.iterdir():
                 if path.suffix == _PART:
@@ -203,7 +202,7 @@ class FileSnapshotStore:
         return self._directory / f"{meta.index:020d}-{meta.term:020d}{_SUFFIX}"
 
     def _temporary(self, meta: SnapshotMeta, process: int) -> Path:
-        """Return the file to save to. It names the process, so that a child and its parent never share one."""
+        """Return the temporary path. It includes the PID, so that a forked child and its parent never share one."""
         return self._path(meta).with_suffix(f"{_SUFFIX}.{process}{_TEMPORARY}")
 
     def _part(self, meta: SnapshotMeta) -> Path:
@@ -221,9 +220,9 @@ def _remove_beside(files: Sequence[Path]) -> None:
 
 
 def _remove(files: Sequence[Path]) -> None:
-    """Remove files bit by bit: a file system frees some hundred megabytes in 0.1 s, and syncs no log meanwhile.
+    """Remove files incrementally: freeing a few hundred megabytes at once blocks log syncs for 0.1 s.
 
-    A file that cannot be removed now is removed when the store is opened the next time.
+    A file that cannot be removed now is removed the next time the store is opened.
     """
     for path in files:
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Watch the room on a node's disk. Some is kept in reserve, because a log on a full disk cannot be opened."""
+"""Check the free space on a node's disk. Some is reserved, because a log cannot be opened on a full disk."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from pathlib import Path
 
 from rayraft.errors import DiskFailed, DiskFull
 
-MAX_RESERVE = 64 << 20  # bytes; a log writes about as much while it is opened
-RESERVE_PART = 20  # on a smaller disk, one part in this many
+MAX_RESERVE = 64 << 20  # bytes; roughly what a log writes while it is being opened
+RESERVE_PART = 20  # smaller disks reserve their size divided by this
 _FULL = {errno.ENOSPC, errno.EDQUOT}
 _FULL_WORDS = ("No space left", "Disk quota exceeded")
 
 
 def room(directory: str | Path) -> tuple[int, int]:
-    """Return the bytes that are free on the disk of ``directory``, and how many to keep in reserve. Raises OSError."""
+    """Return the free bytes on the disk of ``directory`` and the size of its reserve. Raises OSError."""
     found = os.statvfs(_existing(Path(directory)))
     return found.f_bavail * found.f_frsize, min(MAX_RESERVE, found.f_blocks * found.f_frsize // RESERVE_PART)
 
 
 def check_room(directory: str | Path, wanted: int = 0) -> None:
-    """Raise DiskFull unless ``wanted`` bytes fit and leave the reserve free."""
+    """Raise DiskFull unless ``size`` bytes fit without using the reserve."""
     free, reserve = room(directory)
     if free - wanted < reserve:
         raise disk_full(directory, f"{free >> 10} KiB are free, {(reserve + wanted) >> 10} KiB are needed")
@@ -31,13 +31,13 @@ def check_room(directory: str | Path, wanted: int = 0) -> None:
 
 def disk_full(directory: str | Path, reason: str) -> DiskFull:
     return DiskFull(
-        f"the disk of {directory} is full: {reason}. Make room there, and the node goes on by itself",
+        f"the disk of {directory} is full: {reason}. Free up space, and the node will resume automatically",
         directory=str(directory),
     )
 
 
 def disk_failed(path: str | Path, error: object, what: str = "") -> DiskFailed:
-    """Return what to raise for ``error``, an OSError or the text of one, which came when ``path`` was used."""
+    """Return the exception to raise for ``error``, an OSError or its message, from an operation on ``path``."""
     reason = f"{what} failed: {error}" if what else str(error)
     number = error.errno if isinstance(error, OSError) else None
     if number in _FULL or any(words in str(error) for words in _FULL_WORDS):
@@ -47,7 +47,7 @@ def disk_failed(path: str | Path, error: object, what: str = "") -> DiskFailed:
 
 @contextmanager
 def disk_errors(path: str | Path, what: str = "") -> Iterator[None]:
-    """Raise `disk_failed` instead of an OSError."""
+    """Convert an OSError with `disk_failed`."""
     try:
         yield
     except OSError as error:
@@ -55,7 +55,7 @@ def disk_errors(path: str | Path, what: str = "") -> Iterator[None]:
 
 
 def is_there(path: Path) -> bool:
-    """Whether ``path`` exists. Raises OSError when the system cannot say, where `Path.exists` may return False."""
+    """Return whether ``path`` exists. Unlike `Path.exists`, raise OSError if that cannot be determined."""
     try:
         os.stat(path)
     except (FileNotFoundError, NotADirectoryError):

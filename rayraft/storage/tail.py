@@ -1,34 +1,35 @@
-"""Cut off what a loss of power has left behind the last whole write, before RocksDB reads its files.
+"""Truncate the torn tail that a power loss leaves after the last intact write, before RocksDB reads it.
 
-After a loss of power a file has what was synced. Of all that was written later, each sector may be there, be zeros or
-have its older content; the file may end anywhere, and a newer file may be there although an older one has lost its end.
-RocksDB cannot read on behind such a place; worse, it skips some of them, and goes on as if nothing were missing.
+After a power loss, a file contains everything that was synced. Each sector written later may be present, zeroed or
+stale; the file may end anywhere, and a newer file may exist even though an older one has lost its end. RocksDB cannot
+read past such damage. Worse, it skips some of it and continues as if nothing were missing.
 
-A write must not be missing if it was synced, because it may have been acknowledged. What is known of that:
+A synced write must never be missing, because it may have been acknowledged. The evidence is:
 
-1. Later writes have higher numbers, and a sync covers all writes before it. So whatever proves that a write was synced
-   proves it for all earlier ones too.
-2. The guard file has the number of the last synced write. It is not synced itself, so after a loss of power it may have
-   an older one, but never one that is too high.
-3. Each write says which writes were synced before it (`records.StoredState`). This can be read of later writes, even if
+1. Later writes have higher numbers, and a sync covers all earlier writes. Proof that one write was synced therefore
+   applies to all earlier ones.
+2. The watermark file holds the number of the last synced write. It is not synced itself, so after a power loss its
+   number may be too low, but never too high.
+3. Each write records which writes were synced before it (`records.StoredState`). Later writes can supply this even if
    an earlier one is damaged.
-4. A loss of power takes whole sectors. If one bit is all that is wrong, the damage has another cause.
+4. A power loss affects whole sectors. If only one bit is wrong, the damage has another cause.
 
-So with ``held`` as the last write before the first that is not whole:
+Let ``last_intact`` be the last write before the first damaged one:
 
-5. If 2 or 3 names a write after ``held``, or 4 applies, the log is damaged, and no write is cut off.
-6. Otherwise nothing after ``held`` was acknowledged, and all of it is cut off. The node may vote and lead with the
-   rest, as if the power had failed right after ``held``. No other node has to be asked.
-7. Cutting goes from the newest file to the place where ``held`` ends, durably at each step. So if the power fails
-   again, the next attempt finds the same ``held``.
-8. Zeros at the end of a file prove no loss, because files are extended before they are written (`extend_wal`). They are
-   cut off first. Whether writes are missing between two files shows by their numbers.
+5. If 2 or 3 shows that a write after ``last_intact`` was synced, or 4 applies, the log is damaged and no write is
+   truncated.
+6. Otherwise nothing after ``last_intact`` was acknowledged, and all of it is truncated. The node may vote and lead with
+   the remainder, as if the power had failed right after ``last_intact``. No other node needs to be consulted.
+7. Truncation proceeds from the newest file back to the end of ``last_intact``, and each change is made durable. If the
+   power fails again, the next attempt finds the same ``last_intact``.
+8. Trailing zeros do not indicate a loss, because files are extended before they are written (`extend_wal`). They are
+   truncated first. Sequence numbers reveal whether writes are missing between two files.
 
-One case is left that no disk can tell: if something else destroys the last sector that was synced, and the power fails
-before the system has written the guard out (half a minute), its writes look as if they had never been synced.
+One case cannot be detected from the disk: if something else destroys the last synced sector, and the power fails before
+the system has written back the watermark (about 30 s), that sector's writes appear never to have been synced.
 
-The MANIFEST is synced after every change, which is two records at most. So a damaged record with more than one behind
-it was synced. RocksDB writes all its other files as a whole, and syncs them before it needs them.
+The MANIFEST is synced after every change, which consists of at most two records. A damaged record followed by more than
+one record was therefore synced. RocksDB writes all other files in full and syncs them before it depends on them.
 """
 
 from __future__ import annotations
@@ -55,22 +56,23 @@ from rayraft.storage.rocks_logs import (
 )
 from rayraft.storage.rules import SyncedDataGone, last_to_keep
 
-_STATE = re.compile(rb"\x01\x01" + HARD_STATE)  # how a batch begins to put that record; its length and bytes follow
+# Prefix of the batch operation that puts the hard state; its length and value follow.
+_STATE = re.compile(rb"\x01\x01" + HARD_STATE)
 
 
 @dataclass(frozen=True, slots=True)
 class _End:
-    """Where the whole writes end although more follows: in the file ``path`` at ``at``."""
+    """The end of the intact writes when more data follows: offset ``at`` in the file ``path``."""
 
     path: Path
     at: int
-    following: int | None  # RocksDB's number for the operation that must come next; None: no file has a whole write
+    following: int | None  # the expected next sequence number; None if no file has an intact write
     later: Sequence[Path]
-    bad: bool  # the next record is not whole; otherwise it is, but writes are missing before it
+    bad: bool  # True: the next record is damaged. False: it is intact, but writes are missing before it
 
 
 def is_whole(database: Path) -> bool:
-    """Whether the files have a whole end, as far as this shows without their checksums, which RocksDB compares.
+    """Return whether the files end with intact records. Checksums are left for RocksDB to verify.
 
     Raises OSError.
     """
@@ -79,15 +81,15 @@ def is_whole(database: Path) -> bool:
             return True
         data = manifest.read_bytes()
         return _whole_part(data, checked=False) is None and _find_end(_wals(database, data), checked=False) is None
-    except FileNotFoundError:  # a process has the database open, and has just removed an old file
+    except FileNotFoundError:  # a process has the database open and has just removed an old file
         return True
 
 
 def truncate_torn_tail(database: Path, log: int, promised: int) -> None:
-    """Cut off what was written after the last whole write. Nobody may be using the database.
+    """Truncate everything after the last intact write. The database must not be in use.
 
-    ``log`` is its `log_number`, ``promised`` the last write that the guard calls synced. Raises SyncedDataGone, with
-    all writes as they were, or OSError.
+    ``log`` is its `log_number`, and ``watermark`` is the last synced write according to the watermark file. Raises
+    SyncedDataGone, leaving all writes unchanged, or OSError.
     """
     manifest = _manifest(database)
     if manifest is None:
@@ -95,7 +97,7 @@ def truncate_torn_tail(database: Path, log: int, promised: int) -> None:
     data = manifest.read_bytes()
     if (whole := _whole_part(data, checked=True)) is not None:
         if has_flipped_bit(data, whole) or fragments_behind(data, whole) > 1:
-            raise SyncedDataGone(f"{manifest.name}, the list of its files, is damaged")
+            raise SyncedDataGone(f"{manifest.name}, RocksDB's list of files, is damaged")
         _cut(manifest, whole)
         data = data[:whole]
     wals = _wals(database, data)
@@ -110,7 +112,7 @@ def truncate_torn_tail(database: Path, log: int, promised: int) -> None:
 
 
 def _cut_zeros(wal: Path) -> None:
-    """Cut off the end of a file if it is all zeros (8)."""
+    """Truncate a file's tail if it is all zeros (8)."""
     data = wal.read_bytes()
     whole = _whole_part(data, checked=False)
     if whole is not None and data.count(0, whole) == len(data) - whole:
@@ -124,7 +126,7 @@ def _refuse_damage(database: Path, end: _End, log: int, promised: int) -> None:
             held = 0 if value is None else decode_stored_state(unpack(HARD_STATE, value)).number
         except (BadRecord, msgspec.DecodeError) as error:
             raise SyncedDataGone(str(error)) from error
-        if not held:  # an older version of rayraft wrote it
+        if not held:  # written by an older version of rayraft
             held = end.following - 1 if end.following is not None else int(db.latest_sequence_number())
     rest = end.path.read_bytes()
     if end.bad and has_flipped_bit(rest, end.at):
@@ -137,15 +139,15 @@ def _refuse_damage(database: Path, end: _End, log: int, promised: int) -> None:
 
 @contextlib.contextmanager
 def whole_part(database: Path) -> Iterator[Rdict]:
-    """Open the tables, and the writes before the first that is not whole. This changes nothing on the disk.
+    """Open a read-only view of the tables and the writes before the first damaged one.
 
-    RocksDB does not get to see the rest, because it never ends to read some damaged logs. Raises SyncedDataGone,
-    OSError, and what RocksDB raises.
+    The rest is hidden from RocksDB, which loops forever on some damaged logs. Raises SyncedDataGone, OSError and
+    RocksDB's exceptions.
     """
     manifest = _manifest(database)
     data = b"" if manifest is None else manifest.read_bytes()
     if not data or _whole_part(data, checked=True) is not None:
-        raise SyncedDataGone("the list of its files is damaged")
+        raise SyncedDataGone("RocksDB's list of files is damaged")
     wals = _wals(database, data)
     end = _find_end(wals, checked=True)
     with tempfile.TemporaryDirectory() as directory:
@@ -168,13 +170,13 @@ def _manifest(database: Path) -> Path | None:
     try:
         name = (database / "CURRENT").read_text().strip()
     except (FileNotFoundError, UnicodeDecodeError):
-        return None  # RocksDB says what is wrong, or makes a new database
+        return None  # RocksDB reports the problem or creates a new database
     path = database / name
     return path if path.is_file() else None
 
 
 def _whole_part(data: bytes, *, checked: bool) -> int | None:
-    """Return where the whole records end, or None if that is the end of the file."""
+    """Return the offset at which the intact records end, or None if they reach the end of the file."""
     end = 0
     for record in read_records(data, checked=checked):
         end = record.end
@@ -182,7 +184,7 @@ def _whole_part(data: bytes, *, checked: bool) -> int | None:
 
 
 def _wals(database: Path, manifest: bytes) -> list[Path]:
-    """Return the write-ahead logs, oldest first, whose writes are in no table yet."""
+    """Return the write-ahead logs whose writes have not been flushed to a table, oldest first."""
     oldest = max((oldest_wal(record.content) for record in read_records(manifest, checked=False)), default=0)
     numbers = {int(path.stem): path for path in database.glob("*.log") if path.stem.isdecimal()}
     return [numbers[number] for number in sorted(numbers) if number >= oldest]
@@ -207,7 +209,7 @@ def _find_end(wals: Sequence[Path], *, checked: bool) -> _End | None:
 
 
 def _states(data: bytes) -> Iterator[StoredState]:
-    """Yield each whole record of term and vote in the bytes of a write-ahead log, whatever is around them."""
+    """Yield every intact hard state record in a write-ahead log's bytes, regardless of surrounding damage."""
     for found in _STATE.finditer(data):
         length, value = data[found.end() : found.end() + 1], data[found.end() + 1 : found.end() + 128]
         try:

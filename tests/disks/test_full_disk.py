@@ -34,7 +34,9 @@ def test_a_node_on_a_full_disk_stops_and_comes_back_by_itself(tmp_path: Path) ->
         acknowledged = running.acknowledged
         assert f"the disk of {order.directory}/log is full" in errors, errors
         assert running.refusals
-        assert all("is full" in refusal and "Make room" in refusal for refusal in running.refusals), running.refusals
+        assert all("is full" in refusal and "Free up space" in refusal for refusal in running.refusals), (
+            running.refusals
+        )
         again = Order(directory=order.directory, prefix="b", count=5)
         with solo(again) as running:
             running.read(lambda: bool(running.states))
@@ -114,7 +116,7 @@ def test_a_leader_whose_disk_is_nearly_full_hands_over(tmp_path: Path, monkeypat
 
 
 def test_the_error_names_the_directory_and_what_to_do(tmp_path: Path) -> None:
-    with pytest.raises(DiskFull, match="Make room there") as caught:
+    with pytest.raises(DiskFull, match="Free up space") as caught:
         check_room(tmp_path / "not" / "there", 1 << 60)
     assert caught.value.directory == str(tmp_path / "not" / "there")
 

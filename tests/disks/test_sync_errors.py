@@ -47,5 +47,5 @@ def test_the_store_never_tries_a_sync_again(tmp_path: Path) -> None:
     output, _ = start(body, tmp_path / "log").communicate(timeout=120)
     first, second, third = output.splitlines()
     assert "sync failed" in first
-    assert second.endswith("nothing more is written")
-    assert third.endswith("nothing more is written")
+    assert second.endswith("no further writes are accepted")
+    assert third.endswith("no further writes are accepted")

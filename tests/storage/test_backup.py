@@ -87,7 +87,7 @@ def test_any_shorter_or_longer_file_is_refused(
 def test_a_foreign_file_is_refused(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "file"
     path.write_bytes(content)
-    with pytest.raises(DamagedBackup, match="not a backup of rayraft"):
+    with pytest.raises(DamagedBackup, match="not a rayraft backup"):
         verify_backup(path)
 
 

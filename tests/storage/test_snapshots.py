@@ -128,7 +128,7 @@ class TestBothStores:
         }[kind]
         follower.receive(META, 0, bad)
         reasons = {"short": "10239 bytes", "long": "10241 bytes", "flipped": "checksum", "of another index": "index 43"}
-        with pytest.raises(DamagedSnapshot, match=reasons.get(kind, "cut short")):
+        with pytest.raises(DamagedSnapshot, match=reasons.get(kind, "truncated")):
             follower.finish(META)
         assert follower.receive(META, 0, good) == size
         follower.finish(META)
