@@ -1,1 +1,1 @@
-"""Links: authenticated TCP connections between processes that call each other often. This package does not need Ray."""
+"""Links: authenticated direct TCP connections between processes. This package does not depend on Ray."""

@@ -1,7 +1,7 @@
-"""A dead man's switch: connections that close in the moment in which this process is killed.
+"""A dead man's switch: connections that close the instant this process is killed.
 
-The kernel closes the files of a process when its last thread has ended, and that thread first gives back all memory,
-which takes 10 ms and more. A thread with files of its own closes them when it ends itself: at once.
+The kernel closes a process's files when its last thread exits, and that thread first frees all memory, which takes 10
+ms or more. A thread with a private descriptor table closes its files as soon as it exits.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import sys
 import threading
 from collections import defaultdict
 
-_CLOSE_RANGE, _UNSHARE, _LAST = 436, 2, 0xFFFFFFFF  # the system call, its flag, and the highest file descriptor
+_CLOSE_RANGE, _UNSHARE, _LAST = 436, 2, 0xFFFFFFFF  # the system call number, its flag, and the highest file descriptor
 
 
 class DeadManSwitch:
-    """Keeps connections to nodes. Nobody uses them: when the newest one to a node ends, it knows that this process has.
+    """Holds idle connections to nodes. When the newest one to a node closes, the node knows this process exited.
 
-    1. The files of its thread are known to no other thread. So they come to it as messages, and nothing else is done in
-       it: a file that it closed would stay open for the others.
+    1. The thread's descriptor table is private. Descriptors are therefore passed to it as messages, and it runs nothing
+       else: a file that it closed would stay open for other threads.
     """
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class DeadManSwitch:
         threading.Thread(target=self._run, name="rayraft-deadman", daemon=True).start()
 
     def adopt(self, node: int, sock: socket.socket) -> None:
-        """Take over the newest connection to ``node``."""
+        """Take ownership of the newest connection to ``node``."""
         with sock, contextlib.suppress(OSError):
             socket.send_fds(self._door, [node.to_bytes(8, "little")], [sock.fileno()])
 
@@ -42,20 +42,20 @@ class DeadManSwitch:
             if not node:  # `close` was called
                 break
             kept[node] += files
-            if len(kept[node]) > 2:  # the other side knows by now that the first one is not the newest
+            if len(kept[node]) > 2:  # by now the node knows that the first connection is not the newest
                 os.close(kept[node].pop(0))
         for file in itertools.chain(*kept.values()):
             os.close(file)
 
     def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         self._door.close()
 
 
 def _unshare_files(but: int) -> None:
-    """Give this thread files of its own, the standard ones and ``but``.
+    """Give this thread a private descriptor table containing only the standard streams and ``keep``.
 
-    Where the system cannot do that, it shares those of the others. Then its connections close with theirs.
+    If the system does not support this, the table stays shared and the connections close with the rest of the process.
     """
     if sys.platform == "linux":
         call = ctypes.CDLL(None).syscall

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 MAX_LIMIT = 1 << 20  # Linux's default ceiling; some containers have a hard limit of a billion
 MACOS_LIMIT = 10_240  # macOS reports no hard limit, but may refuse more than this
 RESERVED = 512  # for RocksDB (up to 256 tables, and its logs), snapshots, peers and the runtime
-HEADROOM = 256  # stay unused, for what opens between two checks
+HEADROOM = 256  # kept unused, for descriptors opened between two checks
 _OPEN = "/proc/self/fd"
 
 
@@ -30,18 +30,18 @@ def limit() -> int:
 
 
 def max_client_links() -> int:
-    """Return how many links clients may have. A quarter of their share is left for the connections of Ray calls."""
+    """Return the maximum number of client links. A quarter of the clients' share is left for Ray's connections."""
     return max(0, limit() - RESERVED) * 3 // 4
 
 
 def high_watermark() -> int:
-    """Return how many descriptors may be open before the process counts as short of them."""
+    """Return how many descriptors may be open before the process is considered low on descriptors."""
     allowed = limit()
     return allowed - min(HEADROOM, allowed // 4)
 
 
 def open_descriptors() -> Sequence[int]:
-    """Return the open descriptors, or all possible ones if there is none left to list them with."""
+    """Return the open descriptors, or all possible ones if no descriptor is free for listing them."""
     try:
         return [int(name) for name in os.listdir(_OPEN)]
     except OSError:

@@ -1,7 +1,7 @@
-"""Bounds the connections of a server that has no limit of its own, such as the gRPC server of a Ray worker.
+"""Limit the connections of a server that has no limit of its own, such as a Ray worker's gRPC server.
 
-Every process that has called an actor keeps a connection to it, also while it uses a link. A connection that is shut
-down is reopened by the next call. A call under way on it fails, and its client retries.
+Every process that has called an actor keeps a connection to it, even while it uses a link. The next call reopens an
+evicted connection. A call in flight on that connection fails, and its client retries.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from rayraft.links import descriptors
 log = logging.getLogger("rayraft")
 MIN_CONNECTIONS = 32  # the most recently used ones are never evicted: peers and operators need them
 EXTRA_EVICTIONS = 32  # beyond the excess, so that not every new connection causes a scan
-BACKLOG = 64  # of the server after an eviction: a longer queue, accepted at once, would use up the headroom
-CONNECTS_PER_SECOND = 10_000  # the fastest arrival that the interval between two checks allows for
+BACKLOG = 64  # listen backlog after an eviction: accepting a longer queue at once would exhaust the headroom
+CONNECTS_PER_SECOND = 10_000  # the highest connection rate that the check interval can handle
 MIN_INTERVAL, MAX_INTERVAL = 0.02, 10.0
 _LAST_DATA_RECEIVED = struct.Struct("52xI")  # in ``struct tcp_info``: milliseconds ago
 
 
 @functools.cache
 def protect_descriptors() -> None:
-    """Raise the limit on open files, and bound the connections of the servers that listen in this process now."""
+    """Raise the open file limit, and limit the connections of the servers now listening in this process."""
     descriptors.raise_limit()
     if sys.platform != "linux":  # eviction needs /proc and TCP_INFO
         return
@@ -42,12 +42,12 @@ def _monitor(ports: Collection[int]) -> None:
     while True:
         spare = descriptors.high_watermark() - descriptors.count_open()
         if spare < 0 and not evict(ports, EXTRA_EVICTIONS - spare):
-            time.sleep(1.0)  # something else holds the descriptors, so scanning again at once is pointless
+            time.sleep(1.0)  # something else holds the descriptors, so an immediate rescan is pointless
         time.sleep(min(max(spare / CONNECTS_PER_SECOND, MIN_INTERVAL), MAX_INTERVAL))
 
 
 def evict(ports: Collection[int], count: int) -> int:
-    """Shut down up to ``count`` connections accepted on ``ports``, least recently used first. Returns how many."""
+    """Shut down up to ``count`` connections on ``ports``, least recently used first, and return how many."""
     idle_ms: dict[int, int] = {}
     for sock, port in _tcp_sockets():
         with contextlib.suppress(OSError):  # its owner has just closed it
@@ -60,7 +60,7 @@ def evict(ports: Collection[int], count: int) -> int:
     for sock, port in _tcp_sockets(victims):
         if port in ports:  # the descriptor may have been reused since
             with contextlib.suppress(OSError):
-                sock.shutdown(socket.SHUT_RDWR)  # its owner notices that, and closes it
+                sock.shutdown(socket.SHUT_RDWR)  # the owner notices and closes the socket
     if victims:
         warn_of_limit()
     return len(victims)
@@ -70,8 +70,8 @@ def evict(ports: Collection[int], count: int) -> int:
 def warn_of_limit() -> None:
     """Log once that clients have used up their share of the descriptors."""
     log.warning(
-        "this process may open %d files, which is too few for its clients, so some get slower answers or wait: "
-        "raise the hard limit (ulimit -Hn) before `ray start`",
+        "this process can open only %d files, which is too few for its clients, so some of them will be slower or "
+        "have to wait: raise the hard limit (ulimit -Hn) before `ray start`",
         descriptors.limit(),
     )
 

@@ -1,4 +1,4 @@
-"""Frames: how calls, answers and messages follow one another in the byte stream of a socket."""
+"""Framing of calls, replies and messages in a socket's byte stream."""
 
 from __future__ import annotations
 
@@ -9,64 +9,64 @@ import struct
 from collections import deque
 from typing import Any, NamedTuple
 
-_HEADER = struct.Struct("<IBQ")  # size of the body in bytes, kind, number of the call
-MAX_BODY = 1 << 30  # bytes: four times the largest answer of a node
-SCRATCH_BYTES = 256 << 10  # the size of a reading thread's buffer, which its connections share
-LARGE_BYTES = 32 << 10  # an incomplete body above this size gets its own buffer, so that it is not copied at each read
-MAX_PARTS = 512  # buffers that the system accepts in one call
+_HEADER = struct.Struct("<IBQ")  # body size in bytes, kind, call number
+MAX_BODY = 1 << 30  # bytes: four times a node's largest reply
+SCRATCH_BYTES = 256 << 10  # size of a reading thread's buffer, shared by its connections
+LARGE_BYTES = 32 << 10  # a larger incomplete body gets its own buffer, to avoid copying it on every read
+MAX_PARTS = 512  # the number of buffers that one system call accepts
 
 
 class Kind(enum.IntEnum):
-    MESSAGES = 1  # from node to node, without an answer
+    MESSAGES = 1  # node to node, without a reply
     SUBMIT = 2
     QUERY = 3
     WATCH = 4
-    ANSWER = 5  # has the number of its call
-    POLL = 6  # for events of the feed
-    LIFELINE = 7  # the name of the process, which keeps this connection for as long as it lives
-    TRACED = 8  # like `SUBMIT`; the answer begins with the steps that led to it (`rayraft.machine.steps`)
-    DEADMAN = 9  # its number is the node that keeps this connection for as long as its process lives
+    ANSWER = 5  # a reply; carries the number of its call
+    POLL = 6  # a long poll for feed events
+    LIFELINE = 7  # carries the name of the process, which holds this connection until it exits
+    TRACED = 8  # like `SUBMIT`, but the reply starts with latency spans (`rayraft.machine.steps`)
+    DEADMAN = 9  # its number is the node that holds this connection until its process exits
 
 
 class Frame(NamedTuple):
-    kind: int  # not a `Kind`, because a later version may send others
+    kind: int  # not a `Kind`, because a later version may send other values
     number: int
     body: bytes
 
 
-_new_tuple: Any = tuple.__new__  # makes a named tuple without a call of Python
+_new_tuple: Any = tuple.__new__  # creates a named tuple without a Python-level call
 
 
 class BrokenFrame(ConnectionError):
-    """The received bytes are not a frame, so the two sides disagree where frames begin."""
+    """The received bytes are not a valid frame, so the two sides disagree about frame boundaries."""
 
 
 def scratch() -> memoryview:
     """Return a buffer for `FrameReader.read`. Each reading thread needs one."""
-    return memoryview(mmap.mmap(-1, SCRATCH_BYTES, mmap.MAP_PRIVATE))  # its pages take no memory until they are used
+    return memoryview(mmap.mmap(-1, SCRATCH_BYTES, mmap.MAP_PRIVATE))  # pages use no memory until touched
 
 
 class FrameReader:
-    """Cuts the byte stream of one socket into frames.
+    """Splits a socket's byte stream into frames.
 
-    1. Between two reads it keeps less than one frame: the beginning of a small one, or a large one in its own buffer.
+    1. Between reads it holds less than one frame: the start of a small frame, or a large one in its own buffer.
     """
 
     __slots__ = ("_filled", "_head", "_large", "_rest")
 
     def __init__(self) -> None:
         self._head = b""
-        self._large: tuple[int, int] | None = None  # kind and number of the large frame whose body fills ``_filled``
+        self._large: tuple[int, int] | None = None  # kind and number of the frame in ``_large_body``
         self._filled = bytearray()
-        self._rest = memoryview(b"")  # the part of ``_filled`` that has not been received yet
+        self._rest = memoryview(b"")  # the part of ``_large_body`` not received yet
 
     @property
     def fills(self) -> bool:
-        """Whether a large frame has been received in part."""
+        """Whether a large frame is partially received."""
         return self._large is not None
 
     def read(self, sock: socket.socket, scratch: memoryview) -> list[Frame]:
-        """Read once from the socket, and return the frames that are complete now.
+        """Read from the socket once and return the frames that are now complete.
 
         Raise BlockingIOError if there is nothing to read, EOFError at the end of the stream, BrokenFrame or OSError.
         """
@@ -83,7 +83,9 @@ class FrameReader:
         while end - start >= header:
             size, kind, number = _HEADER.unpack_from(scratch, start)
             if size > MAX_BODY:
-                raise BrokenFrame(f"the other side announced a frame of {size} bytes: at most {MAX_BODY} are allowed")
+                raise BrokenFrame(
+                    f"the remote process announced a frame of {size} bytes, but at most {MAX_BODY} are allowed"
+                )
             stop = start + header + size
             if stop > end:
                 if size > LARGE_BYTES:
@@ -113,9 +115,9 @@ class FrameReader:
 
 
 class FrameWriter:
-    """Sends frames without waiting, and keeps what the socket does not accept yet.
+    """Sends frames without blocking, and buffers whatever the socket does not accept.
 
-    1. Frames are sent whole and in order: none overtakes bytes that wait.
+    1. Frames are sent whole and in order: no frame overtakes buffered bytes.
     """
 
     __slots__ = ("_sock", "_waiting", "bytes")
@@ -123,7 +125,7 @@ class FrameWriter:
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
         self._waiting: deque[memoryview] = deque()
-        self.bytes = 0  # how many wait
+        self.bytes = 0  # buffered and not yet sent
 
     def put(self, kind: int, number: int, body: bytes) -> None:
         """Send a frame, or as much of it as the socket accepts now. Raise OSError."""
@@ -146,7 +148,7 @@ class FrameWriter:
             self.bytes += len(data) - sent
 
     def flush(self) -> bool:
-        """Send more of the bytes that wait, and return whether none are left. Raise OSError."""
+        """Send more buffered bytes and return whether the buffer is now empty. Raise OSError."""
         waiting = self._waiting
         while waiting:
             parts = [waiting[position] for position in range(min(len(waiting), MAX_PARTS))]

@@ -1,7 +1,7 @@
-"""The handshake: two processes prove to each other that they have the same key, and agree on a protocol version.
+"""The handshake: two processes prove that they share a key and negotiate a protocol version.
 
-Each side sends a hello of fixed length with random bytes in it, and an HMAC of both hellos with the key. It trusts the
-other's hello only after checking that HMAC. The key itself is never sent here: both sides must have it before.
+Each side sends a fixed-length hello containing a nonce, and an HMAC of both hellos under the key. It trusts the other
+side's hello only after verifying that HMAC. The key itself is never sent, so both sides must already have it.
 """
 
 from __future__ import annotations
@@ -15,41 +15,41 @@ import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 
-MAGIC = b"rayraft\x01"  # begins every hello, and names the version of the handshake itself
+MAGIC = b"rayraft\x01"  # starts every hello and identifies the handshake version
 KEY_BYTES = 32
-SILENT_SECONDS = 5  # a connection ends when the other machine has confirmed nothing for so long
-# An idle connection is probed after 2, 3 and 4 seconds, and ends only if all three probes are lost.
+SILENT_SECONDS = 5  # a connection is dropped if the remote machine acknowledges nothing for this long
+# An idle connection is probed after 2, 3 and 4 seconds, and dropped only if all three probes are lost.
 KEEPALIVE_IDLE_SECONDS, KEEPALIVE_INTERVAL_SECONDS = 2, 1
-_TCP_OPTIONS = {  # each is set where the system has it
+_TCP_OPTIONS = {  # each is set if the system supports it
     "TCP_KEEPIDLE": KEEPALIVE_IDLE_SECONDS,
-    "TCP_KEEPALIVE": KEEPALIVE_IDLE_SECONDS,  # its name on macOS
+    "TCP_KEEPALIVE": KEEPALIVE_IDLE_SECONDS,  # the macOS name
     "TCP_KEEPINTVL": KEEPALIVE_INTERVAL_SECONDS,
     "TCP_KEEPCNT": (SILENT_SECONDS - KEEPALIVE_IDLE_SECONDS) // KEEPALIVE_INTERVAL_SECONDS,
-    "TCP_USER_TIMEOUT": SILENT_SECONDS * 1000,  # the default is minutes; it overrides the count
+    "TCP_USER_TIMEOUT": SILENT_SECONDS * 1000,  # defaults to minutes; overrides the probe count
 }
 _HELLO = struct.Struct("<8s32sHHQ")
-_PEER_TAG = b"raftpeer"  # begins the nonce of a peer, where older versions ignore it
+_PEER_TAG = b"raftpeer"  # prefixes a peer's nonce, where older versions ignore it
 HELLO_BYTES, PROOF_BYTES = _HELLO.size, 32
 WELCOME_BYTES = HELLO_BYTES + PROOF_BYTES
 
 
 class LinkRefused(ConnectionError):
-    """The other side has another key, speaks another version, or is no rayraft process."""
+    """The remote process has a different key or an incompatible version, or is not a rayraft process."""
 
 
 @dataclass(frozen=True, slots=True)
 class Speaker:
-    """One side of a link: the protocol versions that it speaks, and the number of its node (0 for a client)."""
+    """One side of a link: its supported protocol versions and its node ID (0 for a client)."""
 
     oldest: int
     newest: int
     node: int = 0
-    is_peer: bool = False  # a node that connects without its number, but does not count as a client
+    is_peer: bool = False  # a node that connects without its ID but does not count as a client
 
 
 def prepare(sock: socket.socket) -> None:
-    """Make a socket send small data at once, and notice in seconds that the other machine is cut off or gone."""
-    with contextlib.suppress(OSError):  # the connection has ended, which its user will notice
+    """Send small writes immediately, and detect an unreachable or lost remote machine within seconds."""
+    with contextlib.suppress(OSError):  # the connection has closed, which its user will notice
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _TCP_OPTIONS.items():
@@ -67,38 +67,38 @@ def new_hello(speaker: Speaker) -> bytes:
 
 
 def claims_peer(hello: bytes) -> bool:
-    """Return whether a hello says that it comes from a node."""
+    """Return whether a hello claims to come from a node."""
     _, nonce, _, _, node = _HELLO.unpack(hello)
     return bool(node or nonce.startswith(_PEER_TAG))
 
 
 def proof(key: bytes, side: bytes, caller: bytes, called: bytes) -> bytes:
-    """Return the proof that ``side`` has the key. The two proofs differ, so that neither side can echo the other's."""
+    """Return the proof that ``side`` has the key. The two proofs differ, so neither side can replay the other's."""
     return hmac.digest(key, side + caller + called, "sha256")
 
 
 def agree(mine: Speaker, hello: bytes) -> tuple[Speaker, int]:
-    """Return the other side, and the newest protocol version that both speak. Check its proof before you call this.
+    """Return the remote party and the newest common protocol version. Verify the remote proof first.
 
-    Raise LinkRefused if there is no such version.
+    Raise LinkRefused if there is no common version.
     """
     magic, _, oldest, newest, node = _HELLO.unpack(hello)
     if magic != MAGIC:
-        raise LinkRefused("the other side uses another kind of handshake: it runs another version of rayraft")
+        raise LinkRefused("the remote process uses a different handshake, so it runs another version of rayraft")
     version = min(mine.newest, newest)
     if version < max(mine.oldest, oldest):
         raise LinkRefused(
-            f"the other side speaks versions {oldest} to {newest} of the protocol, and this side {mine.oldest} to "
-            f"{mine.newest}: their versions of rayraft are too far apart"
+            f"the remote process supports protocol versions {oldest} to {newest}, but this process supports "
+            f"{mine.oldest} to {mine.newest}: their rayraft versions are too far apart"
         )
     return Speaker(oldest, newest, node, claims_peer(hello)), version
 
 
 def connect(address: tuple[str, int], key: bytes, speaker: Speaker, timeout_s: float) -> tuple[socket.socket, int]:
-    """Connect to a listening `Hub`, and return the socket and the protocol version to speak.
+    """Connect to a listening `Hub` and return the socket and the negotiated protocol version.
 
-    Raise LinkRefused if one side does not have ``key`` or no version fits, and OSError (or TimeoutError) if there is no
-    connection within ``timeout_s`` seconds.
+    Raise LinkRefused if either side lacks ``key`` or there is no common version, and OSError (or TimeoutError) if no
+    connection is established within ``timeout_s`` seconds.
     """
     deadline = time.monotonic() + timeout_s
     sock = socket.create_connection(address, timeout_s)
@@ -112,7 +112,7 @@ def connect(address: tuple[str, int], key: bytes, speaker: Speaker, timeout_s: f
             welcome += _receive(sock, WELCOME_BYTES - len(welcome))
         other, shown = welcome[:HELLO_BYTES], welcome[HELLO_BYTES:]
         if not hmac.compare_digest(shown, proof(key, b"called", hello, other)):
-            raise LinkRefused(f"the process at {address[0]}:{address[1]} has another key, so it is a new one")
+            raise LinkRefused(f"the process at {address[0]}:{address[1]} has a different key, so it is a new process")
         _, version = agree(speaker, other)
         sock.sendall(proof(key, b"caller", hello, other))
         sock.setblocking(False)
@@ -125,17 +125,17 @@ def connect(address: tuple[str, int], key: bytes, speaker: Speaker, timeout_s: f
 def accept(
     sock: socket.socket, key: bytes, speaker: Speaker, admit: Callable[[bool], bool]
 ) -> Generator[None, None, tuple[Speaker, int]]:
-    """Shake hands with a process that has connected. This never waits: it yields until more has arrived.
+    """Perform the handshake on an accepted connection. Yield instead of blocking when more data is needed.
 
-    It keeps no more than a hello and a proof. ``admit`` learns whether the caller claims to be a peer, and returns
-    whether there is room for it. Return the other side and the version to speak. Raise LinkRefused or OSError.
+    At most one hello and one proof are buffered. ``admit`` receives whether the caller claims to be a peer, and returns
+    whether there is capacity for it. Return the remote party and the negotiated version. Raise LinkRefused or OSError.
     """
     hello = yield from _arrived(sock, HELLO_BYTES)
-    if not admit(claims_peer(hello)):  # before the welcome, so that the caller backs off and sends no call here
-        raise LinkRefused("there are no file descriptors left for clients")
+    if not admit(claims_peer(hello)):  # before the welcome, so the caller backs off without sending calls
+        raise LinkRefused("no file descriptors are left for clients")
     mine = new_hello(speaker)
-    if sock.send(mine + proof(key, b"called", hello, mine)) < WELCOME_BYTES:  # a new socket has room for more than that
-        raise LinkRefused("the other side does not read")
+    if sock.send(mine + proof(key, b"called", hello, mine)) < WELCOME_BYTES:  # a new socket can buffer this much
+        raise LinkRefused("the remote process is not reading")
     shown = yield from _arrived(sock, PROOF_BYTES)
     if not hmac.compare_digest(shown, proof(key, b"caller", hello, mine)):
         raise LinkRefused("a process without the key tried to connect")
@@ -143,7 +143,7 @@ def accept(
 
 
 def _arrived(sock: socket.socket, size: int) -> Generator[None, None, bytes]:
-    """Read ``size`` bytes, and never more. Yield whenever there are none."""
+    """Read exactly ``size`` bytes, yielding whenever none are available."""
     data = b""
     while len(data) < size:
         try:
@@ -156,4 +156,4 @@ def _arrived(sock: socket.socket, size: int) -> Generator[None, None, bytes]:
 def _receive(sock: socket.socket, size: int) -> bytes:
     if part := sock.recv(size):
         return part
-    raise LinkRefused("the other side closed the connection during the handshake")
+    raise LinkRefused("the remote process closed the connection during the handshake")

@@ -1,4 +1,4 @@
-"""A hub owns all connections of one thread: those that it has accepted, and those that were made for it."""
+"""A hub owns all connections of one thread, both accepted and outgoing."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from rayraft.links.handshake import LinkRefused, Speaker, accept, prepare
 from rayraft.links.poller import READABLE, WRITABLE, new_poller
 
 log = logging.getLogger("rayraft")
-MAX_GREETINGS = 64  # handshakes at once; one more ends the oldest, that of a peer last
-GREETING_SECONDS = 5.0  # that a handshake may take
-FULL_SECONDS = 1.0  # for which no connection is accepted after this process could open no more files
-BACKLOG = 256  # connections that the system keeps until they are accepted
-# While something arrives at least every `BUSY_SECONDS` on average, the thread polls for `SPIN_SECONDS` before sleeping.
-# A processor takes longer to wake up than most answers take, above all that of a virtual machine, which serves others
+MAX_GREETINGS = 64  # concurrent handshakes; beyond this the oldest is dropped, peers last
+GREETING_SECONDS = 5.0  # time limit for a handshake
+FULL_SECONDS = 1.0  # how long to stop accepting after running out of file descriptors
+BACKLOG = 256  # connections that the kernel queues until they are accepted
+# While data arrives at least every `BUSY_SECONDS` on average, the thread spins for `SPIN_SECONDS` before sleeping.
+# Waking a CPU takes longer than most replies do, especially on a virtual machine, whose CPU runs other guests
 # meanwhile.
 SPIN_SECONDS, BUSY_SECONDS, LONGEST_GAP = 0.0003, 0.002, 0.01
 
 
 def listen(host: str, ports: range = range(1)) -> socket.socket:
-    """Return a socket that listens on the first free one of ``ports``; 0 is any port. Raise OSError if none is free."""
+    """Return a socket listening on the first free port in ``ports`` (0: any). Raise OSError if none is free."""
     error: OSError = OSError(f"no ports to listen on: {ports}")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for port in ports:
@@ -49,7 +49,7 @@ class Connection:
         self._hub, self.sock = hub, sock
         self.reader, self.writer = FrameReader(), FrameWriter(sock)
         self.node = node  # 0 for a client
-        self.peer: Any = None  # what the user of the hub knows of that node
+        self.peer: Any = None  # per-node state, owned by the hub's user
         self.version = version
         self.ended = False
 
@@ -66,18 +66,18 @@ class Connection:
             self._hub.watch_writing(self)
 
     def drop(self) -> None:
-        """End the connection. The next `Hub.poll` calls ``on_end``."""
+        """Close the connection. The next `Hub.poll` calls ``on_end``."""
         if not self.ended:
             self.ended = True
             self._hub.dropped.append(self)
 
 
 class Hub:
-    """Accepts connections, and hands their frames to its thread. Other threads may call only `wake`.
+    """Accepts connections and delivers their frames to its thread. Other threads may call only `wake`.
 
-    1. For each connection ``on_open`` is called once, after its handshake, then ``on_frames``, and at last ``on_end``
+    1. For each connection, ``on_open`` is called once after the handshake, then ``on_frames``, and finally ``on_end``
        once. Only `poll` calls ``on_end``.
-    2. `poll` never raises because of what the other side does: that connection ends, and the others go on.
+    2. A remote process can never make `poll` raise: its connection is closed and the others continue.
     3. Clients get only their share of the file descriptors (`rayraft.links.descriptors`). Peers are always admitted.
     """
 
@@ -92,16 +92,16 @@ class Hub:
         self._handlers: dict[int, Connection | Callable[[], None]] = {}  # by file descriptor
         self._scratch = scratch()
         self._connections: set[Connection] = set()
-        self._clients: set[Connection] = set()  # those among them that count against the clients' share
-        self.dropped: list[Connection] = []  # to be ended by the next `poll`
-        self._greetings: dict[socket.socket, float] = {}  # the deadlines of handshakes
-        self._peer_greetings: set[socket.socket] = set()  # those among them whose hello claims to be a peer's
+        self._clients: set[Connection] = set()  # the connections that count against the clients' share
+        self.dropped: list[Connection] = []  # to be closed by the next `poll`
+        self._greetings: dict[socket.socket, float] = {}  # handshake deadlines
+        self._peer_greetings: set[socket.socket] = set()  # handshakes that claim to come from a peer
         self._listener: socket.socket | None = None
-        self._accepts_from = 0.0  # when to accept again after a pause; 0 without one
+        self._accepts_from = 0.0  # when to resume accepting; 0 if not paused
         self._key, self._speaker = b"", Speaker(0, 0)
         self._bell, self._ear = socket.socketpair()
         self._rung = False
-        self._came_at, self._gap = 0.0, LONGEST_GAP  # when something arrived last, and the average time between two
+        self._came_at, self._gap = 0.0, LONGEST_GAP  # time of the last arrival, and the average gap
         for sock in (self._bell, self._ear):
             sock.setblocking(False)
         self._register(self._ear, self._drain_wakeups)
@@ -125,7 +125,7 @@ class Hub:
         return len(self._connections)
 
     def add(self, sock: socket.socket, node: int, version: int, *, is_client: bool = False) -> None:
-        """Take over a socket whose handshake is done."""
+        """Take ownership of a socket that has completed its handshake."""
         connection = Connection(self, sock, node, version)
         self._connections.add(connection)
         if is_client:
@@ -134,21 +134,21 @@ class Hub:
         self._on_open(connection)
 
     def wake(self) -> None:
-        """Let `poll` return soon, so that its thread finds other work. Any thread may call this."""
+        """Make `poll` return soon, so that its thread can pick up other work. Any thread may call this."""
         if not self._rung:
             self._rung = True
-            with contextlib.suppress(OSError):  # it was closed, or is full of rings
+            with contextlib.suppress(OSError):  # closed, or full of wakeups
                 self._bell.send(b"!")
 
     def _drain_wakeups(self) -> None:
         with contextlib.suppress(BlockingIOError):
             self._ear.recv(4096)
-        self._rung = False  # only after reading, so that the next ring is sent
+        self._rung = False  # only after reading, so that the next wakeup is sent
 
     def poll(self, timeout_s: float, spins: bool = True) -> None:
-        """Wait until something arrives, at most ``timeout_s`` seconds, and hand over everything that has.
+        """Wait up to ``timeout_s`` seconds for data, and deliver everything that has arrived.
 
-        Without ``spins`` it sleeps at once, even if much has arrived lately.
+        If ``spins`` is False, sleep immediately even under heavy traffic.
         """
         if self.dropped:
             timeout_s = 0.0
@@ -160,7 +160,7 @@ class Hub:
             if spins and self._gap < BUSY_SECONDS:
                 until = time.perf_counter() + min(timeout_s, SPIN_SECONDS)
                 while not found and time.perf_counter() < until:
-                    os.sched_yield()  # let processes with work go first
+                    os.sched_yield()  # let runnable processes go first
                     found = poll(0)
             found = found or poll(timeout_s)
         now = time.perf_counter()
@@ -170,7 +170,7 @@ class Hub:
             handler = self._handlers.get(number)
             if isinstance(handler, Connection):
                 self._serve(handler, events)
-            elif handler is not None:  # None if it has ended since
+            elif handler is not None:  # None if it has closed since
                 handler()
         while self.dropped:
             self._end(self.dropped.pop())
@@ -191,14 +191,14 @@ class Hub:
             return
         except (EOFError, OSError) as error:
             if isinstance(error, BrokenFrame):
-                log.warning("closing a connection that sent no valid data: %s", error)
+                log.warning("closing a connection that sent invalid data: %s", error)
             self._end(connection)
             return
         if frames:
             self._on_frames(connection, frames)
 
     def watch_writing(self, connection: Connection) -> None:
-        """Send the rest of a connection's bytes as soon as its socket accepts more."""
+        """Send a connection's buffered bytes as soon as its socket is writable."""
         self._poller.modify(connection.sock.fileno(), READABLE | WRITABLE)
 
     def _end(self, connection: Connection) -> None:
@@ -216,9 +216,9 @@ class Hub:
         assert self._listener is not None
         try:
             sock, _ = self._listener.accept()
-        except (BlockingIOError, ConnectionError):  # it has ended already
+        except (BlockingIOError, ConnectionError):  # already closed
             return
-        except OSError as error:  # too many open files: without a pause, trying again would keep the thread busy
+        except OSError as error:  # too many open files: retrying without a pause would spin
             log.warning("cannot accept connections, trying again in %s s: %s", FULL_SECONDS, error)
             self._unregister(self._listener)
             self._accepts_from = time.monotonic() + FULL_SECONDS
@@ -235,7 +235,7 @@ class Hub:
         if is_peer:
             self._peer_greetings.add(sock)
             return True
-        # A new descriptor is the lowest free one, so a high one shows that something else has taken the others.
+        # A new descriptor is the lowest free one, so a high number means that something else has taken the rest.
         is_short = sock.fileno() > (descriptors.high_watermark() + descriptors.limit()) // 2
         if is_short or len(self._clients) + len(self._greetings) > descriptors.max_client_links():
             warn_of_limit()
@@ -251,7 +251,7 @@ class Hub:
             self.add(sock, speaker.node, version, is_client=not speaker.is_peer)
         except OSError as error:
             if isinstance(error, LinkRefused):
-                log.debug("refused a connection: %s", error)
+                log.debug("rejected a connection: %s", error)
             self._refuse(sock)
 
     def _end_greeting(self, sock: socket.socket) -> None:
@@ -264,7 +264,7 @@ class Hub:
         sock.close()
 
     def _expire_handshakes(self) -> float:
-        """End handshakes that take too long, and accept again after a pause. Return the seconds to the next check."""
+        """Drop expired handshakes and resume accepting after a pause. Return the seconds until the next check."""
         now = time.monotonic()
         for sock in [sock for sock, until in self._greetings.items() if until <= now]:
             self._refuse(sock)
@@ -275,7 +275,7 @@ class Hub:
         return max(0.0, min(due) - now)
 
     def close(self) -> None:
-        """End all connections without calling ``on_end``."""
+        """Close all connections without calling ``on_end``."""
         for connection in self._connections:
             connection.ended = True
             connection.sock.close()

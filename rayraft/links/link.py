@@ -1,4 +1,4 @@
-"""The calling side of a connection: all threads of a process make their calls over it."""
+"""The client side of a connection, shared by all threads of a process."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from rayraft.links.poller import READABLE, WRITABLE, new_poller
 log = logging.getLogger("rayraft")
 Done: TypeAlias = Callable[[bytes | BaseException], None]
 
-# How long a caller reads its answer itself. Meanwhile it does not notice one that came another way, as after a change
-# of the leader: the connection of a process that was killed may end later than the next one leads.
+# How long a caller reads its own reply from the socket. Meanwhile it misses a reply that arrives by another route, as
+# after a leader change: a killed leader's connection may stay open until after its successor is elected.
 WAIT_SECONDS = 0.005
-MAX_WAITING_BYTES = 64 << 20  # above this, the other side is stuck and gets no more calls
-NOTHING, READ, BOTH = 0, READABLE, READABLE | WRITABLE  # what the `LinkThread` does on a link
+MAX_WAITING_BYTES = 64 << 20  # above this, the remote process is stalled and gets no more calls
+NOTHING, READ, BOTH = 0, READABLE, READABLE | WRITABLE  # the events that the `LinkThread` handles for a link
 
 
 class LinkLost(ConnectionError):
-    """The connection has ended. The other side may or may not have received the calls under way."""
+    """The connection has closed. The remote process may or may not have received the calls in flight."""
 
 
 class Link:
     """Makes calls to one process.
 
-    1. Each call is answered once: by the other side, or with LinkLost when the connection ends.
-    2. Only the thread that holds ``_reading`` reads: a caller who waits for an answer, or the `LinkThread`. So a caller
-       who waits gets its answer without the help of another thread.
-    3. If Ctrl-C interrupts a write or a read, the link ends. So no frame is sent or received twice or in part.
+    1. Each call completes exactly once: with a reply, or with LinkLost when the connection closes.
+    2. Only the thread that holds ``_read_lock`` reads: either a caller waiting for a reply or the `LinkThread`. A
+       waiting caller therefore gets its reply without a thread switch.
+    3. If Ctrl-C interrupts a write or a read, the link closes, so no frame is sent or received partially or twice.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class Link:
         on_end: Callable[[LinkLost], None] = lambda _: None,
         explain: Callable[[LinkLost], BaseException] = lambda error: error,
     ) -> None:
-        """``explain`` returns what the calls under way get when the connection ends."""
+        """``explain`` returns the exception for the calls in flight when the connection closes."""
         self._sock, self._on_end, self._explain = sock, on_end, explain
         self.fd = sock.fileno()
         self._reader, self._writer = FrameReader(), FrameWriter(sock)
@@ -55,7 +55,7 @@ class Link:
         self._writing = threading.Lock()
         self._reading = threading.Lock()
         self._numbers = itertools.count(1)
-        self._calls: dict[int, Done] = {}  # under way, by number
+        self._calls: dict[int, Done] = {}  # in flight, by number
         self._readable = select.poll()
         self._readable.register(self.fd, select.POLLIN)
         self._thread = _link_thread()
@@ -65,9 +65,9 @@ class Link:
     # --- calls --------------------------------------------------------------------------------------------------------
 
     def call(self, kind: Kind, data: bytes, done: Done) -> LinkCall | None:
-        """Send a call. ``done`` gets the answer or LinkLost, in any thread.
+        """Send a call. ``done`` receives the reply or LinkLost, on any thread.
 
-        Return None if nothing was sent, because the connection has ended or the other side is stuck.
+        Return None if nothing was sent because the connection has closed or the remote process is stalled.
         """
         call = LinkCall(self, next(self._numbers))
         failure: BaseException | None = None
@@ -83,14 +83,14 @@ class Link:
                 failure = error
         if failure is None:
             return call
-        answered = self._calls.pop(call.number, None) is None  # by `end` in another thread
+        answered = self._calls.pop(call.number, None) is None  # by `close` in another thread
         self.end(LinkLost(f"a call could not be sent: {failure!r}"))
         if not isinstance(failure, OSError):
             raise failure
         return call if answered else None
 
     def flush(self) -> None:
-        """Send more of the bytes that the socket did not accept at once."""
+        """Send more of the buffered bytes."""
         try:
             with self._writing:
                 if self.lost or self._writer.flush():
@@ -98,10 +98,10 @@ class Link:
         except OSError as error:
             self.end(LinkLost(str(error)))
 
-    # --- answers ------------------------------------------------------------------------------------------------------
+    # --- replies ------------------------------------------------------------------------------------------------------
 
     def read_for(self, number: int, deadline: float) -> None:
-        """Read answers in this thread until call ``number`` has its own, unless another thread is reading."""
+        """Read replies on this thread until call ``number`` completes, unless another thread is reading."""
         if not self._reading.acquire(blocking=False):
             return
         try:
@@ -114,7 +114,7 @@ class Link:
             self._reading.release()
 
     def read(self) -> None:
-        """Read the answers that have arrived, unless a caller is reading."""
+        """Read the replies that have arrived, unless a caller is reading."""
         if self._reading.acquire(blocking=False):
             try:
                 self._read()
@@ -129,17 +129,17 @@ class Link:
         except BlockingIOError:
             return
         except EOFError:
-            self.end(LinkLost("the process at the other end is gone, or has closed the connection"))
+            self.end(LinkLost("the remote process has exited or closed the connection"))
         except OSError as error:
             self.end(LinkLost(str(error)))
-        except BaseException:  # Ctrl-C: answers that were read and not handed over are lost
-            self.end(LinkLost("the reading of an answer was interrupted"))
+        except BaseException:  # Ctrl-C: replies that were read but not delivered are lost
+            self.end(LinkLost("interrupted while reading a reply"))
             raise
 
     def end(self, error: LinkLost) -> None:
-        """Close the connection, and answer the calls under way with ``error``.
+        """Close the connection and fail the calls in flight with ``error``.
 
-        Never call this with ``_writing`` held: the function that gets the answer may wait for a thread that wants it.
+        Never call this with ``_write_lock`` held: a reply callback may wait for a thread that needs the lock.
         """
         with self._writing:
             if self.lost:
@@ -148,14 +148,14 @@ class Link:
             calls, self._calls = self._calls, {}
             self._thread.remove(self)
             with contextlib.suppress(OSError):
-                self._sock.shutdown(socket.SHUT_RDWR)  # ends the waiting of a thread that reads
+                self._sock.shutdown(socket.SHUT_RDWR)  # wakes a thread that is reading
             self._sock.close()
         for done in calls.values():
             _deliver(done, self._explain(error))
         self._on_end(error)
 
     def close_in_child(self) -> None:
-        """Close this copy of the connection in a forked child. The parent goes on with its own."""
+        """Close the inherited socket in a forked child. The parent's connection stays open."""
         self.lost = True
         self._sock.close()
 
@@ -163,22 +163,22 @@ class Link:
 def _deliver(done: Done, answer: bytes | BaseException) -> None:
     try:
         done(answer)
-    except Exception:  # this thread must go on reading the answers to other calls
-        log.exception("the answer to a call could not be processed")
+    except Exception:  # this thread must keep reading replies to other calls
+        log.exception("failed to process the reply to a call")
 
 
 class LinkCall(Struct):
-    """One call under way; a `rayraft.client.endpoints.Pending`."""
+    """A call in flight. Implements `rayraft.client.endpoints.Pending`."""
 
     link: Link
     number: int
 
     def wait(self, timeout_s: float = WAIT_SECONDS) -> None:
-        """Receive the answer in this thread if it comes within ``timeout_s`` and `WAIT_SECONDS`."""
+        """Receive the reply on this thread if it arrives within both ``timeout_s`` and `WAIT_SECONDS`."""
         self.link.read_for(self.number, time.monotonic() + min(timeout_s, WAIT_SECONDS))
 
     def detach(self) -> None:
-        """Do nothing: the `LinkThread` receives every answer that no caller reads."""
+        """Do nothing: the `LinkThread` receives every reply that no caller reads."""
 
 
 class LinkThread:
@@ -194,17 +194,17 @@ class LinkThread:
         self._poller.register(link.fd, READ)
 
     def remove(self, link: Link) -> None:
-        """Forget a link. Call this before its socket is closed, because the next socket may get the same number."""
+        """Unregister a link. Call this before closing its socket, because the descriptor may be reused."""
         self.links.pop(link.fd, None)
         self._poller.unregister(link.fd)
 
     def watch(self, link: Link, events: int) -> None:
-        """Read from a link whenever something arrives; or also send the bytes that wait; or leave it to a caller."""
+        """Set the events to handle for a link: reads, reads and buffered writes, or none while a caller reads."""
         if link.lost:
             return
-        try:  # `contextlib.suppress` would take longer than the rest
+        try:  # `contextlib.suppress` would cost more than the call
             self._poller.modify(link.fd, events)
-        except OSError:  # the link was lost just now
+        except OSError:  # the link has just closed
             return
 
     def _run(self) -> None:
@@ -231,7 +231,7 @@ def _link_thread() -> LinkThread:
 
 
 def _close_links_in_child() -> None:
-    """Close the links in a forked child, which does not have the thread, and where locks may be held for ever."""
+    """Close the links in a forked child, which has no link thread and may have inherited held locks."""
     global _thread, _starting
     for link in _thread.links.values() if _thread else ():
         link.close_in_child()

@@ -1,4 +1,4 @@
-"""Waits for many sockets at once: with epoll on Linux, and with poll elsewhere."""
+"""Wait on many sockets at once, using epoll on Linux and poll elsewhere."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ WRITABLE: Final = select.POLLOUT
 
 
 class PortablePoller:
-    """The part of `select.epoll` that links use. One thread polls; changes by other threads take effect at once."""
+    """The subset of `select.epoll` that links use. One thread polls; changes from others apply immediately."""
 
     def __init__(self) -> None:
         # Each mask is in a list, so that `modify` needs no lock and cannot bring back an unregistered descriptor.
@@ -37,12 +37,12 @@ class PortablePoller:
 
     def _interrupt(self) -> None:
         if self._polling:
-            with contextlib.suppress(OSError):  # it is full of wakeups, or closed
+            with contextlib.suppress(OSError):  # full of wakeups, or closed
                 self._wake.send(b"!")
 
     def poll(self, timeout_s: float | None = None) -> list[tuple[int, int]]:
-        """Return the ready descriptors with their events. After a change it may return early, with none."""
-        self._polling = True  # before the copy: a change is either in it, or interrupts the wait
+        """Return the ready descriptors and their events. A concurrent change may cause an early, empty return."""
+        self._polling = True  # set before copying, so a change is either in the copy or interrupts the wait
         masks, poll = self._masks.copy(), select.poll()
         poll.register(self._wakeups, READABLE)
         for descriptor, (events,) in masks.items():

@@ -15,7 +15,7 @@ from tests.links.support import ME, Called
 
 
 def test_another_key_is_refused_by_whoever_calls() -> None:
-    with Called() as called, pytest.raises(LinkRefused, match="another key"):
+    with Called() as called, pytest.raises(LinkRefused, match="different key"):
         connect(called.address, new_key(), ME, 5.0)
 
 
