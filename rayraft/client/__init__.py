@@ -1,1 +1,1 @@
-"""The caller's side, without Ray: it packs and numbers calls, finds the leader, and repeats requests until answered."""
+"""The client: batches and numbers calls, finds the leader, and retries requests. It does not depend on Ray."""

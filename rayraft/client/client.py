@@ -1,4 +1,4 @@
-"""The client: a pipeline that closes when nobody needs it any more, or gives its calls back when keys have moved."""
+"""The client: a pipeline that closes once it is unused, and returns unexecuted calls when keys have moved."""
 
 from __future__ import annotations
 
@@ -26,35 +26,35 @@ from rayraft.machine.shards import Elsewhere
 FORKED = (
     "this process was forked from one that uses Ray, and Ray does not work in a forked process: start it with the "
     "'spawn' or 'forkserver' method instead, or connect only after the fork. Under gunicorn --preload, call "
-    "rayraft.connect in the application's lifespan or in the post_fork hook, not at import"
+    "rayraft.connect in the application's lifespan or in the post_fork hook, not at import time"
 )
-CLOSED = "the handle was closed before the call had its answer"
+CLOSED = "the handle was closed before the call received a reply"
 ONLY_A_PART = (
-    "this group has a part of an object that is spread over several, and another one has the keys of this call, which "
-    "has changed nothing: rayraft.connect(name), with the name before the #, finds the whole"
+    "this group is one shard of a sharded object, and another shard owns the keys of this call, so the call had no "
+    "effect. To connect to the whole object, call rayraft.connect(name) with the part of the name before the #"
 )
-GONE_CHECK_SECONDS = 5.0  # between two checks whether the group of a client that gives its calls back was shut down
-# A group that was shut down may be started again: calls wait for that for this share of their timeout, and at least for
-# so many seconds.
+GONE_CHECK_SECONDS = 5.0  # how often a draining client checks whether its group was shut down
+# A group that was shut down may be restarted. Calls wait for that for this fraction of their timeout, but at least this
+# many seconds.
 SHORTEST_WAIT, SHARE_OF_PATIENCE = 5.0, 0.2
 
-clients: weakref.WeakSet[Client] = weakref.WeakSet()  # of this process
+clients: weakref.WeakSet[Client] = weakref.WeakSet()  # all clients in this process
 
 
 class KeepAlive:
-    """Kept by every object that can call a client; without one the client closes (`Client.hold`)."""
+    """A token held by every object that can call a client. The client closes once none is held (`Client.hold`)."""
 
     __slots__ = ("__weakref__",)
 
 
 class Client(Pipeline):
-    """A program's way to one group.
+    """An application's connection to one group.
 
-    1. The client closes by itself when nobody can call it and every call has its answer. It closes without the answers
-       only when every deadline has passed and nobody waits, because the group may be gone for good. For the answers to
-       `command_soon` it stays open until that is certain.
-    2. When the group refuses a request because its keys are elsewhere, it has applied all requests before it, and none
-       after it. Those that were not applied wait, in order, for `give_back`.
+    1. The client closes itself once nothing holds it and every call has a reply. Because the group may be permanently
+       lost, it also closes without replies once every deadline has passed and no caller is waiting. For `command_soon`,
+       it stays open until the group is known to be shut down.
+    2. When the group rejects a request because another shard owns its keys, it has applied all earlier requests and no
+       later ones. The unapplied requests wait, in order, for `drain`.
     """
 
     def __init__(
@@ -64,24 +64,24 @@ class Client(Pipeline):
         clock: Callable[[], float] = uptime,
         linger_s: float = 0.0,
     ) -> None:
-        """``linger_s`` is how many seconds the client stays open for the next `hold` when nobody holds it."""
+        """``linger_s`` is how many seconds an unheld client stays open for the next `hold`."""
         super().__init__(endpoints, config or ClientConfig(), clock)
-        self.on_elsewhere: Callable[[Client], None] | None = None  # is called, locked, when a group refuses keys
+        self.on_elsewhere: Callable[[Client], None] | None = None  # called under the lock when a shard rejects keys
         self._polls = Polls(endpoints, self._tracker, self.config, self._lock, self._wake)
-        self._successors: list[Client] = []  # which use the same connections
+        self._successors: list[Client] = []  # clients that share these connections
         self._keeps_links = False
-        self._returned: list[Packet] = []  # commands that others send now (`give_back`)
+        self._returned: list[Packet] = []  # commands handed to other clients by `drain`
         self._keep_alive: weakref.ref[KeepAlive] | None = None
         self._linger = linger_s
         self._unheld_since = inf
-        self._error: BaseException | None = None  # why it is closed
+        self._error: BaseException | None = None  # why the client is closed
         clients.add(self)
 
     def command_soon(self, call: bytes, timeout_s: float) -> Result:
-        """Send one encoded command that nobody waits for, in one packet with the next call if that comes at once.
+        """Send one encoded command in the background, sharing a packet with the next call if one follows at once.
 
-        Otherwise the client's thread sends it, as soon as it gets to run. The client stays open until it is answered.
-        Unlike others it needs no room, and is taken within `retire`. Raise ClientClosed.
+        Otherwise the client thread sends it as soon as it runs. The client stays open until the reply arrives. Unlike
+        other calls, this one bypasses admission control and is accepted during `retire`. Raise ClientClosed.
         """
         with self._lock:
             if self._error is not None:
@@ -101,9 +101,9 @@ class Client(Pipeline):
         return result
 
     def poll(self, poll: Poll, on_news: OnNews) -> Callable[[], None]:
-        """Ask the group for events. ``on_news`` gets the answer, in any thread.
+        """Send a long poll for events. ``on_response`` receives the response, on any thread.
 
-        Return a function that withdraws the poll. Raise ClientClosed, or Elsewhere.
+        Return a function that cancels the poll. Raise ClientClosed or Elsewhere.
         """
         with self._lock:
             if self._refusal is not None:
@@ -112,31 +112,31 @@ class Client(Pipeline):
             return self._polls.add(poll, on_news)
 
     def open_commands(self) -> list[Packet]:
-        """Return the packets of commands that have no answer, in order. Later calls go into other packets."""
+        """Return the packets of pending commands, in order. Later calls go into new packets."""
         with self._lock:
             self._commands.close_filling()
             returned = [packet for packet in self._returned if not packet.done]
             packets = [packet for packet in self._commands.packets() + returned if packet.sent_calls]
         if packets:
-            self._wake()  # so that it sends them now, without waiting for more callers
+            self._wake()  # send them now, without waiting for more callers
         return packets
 
     def _closed_packets(self) -> list[Packet]:
-        """Return all packets without an answer, each with its deadline. Later calls go into other packets."""
+        """Close and return all pending packets, so that each has a deadline. Later calls go into new packets."""
         for lane in self._lanes():
             lane.close_filling()
         return self._packets()
 
-    # --- keys that other groups have ----------------------------------------------------------------------------------
+    # --- keys owned by other shards -----------------------------------------------------------------------------------
 
     def _on_other_group(self, lane: Lane, refused: Sent) -> None:
         if self.on_elsewhere is not None:
             self.on_elsewhere(self)
             self._halt()
-            # Queries may be answered by anybody, in any order.
+            # Queries can be resent to any shard, in any order.
             lane.sent, lane.waiting = lane.unsent_from(refused.number if lane.reads is None else 0)
         elif lane.reads is None:
-            self.close(BadCall(ONLY_A_PART))  # no later command of this session would be carried out
+            self.close(BadCall(ONLY_A_PART))  # no later command in this session would be applied
         else:
             self._fail(lane, refused, BadCall(ONLY_A_PART))
 
@@ -145,9 +145,9 @@ class Client(Pipeline):
         self._room.notify_all()
 
     def give_back(self) -> list[tuple[Reads | None, Packet]]:
-        """Take no more calls, and return those that the group has not carried out, in order, when the others are over.
+        """Stop accepting calls, wait for the executed ones to complete, and return the unexecuted ones in order.
 
-        That takes as long as the group has no majority. New calls raise Elsewhere, and a `successor` takes them.
+        This blocks while the group has no quorum. New calls raise Elsewhere and must go to a `successor`.
         """
         with self._lock:
             self._halt()
@@ -168,20 +168,20 @@ class Client(Pipeline):
         return given
 
     def _close_if_gone(self) -> None:
-        """Close if the group was shut down, and the time of all commands under way is over."""
+        """Close if the group was shut down and all commands in flight are past their deadlines."""
         gone = self._endpoints.gone
         if gone is not None and all(packet.deadline < time.monotonic() for packet in self._commands.under_way()):
             self.close(gone)
 
     @property
     def moved(self) -> bool:
-        """Whether it has given back its calls, so that a successor takes new ones."""
+        """Whether this client has been drained, so that new calls must go to a successor."""
         return isinstance(self._error, Elsewhere)
 
     def successor(self, *, keeps_links: bool = False) -> Client:
-        """Return a new client of the same group, with a session of its own, over the same connections.
+        """Return a new client for the same group, with its own session, that shares these connections.
 
-        With ``keeps_links`` these stay open when it closes, because this client needs them.
+        With ``keeps_links``, closing the new client leaves the connections open for this one.
         """
         made = Client(self._endpoints, self.config, self._clock, self._linger)
         made._keeps_links = keeps_links
@@ -189,7 +189,7 @@ class Client(Pipeline):
         return made
 
     def resend(self, packet: Packet, reads: Reads | None) -> None:
-        """Send a packet that another client has given back, also if there is no room for it."""
+        """Send a packet drained from another client, bypassing admission control."""
         with self._lock:
             if self._error is None:
                 self._start_thread()
@@ -198,7 +198,7 @@ class Client(Pipeline):
                 return
         packet.fail(self._error)
 
-    # --- the client's own thread --------------------------------------------------------------------------------------
+    # --- the client thread --------------------------------------------------------------------------------------------
 
     def _run_due(self) -> float | None:
         with self._lock:
@@ -209,14 +209,14 @@ class Client(Pipeline):
             ends = self._ends(now) if retired else inf
             if ends <= now:
                 self.end_session_and_close(
-                    ClientClosed("the handle was dropped, and the call had no answer before its deadline")
+                    ClientClosed("the handle was dropped, and the call received no reply before its deadline")
                 )
                 return None
             try:
                 due = min(self._send_due(now, ends), self._polls.send_due(now))
                 self._dismiss_who_waits_in_vain(now)
                 in_vain = self._polls.in_vain(now)
-            except Exception as error:  # without this thread, callers would wait for ever
+            except Exception as error:  # without this thread, callers would wait forever
                 self.close(error)
                 return None
         for poll in in_vain:
@@ -224,7 +224,7 @@ class Client(Pipeline):
         return due
 
     def _ends(self, now: float) -> float:
-        """Return when a client that nobody holds may close, as things are now (invariant 1)."""
+        """Return when an unheld client may close, given its current state (invariant 1)."""
         self._unheld_since = min(self._unheld_since, now)
         if not self._open_calls:
             return self._unheld_since + self._linger
@@ -234,12 +234,12 @@ class Client(Pipeline):
         return max(packet.deadline for packet in packets)
 
     def _dismiss_who_waits_in_vain(self, now: float) -> None:
-        """Let callers stop waiting for a group that was shut down, after a part of their time: it may come back."""
+        """Release callers waiting on a group that was shut down, after a grace period in which it may restart."""
         before, gone = self.trouble.gone, self._endpoints.gone
         if gone is None and before is None:
             return
         self.trouble.gone = gone
-        for packet in self._closed_packets():  # so that later calls get their own packet, and as much time
+        for packet in self._closed_packets():  # later calls get their own packet and a full grace period
             if gone is None:
                 packet.hopeless_at = inf
             elif packet.hopeless_at == inf:
@@ -247,12 +247,12 @@ class Client(Pipeline):
             elif packet.hopeless_at <= now:
                 packet.dismiss()
 
-    # --- its end ------------------------------------------------------------------------------------------------------
+    # --- closing ------------------------------------------------------------------------------------------------------
 
     def hold(self) -> KeepAlive:
-        """Return what every object that calls this client must keep. Raise ClientClosed.
+        """Return the token that every user of this client must hold. Raise ClientClosed.
 
-        When the last of them is gone, the client closes as soon as invariant 1 allows.
+        Once the last reference to it is dropped, the client closes as soon as invariant 1 allows.
         """
         with self._lock:
             if self._error is not None:
@@ -267,7 +267,7 @@ class Client(Pipeline):
 
     @property
     def _retired(self) -> bool:
-        """Whether nobody can call this client: it has retired, or was held, and nobody holds it any more."""
+        """Whether no more calls can arrive: the client has retired, or its last holder is gone."""
         return isinstance(self._refusal, ClientClosed) or (self._keep_alive is not None and self._keep_alive() is None)
 
     @property
@@ -275,14 +275,16 @@ class Client(Pipeline):
         return self._error is not None
 
     def end_session_and_close(self, error: BaseException | None = None) -> None:
-        """Tell the group that this client's session has ended, then `close`."""
+        """Notify the group that this client's session has ended, then `close`."""
         with self._lock:
             if self._error is None:
                 self._end_session()
         self.close(error)
 
     def retire(self, say_goodbye: Callable[[], None]) -> None:
-        """End the session and close when the group has got all that was sent, and what ``say_goodbye`` sends."""
+        """End the session and close once the group has received all calls, including those from
+        ``send_final_calls``.
+        """
         with self._lock:
             if self._error is not None:
                 return
@@ -291,7 +293,7 @@ class Client(Pipeline):
             say_goodbye()
             self._room.notify_all()
         for packet in packets:
-            if packet.must_arrive:  # a program that ends now waits for it
+            if packet.must_arrive:  # an exiting process waits for this packet
                 packet.dismiss()
             else:
                 packet.fail(error)
@@ -300,7 +302,7 @@ class Client(Pipeline):
         self._wake()
 
     def close(self, error: BaseException | None = None) -> None:
-        """Fail all calls without an answer, whose outcome is not known, and refuse new ones. Safe to call twice."""
+        """Fail all pending calls, whose outcome is unknown, and reject new ones. This is idempotent."""
         for successor in self._successors:
             successor.close(error)
         error = error or ClientClosed(CLOSED)
@@ -321,13 +323,13 @@ class Client(Pipeline):
             self._endpoints.close()
 
     def _cut_off(self, error: BaseException) -> None:
-        """Close, because Ray was shut down in this process and no answer can come. Say what that may have cost."""
+        """Close because Ray was shut down in this process, and log the commands that may have been lost."""
         packets = [packet for packet in self.open_commands() if not packet.awaited]
         report_unanswered(packets, "the shutdown of Ray in this process")
         self.close(error)
 
     def abandon(self) -> None:
-        """Fail all calls in a forked child. The client goes on in the parent."""
+        """Fail all calls in a forked child. The client keeps working in the parent."""
         self._lock = threading.RLock()
         self._error = self._refusal = ClientClosed(FORKED)
         for packet in self._packets():
@@ -335,12 +337,12 @@ class Client(Pipeline):
 
 
 def wait_for_open_commands(end: str) -> None:
-    """Do `wait_for_answers` for all commands of this process, but not for those that are sent meanwhile."""
+    """Call `wait_for_answers` for this process's pending commands, excluding any sent during the wait."""
     wait_for_answers([packet for client in list(clients) for packet in client.open_commands()], end)
 
 
 def _abandon_clients() -> None:
-    """Abandon the clients in a forked child, which has none of their threads, and where locks may be held for ever."""
+    """Abandon the clients in a forked child, which lacks their threads and may have inherited held locks."""
     for client in list(clients):
         client.abandon()
 

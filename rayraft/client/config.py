@@ -1,4 +1,4 @@
-"""The settings of a client."""
+"""Client settings."""
 
 from __future__ import annotations
 
@@ -9,47 +9,47 @@ from rayraft.errors import BadConfiguration
 
 
 def check_timeout(timeout_s: object) -> None:
-    """Raises BadConfiguration."""
+    """Raise BadConfiguration unless ``timeout_s`` is a positive number."""
     if not isinstance(timeout_s, Real) or not float(timeout_s) > 0:
         raise BadConfiguration(f"timeout_s must be a number of seconds above 0, not {timeout_s!r}")
 
 
 @dataclass(frozen=True, slots=True)
 class ClientConfig:
-    """How a client process sends its calls. Times are in seconds, sizes in bytes."""
+    """Controls how a client process sends calls. Times are in seconds and sizes are in bytes."""
 
-    # Requests under way while few calls come in. Few, because calls that come in meanwhile travel together.
+    # Requests in flight under light load. A small window lets calls that arrive in the meantime share a request.
     window: int = 1
-    # Requests under way at most. Beyond `window` a request leaves when as much waits as is under way, and at least
-    # `packet_bytes` or `packet_calls`.
+    # Maximum requests in flight. Beyond `window`, a request is sent only when as much data is queued as is in flight,
+    # and at least `packet_bytes` or `packet_calls`.
     max_window: int = 8
     packet_bytes: int = 192 << 10
     packet_calls: int = 2_000
-    # What waits travels in requests of this size. Larger ones spare work, smaller ones are answered sooner.
+    # Queued calls are sent in requests of this size. Larger requests cost less overhead; smaller ones complete sooner.
     request_bytes: int = 512 << 10
-    # Calls without an answer that a client may have. Beyond that callers wait, and get Overloaded after their timeout.
+    # Limits on a client's pending calls. Beyond them, callers block, and raise Overloaded after their timeout.
     max_open_bytes: int = 64 << 20
     max_open_calls: int = 200_000
-    max_call_bytes: int = 16 << 20  # while a much larger call is written, followers may miss their leader
-    # A request without an answer is sent again after so long.
+    max_call_bytes: int = 16 << 20  # writing a much larger call can make followers time out on the leader
+    # A request is retried after this long without a reply.
     attempt_timeout: float = 5.0
-    # The same for a query that any node can answer. It doubles with each attempt.
+    # The retry delay for a query that any node can serve. It doubles with each attempt.
     hedge_after: float = 0.25
-    # The first and the longest pause before a node that could not serve is asked again.
+    # The initial and maximum delay before retrying after a node could not serve a request.
     backoff: float = 0.005
     max_backoff: float = 0.2
-    # How long the group remembers this client after its last command. A client that was idle for half of that begins a
-    # new session, which is safe while nothing is under way.
+    # How long the group keeps this client's session after its last command. A client that is idle for half that time
+    # opens a new session, which is safe while nothing is in flight.
     session_ttl: float = 3600.0
-    # How long a process keeps the client of handles that it was passed when the last of them is gone. The next task in
-    # it then finds a client that is connected.
+    # How long a process keeps a shared client open after the last handle passed to it is dropped, so that the next task
+    # in the process can reuse the connection.
     linger: float = 30.0
 
     def __post_init__(self) -> None:
         for field in fields(self):
             value = getattr(self, field.name)
             if not isinstance(value, Real) or not float(value) >= 0:
-                raise BadConfiguration(f"ClientConfig.{field.name} must be a number from 0 on, not {value!r}")
+                raise BadConfiguration(f"ClientConfig.{field.name} must be a non-negative number, not {value!r}")
         if not 1 <= self.window <= self.max_window:
             raise BadConfiguration(f"window ({self.window}) must be between 1 and max_window ({self.max_window})")
         if self.request_bytes < 1:

@@ -1,4 +1,4 @@
-"""A reply that a node has deferred, and that the client fetches in pieces (`rayraft.machine.pieces`)."""
+"""Fetch a reply that a node has deferred, in chunks (`rayraft.machine.pieces`)."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from rayraft.client.results import Reply
 from rayraft.machine.pieces import HOLD_SECONDS, decode_piece, encode_fetch
 from rayraft.raft.types import NodeId
 
-MAX_UNANSWERED = 2  # fetches in a row; after these the node counts as lost, and the query is sent to another one
-FETCH_SECONDS = HOLD_SECONDS + 1.0  # that a fetch may take longer than other requests
+MAX_UNANSWERED = 2  # consecutive fetches before the node counts as lost and the query goes to another node
+FETCH_SECONDS = HOLD_SECONDS + 1.0  # extra time allowed for a fetch, compared with other requests
 
 
 @dataclass(slots=True)
 class Download:
-    """The pieces that have arrived from one node."""
+    """The chunks of a reply received so far from one node."""
 
     node: NodeId
     ticket: int
@@ -29,12 +29,12 @@ class Download:
         return self._unanswered >= MAX_UNANSWERED
 
     def fetch(self) -> bytes:
-        """Return the request for the next piece."""
+        """Return the request for the next chunk."""
         self._unanswered += 1
         return encode_fetch(self.ticket, self._size)
 
     def add(self, answer: bytes) -> bool:
-        """Take in a piece, unless it is a duplicate or of another reply. Return whether the reply is complete."""
+        """Add a chunk, unless it is a duplicate or belongs to another reply. Return whether the reply is complete."""
         piece = decode_piece(answer)
         if piece.ticket != self.ticket:
             return False
@@ -45,7 +45,7 @@ class Download:
 
 
 class PiecedReply(Reply, eq=False):
-    """The first caller who asks for the results joins the pieces, so that the thread that reads links does not."""
+    """A chunked reply. The first caller to read the results joins the chunks, which spares the link thread."""
 
     pieces: Sequence[bytes] = ()
 

@@ -1,4 +1,4 @@
-"""The interface through which a client reaches the nodes. Only its implementation knows Ray."""
+"""The interface through which a client reaches the nodes. Only its implementation depends on Ray."""
 
 from __future__ import annotations
 
@@ -13,35 +13,35 @@ Done: TypeAlias = Callable[[bytes | BaseException], None]
 
 
 class Pending(Protocol):
-    """A call under way. Its answer is handed over only after `wait` or `detach` was called."""
+    """A call in flight. Its reply is delivered only after `wait` or `detach` is called."""
 
     def wait(self, timeout_s: float) -> None:
-        """Receive the answer in this thread if it comes soon, and within ``timeout_s`` seconds; else do as `detach`."""
+        """Receive the reply on this thread if it arrives soon and within ``timeout_s``; otherwise `detach`."""
         ...
 
     def detach(self) -> None:
-        """Have another thread receive the answer when it comes."""
+        """Let another thread receive the reply."""
         ...
 
 
 class Endpoints(Protocol):
-    """The nodes of a group. Each call returns at once.
+    """The nodes of a group. All methods return immediately.
 
-    ``done`` gets the answer later, in any thread, or an exception if the outcome is not known.
+    ``done`` is called later, on any thread, with the reply or with an exception if the outcome is unknown.
     """
 
     @property
     def nodes(self) -> Sequence[NodeId]:
-        """The nodes that are known now, in ascending order. There is at least one."""
+        """The currently known nodes, in ascending order. Never empty."""
         ...
 
     @property
     def gone(self) -> RayraftError | None:
-        """The error that says that the group was shut down, or None while one of its nodes may still answer."""
+        """The error to raise if the group was shut down, or None while any node may still reply."""
         ...
 
     def refresh(self, delay_s: float = 0.0) -> None:
-        """Look up the nodes again in ``delay_s`` seconds, in the background: members or processes may have changed."""
+        """Look up the nodes in the background after ``delay_s`` seconds, in case members or processes changed."""
         ...
 
     def submit(self, node: NodeId, request: bytes, done: Done) -> Pending | None:
@@ -51,21 +51,21 @@ class Endpoints(Protocol):
     def submit_traced(
         self, node: NodeId, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]
     ) -> Pending | None:
-        """Do as `submit`. If the node tells its steps, ``on_steps`` gets them before ``done`` gets the answer."""
+        """Like `submit`, but if the node reports latency spans, pass them to ``on_steps`` before calling ``done``."""
         ...
 
     def query(self, node: NodeId, queries: bytes, done: Done) -> Pending | None:
-        """Send queries. Return the same as `submit`."""
+        """Send queries. The return value is the same as for `submit`."""
         ...
 
     def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
-        """Get an encoded `View` when the node knows another leader, term or members, or after a while."""
+        """Long-poll for an encoded `View`, sent when the leader, term or members change, or on a timeout."""
         ...
 
     def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
-        """Send a poll of the feed (`rayraft.machine.feed`). The answer comes when there is news, or after a while."""
+        """Long-poll the change feed (`rayraft.machine.feed`). The reply comes with new events or on a timeout."""
         ...
 
     def close(self) -> None:
-        """Disconnect from the nodes. No more calls are made, and those under way need not be answered."""
+        """Disconnect from the nodes. No more calls follow, and calls in flight need not complete."""
         ...

@@ -1,36 +1,34 @@
-"""Waits a moment for callers who were answered together, because they most likely call again together."""
+"""Coalesce calls: callers that got their replies together are likely to call again together."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from math import inf
 
-# How many seconds to wait, in all and for each caller: they are woken one after the other. A call to a node takes some
-# milliseconds.
+# Seconds to wait: a base delay, an increment per caller (callers are woken one at a time), and a cap. A call to a node
+# takes a few milliseconds.
 GATHERING_START, GATHERING_EACH, MAX_GATHERING = 0.001, 0.0001, 0.008
-ROUNDS_OFF = 32  # answers after which nobody is waited for, once fewer than half of the callers came
+ROUNDS_OFF = 32  # rounds without coalescing after fewer than half of the callers returned
 
 
 @dataclass(slots=True)
 class Gathering:
-    """Counts the callers who were answered together, and who most likely call again together.
+    """Delays the next calls of callers that got their replies together, so that one request carries them all.
 
-    Their next calls wait until all of them have called, so that one request carries them all.
-
-    1. The waiting ends when all have called, or after a moment that is short compared with a call to a node.
-    2. When fewer than half of them have called, the next few rounds wait for nobody: the callers have gone away.
-    3. If more calls were answered than callers waited, some callers make many calls in series. ``in_series`` says so
-       until the next answers. More calls most likely follow each one, so it should not be sent at once.
+    1. The delay ends when all of them have called again, or after a time that is short compared with a call to a node.
+    2. If fewer than half of them call again, the callers have probably left, so the next few rounds have no delay.
+    3. If a round completes more calls than it had waiting callers, some callers are pipelining, and ``pipelined`` is
+       set until the next round. More calls are then likely to follow each call, so it should not be sent immediately.
     """
 
-    expected: int = 0  # callers who have not called again yet
+    expected: int = 0  # callers that have not called again yet
     until: float = 0.0  # when to stop waiting for them
-    called: int = 0  # how many callers were expected at first
-    rounds_off: int = 0  # how many of the next rounds wait for nobody
+    called: int = 0  # the number of callers expected at the start of the round
+    rounds_off: int = 0  # the number of upcoming rounds without a delay
     in_series: bool = False
 
     def begin(self, callers: int, calls: int, now: float) -> None:
-        """Begin a round: ``calls`` calls are answered now, for which ``callers`` callers have waited."""
+        """Begin a round after completing ``calls`` calls that had ``callers`` waiting callers."""
         self.in_series = calls > max(callers, 1)
         if self.rounds_off:
             self.rounds_off -= 1
@@ -40,16 +38,16 @@ class Gathering:
 
     @property
     def due(self) -> float:
-        """When to call `goes_on`."""
+        """When to call `should_wait` next."""
         return self.until if self.expected else inf
 
     def arrived(self) -> bool:
-        """Count the call of an expected caller. Return whether that was the last one."""
+        """Count a call from an expected caller. Return whether it was the last one."""
         self.expected -= 1
         return not self.expected
 
     def goes_on(self, now: float) -> bool:
-        """Return whether to go on waiting for callers."""
+        """Return whether to keep waiting for callers."""
         if self.expected and now >= self.until:
             if self.expected > self.called // 2:
                 self.rounds_off = ROUNDS_OFF

@@ -1,4 +1,4 @@
-"""The handle: an object with the methods of the user's class, which calls the replicated object."""
+"""The handle: a proxy that exposes the methods of the user's class and calls the replicated object."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rayraft")
 DEFAULT_TIMEOUT_S = 30.0
-HANDLE_CLOSED = "this handle was closed: rayraft.connect(name) gives a new one"
+HANDLE_CLOSED = "this handle was closed: get a new one with rayraft.connect(name)"
 
-Hold: TypeAlias = Callable[[float], tuple[Client, KeepAlive]]  # gets a timeout in seconds
+Hold: TypeAlias = Callable[[float], tuple[Client, KeepAlive]]  # takes a timeout in seconds
 
 
 class Group(Protocol):
-    """What a handle needs to know of its group."""
+    """The group metadata that a handle needs."""
 
     @property
     def name(self) -> str: ...
@@ -50,52 +50,52 @@ class Group(Protocol):
     def sealed(self) -> SealedArguments: ...
 
     def operator(self) -> Any:
-        """Return the object with which an operator looks after the group (`rayraft.ray.cluster.Cluster`)."""
+        """Return the object that operators use to manage the group (`rayraft.ray.cluster.Cluster`)."""
         ...
 
     def passed(self, config: ClientConfig) -> PassedGroup:
-        """Return the group as a handle in another process needs it. It must pickle."""
+        """Return a picklable form of the group for a handle in another process."""
         ...
 
 
 class PassedGroup(Group, Protocol):
-    """A group as it is sent to another process. There, only `Access.client` may ask the group or Ray for anything."""
+    """A group that was sent to another process. There, only `Access.client` may contact the group or Ray."""
 
     def access(self) -> Access: ...
 
 
 class Access:
-    """Gives handles their client. It is made when the first call needs it, and lives as long as the handles."""
+    """Provides handles with their client, which is created on first use and lives as long as the handles."""
 
     __slots__ = ("_closed", "_held", "_hold", "_shared", "config", "mailbox")
 
     def __init__(self, hold: Hold, config: ClientConfig, *, shared: bool = False) -> None:
-        """``hold`` finds or makes the client, and gives the same one to threads that call it at once.
+        """``hold`` finds or creates the client, and returns the same one to concurrent callers.
 
-        ``shared`` means that other handles use the client too, so that `close` does not close it.
+        ``shared`` means that other handles also use the client, so `close` leaves it open.
         """
         self.config = config
         self._hold = hold
         self._shared = shared
         self._held: tuple[Client, KeepAlive] | None = None
         self._closed = False
-        self.mailbox: Any = None  # `rayraft.coordination.mailbox.Mailbox`, once one is needed
+        self.mailbox: Any = None  # a `rayraft.coordination.mailbox.Mailbox`, created on demand
 
     def client(self, timeout_s: float) -> tuple[Client, KeepAlive]:
-        """Return the client, and what keeps it open, within ``timeout_s`` seconds.
+        """Return the client and the token that keeps it open, within ``timeout_s`` seconds.
 
-        Raise ClientClosed after `close`, and whatever ``hold`` raises.
+        Raise ClientClosed after `close`. Exceptions from ``hold`` propagate.
         """
         if self._closed:
             raise ClientClosed(HANDLE_CLOSED)
         held = self._held
-        # Ray or the group had gone, and may be back.
+        # A shared client closes when Ray or the group shuts down, but either may have restarted since.
         if held is None or (self._shared and held[0].closed and not held[0].moved):
             held = self._held = self._hold(timeout_s)
         return held
 
     def bind(self, method: str, timeout_s: float) -> Callable[..., Any]:
-        """Return a method of the client. If the client is replaced, it calls the new one."""
+        """Return a client method that keeps working if the client is replaced."""
         bound: Callable[..., Any] = getattr(self.client(timeout_s)[0], method)
         if not self._shared:
             return bound
@@ -103,11 +103,11 @@ class Access:
 
     @property
     def held(self) -> Client | None:
-        """The client, if one was needed yet."""
+        """The client, or None if it has not been needed yet."""
         return self._held[0] if self._held is not None else None
 
     def anew(self) -> Access:
-        """Return an access with a new client in place of one that has given its calls back."""
+        """Return a provider with a new client, to replace one whose client was drained."""
         if self._closed:
             raise ClientClosed(HANDLE_CLOSED)
         if self._shared or self._held is None:
@@ -119,7 +119,7 @@ class Access:
         return made
 
     def close(self) -> None:
-        """Refuse all further calls, and close the client unless it is shared."""
+        """Reject further calls, and close the client unless it is shared."""
         held, self._held, self._closed = self._held, None, True
         mailbox, self.mailbox = self.mailbox, None
         if held is not None and not self._shared:
@@ -132,13 +132,13 @@ class Access:
 
 
 class Handle:
-    """A replicated object, as your program sees it: it has the commands and queries of your class as methods.
+    """A proxy for a replicated object. Its methods are the commands and queries of your class.
 
-    ``handle.method(...)`` waits for the result and returns it. ``handle.method.remote(...)`` returns a `Result` without
-    waiting. Both raise BadCall if an argument cannot be sent, Overloaded if too many calls have no answer yet, and
-    ClientClosed if the handle was closed. The first one also raises what `Result.result` raises.
+    ``handle.method(...)`` blocks and returns the result. ``handle.method.remote(...)`` returns a `Result` without
+    waiting. Both raise BadCall if an argument cannot be sent, Overloaded if too many calls are pending, and
+    ClientClosed if the handle was closed. A blocking call also raises the same exceptions as `Result.result`.
 
-    `rayraft.start` and `rayraft.connect` return a handle. Threads can share it, and you can pass it to Ray tasks and
+    `rayraft.start` and `rayraft.connect` return a handle. It is thread-safe, and you can pass it to Ray tasks and
     actors.
     """
 
@@ -167,7 +167,7 @@ class Handle:
 
     @cached_property
     def cluster(self) -> ClusterOfHandle:
-        """The `Cluster` of the group, with which you look after its nodes: ``status()``, ``shutdown()`` and more."""
+        """The group's `Cluster`, for managing its nodes with ``status()``, ``shutdown()`` and more."""
         return self._group.operator()  # type: ignore[no-any-return]
 
     def options(
@@ -179,27 +179,29 @@ class Handle:
         fence: Any = None,
         trace: bool | Callable[[Trace], Any] | None = None,
     ) -> Self:
-        """Return a handle of the same object with other settings. Those that are not given stay as they are.
+        """Return a handle for the same object with different settings. Omitted settings are unchanged.
 
-        ``read`` is which state queries see:
+        ``read`` selects the consistency of queries:
 
-        - ``"linearizable"`` (the default): the newest one. The leader first asks a majority whether it still leads.
-        - ``"lease"``: the newest one. The leader need not ask while its lease holds. Needs `Settings.max_clock_drift`.
-        - ``"follower"``: the newest one, read on any node, which takes load off the leader.
-        - ``"stale"``: one that is at most ``max_staleness_s`` seconds old, read on any node. Needs no majority. A query
-          raises TooStale if no node certainly has such a state.
+        - ``"linearizable"`` (the default): the latest state. The leader first confirms its leadership with a majority.
+        - ``"lease"``: the latest state. The leader skips that check while its lease is valid. Requires
+          `Settings.max_clock_drift`.
+        - ``"follower"``: the latest state, read from any node, which takes load off the leader.
+        - ``"stale"``: state at most ``max_staleness_s`` seconds old, read from any node. No majority is required. A
+          query raises TooStale if no node can guarantee that bound.
 
         Args:
-            timeout_s: How many seconds each call may take.
-            read: One of the words above.
-            max_staleness_s: How old the state may be, in seconds. Without ``read`` it means ``"stale"``.
-            fence: A lock that this process holds (`Held`), or the text in its ``fence``. Each command then raises
-                StaleFence, and changes nothing, if somebody who had the lock later has called this object before.
-            trace: True prints where the time of each command went. A function gets that as a `Trace`, in any thread.
-                Queries are not traced, and a handle that is passed to another process does not trace there.
+            timeout_s: The timeout for each call, in seconds.
+            read: One of the modes above.
+            max_staleness_s: The maximum age of the state, in seconds. Implies ``"stale"`` if ``read`` is omitted.
+            fence: A lock that this process holds (`Held`), or its ``fence`` string. If a later holder of the lock has
+                already called this object, each command raises StaleFence and has no effect.
+            trace: True prints a latency breakdown for each command. A function receives the breakdown as a `Trace`, on
+                any thread. Queries are not traced, and tracing does not carry over when the handle is passed to another
+                process.
 
         Raises:
-            BadConfiguration: A value is not allowed, or ``read`` and ``max_staleness_s`` do not fit.
+            BadConfiguration: A value is invalid, or ``read`` conflicts with ``max_staleness_s``.
         """
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         check_timeout(timeout_s)
@@ -211,24 +213,24 @@ class Handle:
         return type(self)(self._access, self._group, timeout_s, reads, fence, on_trace)
 
     def _of_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
-        """Return the handle of the group that announces the changes of a key, or of all keys that begin so.
+        """Return the handle for the group that publishes changes to a key or key prefix.
 
-        ``again`` says that the group of the last answer has not, or not any more.
+        ``again`` means that the previously returned group does not own the topic, or no longer does.
         """
         return self
 
     def batch(self) -> Batch:
-        """Return a `Batch`, which collects commands in a ``with`` block and sends them together at its end."""
+        """Return a `Batch`, which collects commands in a ``with`` block and sends them together on exit."""
         return Batch(self._access, self._group, self._timeout_s, self._fence)
 
     def close(self) -> None:
-        """Disconnect from the group, which goes on running. Calls under way and later ones raise ClientClosed.
+        """Disconnect from the group, which keeps running. Pending and later calls raise ClientClosed.
 
-        You need not call this: a handle that is no longer used closes by itself, when its calls have been answered, or
-        their deadlines have passed and nobody waits for them.
+        Calling this is optional. An unreferenced handle closes itself once its calls have completed, or have timed out
+        with no caller waiting.
 
-        Handles that were passed to this process, for example as arguments of a task, share a connection. Closing one of
-        them refuses only later calls through it.
+        Handles passed to this process, for example as task arguments, share a connection. Closing one of them only
+        rejects later calls through that handle.
         """
         self._access.close()
 
@@ -247,7 +249,7 @@ class Handle:
     def __getattr__(self, name: str) -> Method:
         if name.startswith("_"):
             raise AttributeError(name)
-        method = self.__dict__[name] = self._method(name)  # so that Python finds it without this function next time
+        method = self.__dict__[name] = self._method(name)  # cached, so later lookups skip `__getattr__`
         return method
 
     def _method(self, name: str) -> Method:
@@ -259,19 +261,19 @@ class Handle:
     if not TYPE_CHECKING:  # so that type checkers report these mistakes, too
 
         def __setattr__(self, name: str, value: Any) -> None:
-            if not (name.startswith("_") or callable(value)):  # tests may replace a method by a function of their own
+            if not (name.startswith("_") or callable(value)):  # tests may replace a method with a stub
                 raise no_attribute_to_set(self.name, name)
             super().__setattr__(name, value)
 
         def __getitem__(self, _: Any) -> NoReturn:
-            """Refuse ``handle[key]``, and iteration, for which Python calls this too."""
+            """Reject ``handle[key]`` and iteration, which Python also implements through this method."""
             raise not_a_container(self.name, self._group.queries)
 
     def __dir__(self) -> list[str]:
         return sorted({*super().__dir__(), *self._group.commands, *self._group.queries})
 
     def __repr__(self) -> str:
-        return f"<rayraft handle of {self.name!r}>"
+        return f"<rayraft handle for {self.name!r}>"
 
     def __reduce__(self) -> tuple[Callable[..., Handle], tuple[Any, ...]]:
         fence = (self._fence,) if self._fence else ()
@@ -279,7 +281,7 @@ class Handle:
 
 
 class PartHandle(Handle):
-    """A handle of one group of a spread object. Its queries tell what this group has."""
+    """A handle for one shard of a sharded object. Its queries see only that shard's keys."""
 
     _only_here = True
 
@@ -289,15 +291,15 @@ def _rebuild(group: PassedGroup, timeout_s: float, reads: Reads, fence: str = ""
 
 
 def _fence_of(lock: Any) -> str:
-    """Return the name and the token of a lock as text. Raise BadConfiguration if ``lock`` is none."""
+    """Return a lock's name and fencing token as a string. Raise BadConfiguration if ``lock`` is not a lock."""
     fence = getattr(lock, "fence", lock)
     if not isinstance(fence, str) or not fence.rpartition(":")[2].isdecimal():
-        raise BadConfiguration(f"fence must be a lock that this process holds, or the text in its fence, not {lock!r}")
+        raise BadConfiguration(f"fence must be a lock that this process holds, or its fence string, not {lock!r}")
     return fence
 
 
 def _encoder(fence: str) -> Callable[..., bytes]:
-    """Return what encodes calls: `encode_call`, with the fence if there is one."""
+    """Return the function that encodes calls: `encode_call`, wrapped with the fence if there is one."""
     if not fence:
         return encode_call
     name, _, token = fence.rpartition(":")
@@ -309,7 +311,7 @@ def _encode_only_here(*call: Any) -> bytes:
 
 
 def _with_owner(kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Replace ``owned=True`` by the name of this process, which the object cannot know."""
+    """Replace ``owned=True`` with this process's name, which the object cannot determine itself."""
     return {**kwargs, "owned": this_process()} if kwargs.get("owned") is True else kwargs
 
 
@@ -321,38 +323,36 @@ def _is_command(group: Group, name: str) -> bool:
         return False
     known = ", ".join(sorted(group.commands | group.queries))
     raise AttributeError(
-        f"{group.name!r} has no command or query {name!r} (it has: {known}): is the method marked with "
-        "@rayraft.command or @rayraft.query? To read an attribute, write a query that returns it. If you have added "
-        "the method since the group was started, give it the new code, handle.cluster.upgrade(YourClass), and connect "
-        "again"
+        f"{group.name!r} has no command or query {name!r} (it has: {known}). Is the method decorated with "
+        "@rayraft.command or @rayraft.query? To read an attribute, write a query that returns it. If you added the "
+        "method after the group was started, deploy it with handle.cluster.upgrade(YourClass) and connect again"
     )
 
 
 class Method:
-    """One command or query of a handle: call it to wait for its result, or call its `remote` to go on at once."""
+    """One command or query of a handle. Call it to wait for the result, or use `remote` to return immediately."""
 
     __slots__ = ("_access", "_bound", "_name")
 
     def __init__(self, handle: Handle, name: str, *, is_command: bool) -> None:
-        self._access = handle._access  # which keeps the client open
+        self._access = handle._access  # keeps the client open
         self._name = name
         send: Callable[..., Result] = handle._access.bind("send", handle._timeout_s)
         if is_command:
             encode, reads = _encoder(handle._fence), None
         else:
             encode, reads = _encode_only_here if handle._only_here else encode_call, handle._reads
-        # In one attribute, because Python finds those of a class with ``__getattr__`` several times as slowly.
+        # Packed into one attribute, because lookups are several times slower on a class with ``__getattr__``.
         self._bound = send, encode, name, handle._group.sealed.get(name, {}), handle._timeout_s, reads
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
-        """Send the call and return its `Result` without waiting for the answer.
+        """Send the call and return its `Result` without waiting for the reply.
 
-        If too many calls have no answer yet, wait for room first, and raise Overloaded if there is none before the
-        deadline. Raise BadCall if an argument cannot be serialised or is too large, and ClientClosed if the handle was
-        closed.
+        If too many calls are pending, block until there is capacity, and raise Overloaded if the deadline passes first.
+        Raise BadCall if an argument cannot be serialized or is too large, and ClientClosed if the handle was closed.
 
-        A process or a Ray task ends only when its commands have been answered or their deadlines have passed. The
-        methods of an asyncio actor do not wait for that, because they run side by side: await the results there.
+        A process or Ray task does not exit until its commands have completed or timed out. Methods of an asyncio actor
+        run concurrently and do not wait for this, so await the results there.
         """
         send, encode, name, sealed, timeout_s, reads = self._bound
         return send(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s, reads)
@@ -360,14 +360,14 @@ class Method:
     def marked(
         self, mark: Callable[[bytes], bytes], args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False
     ) -> Result:
-        """Do as `remote`, with an encoded call that ``mark`` has changed. See `Client.send` for ``waits``."""
+        """Like `remote`, but pass the encoded call through ``mark`` first. See `Client.send` for ``waits``."""
         send, encode, name, sealed, timeout_s, reads = self._bound
         return send(mark(encode(name, args, _with_owner(kwargs), sealed)), timeout_s, reads, waits=waits)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Send the call, wait for its answer and return what the method returned.
+        """Send the call, wait for the reply, and return the method's return value.
 
-        Raise what `remote` and `Result.result` raise.
+        Raise the same exceptions as `remote` and `Result.result`.
         """
         if running_loop() is not None:
             refuse_await(sys._getframe(1), self._name)
@@ -379,16 +379,16 @@ class Method:
             raise AttributeError(name)
         call = f"handle.{self._name}"
         raise AttributeError(
-            f"{self._name} is a method, which has no {name!r}: {call}(...) calls it, {call}.remote(...) does not wait, "
-            f"and handle.options(timeout_s=...).{self._name}(...) sets its deadline"
+            f"{self._name} is a method and has no attribute {name!r}: use {call}(...) to call it, {call}.remote(...) "
+            f"to call it without waiting, or handle.options(timeout_s=...).{self._name}(...) to set its timeout"
         )
 
     def __repr__(self) -> str:
-        return f"<rayraft method {self._name}: call it, {self._name}(...), or {self._name}.remote(...)>"
+        return f"<rayraft method {self._name}: call {self._name}(...) or {self._name}.remote(...)>"
 
 
 class TracedCommand(Method):
-    """A command that tells where its time goes."""
+    """A command that reports a latency breakdown for each call."""
 
     __slots__ = ("_on_trace",)
 
@@ -416,7 +416,7 @@ class TracedCommand(Method):
 
 
 class Batch:
-    """Commands that are collected in a ``with`` block and sent together when it ends: one request, one log entry.
+    """Commands collected in a ``with`` block and sent together on exit, as one request and one log entry.
 
     ```python
     with handle.batch() as batch:
@@ -425,9 +425,9 @@ class Batch:
     print(batch.results)  # [None, 2]
     ```
 
-    The end of the block waits for the answer. It raises CommandTimeout, Overloaded or ClientClosed as a single call
-    does. If the block raises an exception, nothing is sent. Each command returns a `Result`, which has its value after
-    the block. ``len(batch)`` is the number of commands.
+    Exiting the block waits for the reply, and raises CommandTimeout, Overloaded or ClientClosed just as a single call
+    does. If the block raises an exception, nothing is sent. Each command returns a `Result` whose value is available
+    after the block. ``len(batch)`` is the number of commands.
     """
 
     def __init__(self, access: Access, group: Group, timeout_s: float, fence: str = "") -> None:
@@ -441,7 +441,7 @@ class Batch:
         self._timeout_s = timeout_s
 
     def __enter__(self) -> Batch:
-        """Begin to collect commands, and return the batch."""
+        """Start collecting commands and return the batch."""
         self._opened = True
         self._packet.collecting = True
         return self
@@ -453,7 +453,7 @@ class Batch:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Send the commands and wait until they have been answered, unless the block raised an exception."""
+        """Send the commands and wait for the reply, unless the block raised an exception."""
         if error is not None:
             return
         self._packet.collecting = False
@@ -470,33 +470,33 @@ class Batch:
         if name.startswith("_"):
             raise AttributeError(name)
         if not _is_command(self._group, name):
-            raise BadCall(f"{name} is a query, and a batch takes only commands: call it on the handle, after the block")
+            raise BadCall(f"{name} is a query, but a batch takes only commands: call it on the handle after the block")
 
         packet, timeout_s, encode = self._packet, self._timeout_s, _encoder(self._fence)
         sealed = self._group.sealed.get(name, {})
 
         def add(*args: Any, **kwargs: Any) -> Result:
             if packet.sealed:
-                raise BadCall("this batch was sent already: begin another one, `with handle.batch() as batch:`")
+                raise BadCall("this batch was already sent: start another with `with handle.batch() as batch:`")
             return packet.add(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s)
 
         self.__dict__[name] = add
         return add
 
     def __len__(self) -> int:
-        """Return how many commands have been collected."""
+        """Return the number of commands collected."""
         return len(self._packet.calls)
 
     @property
     def results(self) -> list[Any]:
-        """What the commands returned, in order.
+        """The commands' return values, in order.
 
-        Raises the first exception that one of them raised, BadCall before the block has ended, and what `Result.result`
-        raises if there is no answer.
+        Raises the first exception that a command raised, BadCall if the block has not exited yet, and the same
+        exceptions as `Result.result` if there is no reply.
         """
         if not len(self):
             return []
         if not self._packet.sealed:
-            raise BadCall("the batch is sent when its with block ends: ask for the results after it")
+            raise BadCall("a batch is sent when its with block ends: read the results after it")
         self._wait()
         return self._packet.outcomes()

@@ -1,4 +1,4 @@
-"""Errors for what is right with Ray, futures or plain objects and wrong here. They say what to write instead."""
+"""Helpful errors for idioms that work with Ray, futures or plain objects but not with rayraft."""
 
 from __future__ import annotations
 
@@ -11,50 +11,52 @@ from types import FrameType
 
 from rayraft.errors import BadCall
 
-CACHE = 0  # the opcode of the padding behind an instruction, from Python 3.11 on
+CACHE = 0  # the opcode of the inline cache entries after an instruction, since Python 3.11
 GET_AWAITABLE = dis.opmap["GET_AWAITABLE"]
-HOW_TO_WAIT = "result.result(timeout_s=...) waits for the value, or `await result` in a coroutine"
-FOR_MANY = "[result.result() for result in results] waits for many, or `await asyncio.gather(*results)`"
+HOW_TO_WAIT = "use result.result(timeout_s=...) to wait for the value, or `await result` in a coroutine"
+FOR_MANY = "use [result.result() for result in results] to wait for several, or `await asyncio.gather(*results)`"
 OF_FUTURES = frozenset({"_condition", "_state", "add_done_callback", "_asyncio_future_blocking"})
 
 
 class ShowsHowToWait(type):
-    """A metaclass that makes a class show what to write: Ray's error for ``ray.get(result)`` shows only the class."""
+    """A metaclass that adds a usage hint to a class's repr, which is all that ``ray.get(result)`` reports."""
 
     def __repr__(cls) -> str:
         return f"<class '{cls.__module__}.{cls.__qualname__}'> (not an ObjectRef: {HOW_TO_WAIT})"
 
 
 def no_such_attribute(name: str) -> AttributeError:
-    """Return the error for an attribute that a result does not have, such as `concurrent.futures.wait` looks for."""
+    """Return the error for a missing `Result` attribute, such as those that `concurrent.futures.wait` expects."""
     if name in OF_FUTURES:
-        return AttributeError(f"a rayraft Result is not a future of concurrent.futures or asyncio: {FOR_MANY}")
-    return AttributeError(f"a rayraft Result has no {name!r}: {HOW_TO_WAIT}, result.done() says whether it is there")
+        return AttributeError(f"a rayraft Result is not a concurrent.futures or asyncio future: {FOR_MANY}")
+    return AttributeError(
+        f"a rayraft Result has no attribute {name!r}: {HOW_TO_WAIT}. result.done() checks whether it is ready"
+    )
 
 
 def refuse_await(frame: FrameType, method: str) -> None:
-    """Raise BadCall if ``frame`` awaits the value of the call that it is making, as in ``await handle.put(1)``.
+    """Raise BadCall if ``frame`` awaits the value of a blocking call, as in ``await handle.put(1)``.
 
-    This must come before the call is sent. Whoever sees an error sends the command again, and would have it twice.
+    Check this before sending the call. Otherwise a user who retries after the error would apply the command twice.
     """
     behind = frame.f_code.co_code[frame.f_lasti + 2 :: 2]
     if next((code for code in behind if code != CACHE), None) == GET_AWAITABLE:
         raise BadCall(
-            f"{method}(...) waits and returns the value itself, so there is nothing to await, and nothing was sent: "
-            f"write `await handle.{method}.remote(...)`"
+            f"{method}(...) blocks and returns the value, so it cannot be awaited. Nothing was sent: write `await "
+            f"handle.{method}.remote(...)`"
         )
 
 
 def refuse_in_signal_handler() -> None:
-    """Raise BadCall in a signal handler. The call that it has interrupted holds locks until it returns."""
+    """Raise BadCall inside a signal handler, because the interrupted call holds locks until it returns."""
     if threading.current_thread() is not threading.main_thread():
         return
     handlers = map(signal.getsignal, signal.valid_signals())
     codes = {getattr(getattr(handler, "func", handler), "__code__", None) for handler in handlers}
     if any(frame.f_code in codes for frame, _ in traceback.walk_stack(None)):
         raise BadCall(
-            "a signal handler has interrupted a call of this handle, and cannot make another one; nothing was sent. "
-            "Set a flag in the handler, and make the call from the program's loop or from a thread"
+            "a signal handler interrupted a call on this handle and cannot make another call; nothing was sent. Set "
+            "a flag in the handler, and make the call from the main loop or from a thread"
         )
 
 
@@ -62,15 +64,15 @@ def not_a_container(group: str, queries: Collection[str]) -> BadCall:
     """Return the error for ``handle[key]``, ``for item in handle`` and ``key in handle``."""
     known = ", ".join(sorted(queries)) or "none"
     return BadCall(
-        f"the handle of {group!r} has only the methods of its object, and can be neither indexed nor iterated: call a "
+        f"the handle for {group!r} exposes only its object's methods and can be neither indexed nor iterated: call a "
         f"query that returns what you need (it has: {known})"
     )
 
 
 def no_attribute_to_set(group: str, name: str) -> AttributeError:
     return AttributeError(
-        f"{name!r} of {group!r} cannot be set here. Only a command changes it on all nodes: write a method marked with "
-        f"@rayraft.command that sets self.{name}, and call that"
+        f"cannot set {name!r} through the handle for {group!r}. Only a command can change it on all nodes: write a "
+        f"method decorated with @rayraft.command that sets self.{name}, and call that method"
     )
 
 
@@ -78,8 +80,8 @@ def too_large(size: int, limit: int) -> BadCall:
     enough = 1 << size.bit_length()
     return BadCall(
         f"the arguments of this call take {size} bytes, which is above the limit of {limit} "
-        "(ClientConfig.max_call_bytes), so nothing was sent. Send them in parts: while the group writes a very large "
-        "call, it serves nobody else and may lose its leader. Or raise the limit: "
-        f"rayraft.connect(name, config=rayraft.ClientConfig(max_call_bytes={enough})), or "
-        f"settings=rayraft.Settings(client=rayraft.ClientConfig(max_call_bytes={enough})) for rayraft.start"
+        "(ClientConfig.max_call_bytes), so nothing was sent. Split them across several calls: while the group "
+        "writes a very large call, it serves no other clients and may lose its leader. Alternatively, raise the "
+        f"limit with rayraft.connect(name, config=rayraft.ClientConfig(max_call_bytes={enough})), or pass "
+        f"settings=rayraft.Settings(client=rayraft.ClientConfig(max_call_bytes={enough})) to rayraft.start"
     )

@@ -1,4 +1,4 @@
-"""Names for processes: of this one, and whether that of a name has ended, as far as this machine can know."""
+"""Globally unique process names, and a local check for whether a named process has exited."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from functools import cache
 from pathlib import Path
 
 _HAS_PROC = sys.platform == "linux"
-_MARK = 8  # hexadecimal digits that stand for a machine since its last start, and for a container on it
-_STATE, _THREADS, _STARTED = 0, 17, 19  # fields of /proc/PID/stat behind the name of the program
+_MARK = 8  # hex digits that identify one boot of a machine and a container on it
+_STATE, _THREADS, _STARTED = 0, 17, 19  # fields of /proc/PID/stat after the program name
 _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
-_named: tuple[int, str] = (0, "")  # the id and the name of this process; another id after a fork
+_named: tuple[int, str] = (0, "")  # this process's PID and name; the PID differs after a fork
 _when_named: list[Callable[[], None]] = []
 
 
 def this_process() -> str:
-    """Return a name for this process that no other process ever has: its machine, its number and a mark.
+    """Return a globally unique name for this process, made of its host, its PID and a unique suffix.
 
-    Pass it to a command that has to know who calls. With `rayraft.after_end` the object then learns when the process
-    has ended.
+    Pass it to a command that needs to identify its caller. The object can then use `rayraft.on_process_exit` to be
+    notified when the process exits.
     """
     if _named[0] != os.getpid():
         _announce(process_name())
@@ -40,9 +40,9 @@ def _announce(name: str) -> None:
 
 @contextlib.contextmanager
 def acting_for(process: int) -> Iterator[None]:
-    """Go by the name of another process of this machine, so that what is acquired meanwhile outlives this one.
+    """Use the name of another process on this machine, so that anything acquired meanwhile outlives this process.
 
-    Enter this before connecting to a group.
+    Enter this context before connecting to a group.
     """
     global _named
     before = _named
@@ -60,17 +60,17 @@ def process_name(process: int | None = None) -> str:
 
 
 def is_named() -> bool:
-    """Return whether somebody may know this process by its name, so that its end matters."""
+    """Return whether this process's name has been handed out, so that its exit matters."""
     return _named[0] == os.getpid()
 
 
 def when_named(callback: Callable[[], None]) -> None:
-    """Have ``callback`` called when `this_process` is first called in this process."""
+    """Register ``callback`` to run when `this_process` is first called in this process."""
     _when_named.append(callback)
 
 
 def has_ended(process: str) -> bool | None:
-    """Return whether a process has ended. None if it did not run here: on another machine, or before the last start."""
+    """Return whether a process has exited, or None if it ran on another machine or before the last boot."""
     _, number, mark = [*process.rsplit("/", 2), "", ""][:3]
     if not number.isdecimal() or mark[:_MARK] != _machine():
         return None
@@ -78,19 +78,19 @@ def has_ended(process: str) -> bool | None:
         os.kill(int(number), 0)
     except ProcessLookupError:
         return True
-    except PermissionError:  # it is there, and belongs to somebody else
+    except PermissionError:  # it exists but belongs to another user
         pass
     started = _started(int(number))
     return started is not None and f"{started:x}" != mark[_MARK:]
 
 
 def host_of(process: str) -> str:
-    """Return the name of the machine on which a process ran."""
+    """Return the host name from a process name."""
     return process.partition("/")[0]
 
 
 def boot_id() -> str:
-    """Return an id of the running kernel, which all its containers share. Without /proc it is the host name."""
+    """Return the ID of the running kernel, which all its containers share. Without /proc, return the host name."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip() if _HAS_PROC else os.uname().nodename
 
 
@@ -101,9 +101,9 @@ def _machine() -> str:
 
 
 def _started(process: int) -> int | None:
-    """Return when a process was started, in ticks since the start of the machine.
+    """Return the start time of a process, in ticks since boot.
 
-    That is 0 for one that has ended and is still listed, and None if it cannot be read.
+    Return 0 for a zombie process, and None if the time cannot be read.
     """
     if not _HAS_PROC:
         return _started_by_ps(process)
@@ -111,17 +111,17 @@ def _started(process: int) -> int | None:
         fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return None
-    has_ended = fields[_STATE] == "Z" and int(fields[_THREADS]) <= 1  # else only its first thread has
+    has_ended = fields[_STATE] == "Z" and int(fields[_THREADS]) <= 1  # otherwise only its main thread has exited
     return 0 if has_ended else int(fields[_STARTED])
 
 
 def _started_by_ps(process: int) -> int | None:
-    """As `_started`, but in seconds since the epoch, so that it also tells the processes of two boots apart."""
+    """Like `_start_time`, but in seconds since the epoch, which also distinguishes processes across boots."""
     command = ["/bin/ps", "-o", "stat=", "-o", "lstart=", "-p", str(process)]
     try:
         listed = subprocess.run(command, capture_output=True, text=True, env={"LC_ALL": "C", "TZ": "UTC0"})
         state, _, month, day, clock, year = listed.stdout.split()
-        # Not `strptime`, which expects the months in the locale of the program.
+        # Avoid `strptime`, which expects month names in the application's locale.
         started = calendar.timegm((int(year), _MONTHS.index(month) + 1, int(day), *map(int, clock.split(":"))))
     except (OSError, ValueError):
         return None

@@ -1,7 +1,7 @@
-"""Lets threads that wait notice that they were interrupted.
+"""Make blocking waits interruptible.
 
-Ctrl-C wakes a thread. `ray.cancel` does not: for a task it only sets Python's flag for Ctrl-C, which is seen when the
-main thread runs again, and for a method of an actor it sets a flag of Ray's.
+Ctrl-C wakes a blocked thread, but `ray.cancel` does not. For a task it only sets Python's interrupt flag, which is seen
+when the main thread next runs, and for an actor method it sets a flag in Ray.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ import threading
 import time
 from collections.abc import Callable
 
-CHECK_SECONDS = 0.1  # between two checks of a waiting thread
+CHECK_SECONDS = 0.1  # how often a waiting thread checks for cancellation
 
-# Raises an exception if what runs in this thread was cancelled, and returns whether that can happen in this process.
+# Raises if this thread's work was cancelled, and returns whether cancellation is possible in this process.
 check_cancelled: Callable[[], bool] = lambda: False  # noqa: E731
 
 
 def wait_for(wait: Callable[[float], bool], timeout_s: float) -> bool:
-    """Return whether ``wait(seconds)`` returns True within ``timeout_s``. Raise what interrupts this thread."""
+    """Return whether ``wait(seconds)`` returns True within ``timeout_s``. Raise if this thread is interrupted."""
     deadline = time.monotonic() + timeout_s
     longest = CHECK_SECONDS
     while True:

@@ -1,7 +1,7 @@
-"""How a client knows the leader: nodes that do not lead name it, and watches report every change.
+"""Leader discovery: followers redirect the client to the leader, and watches report every change.
 
-Their answers name the members too, so that the client looks up a new node before it needs it. Later Ray's head, which
-knows where the node is, may be away.
+Watch responses also list the members, so the client can look up a new node before it needs it. By then the Ray head,
+which resolves node addresses, may be down.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from rayraft.machine.requests import Status, decode_hint
 from rayraft.raft.types import NO_NODE, NodeId
 
 MAX_WATCHES = 3  # nodes watched at once, so that a survivor reports a new leader
-SILENCE = 10.0  # seconds for which a node that did not answer gets no call that another one can serve
-RETRY_AFTER = 0.1  # seconds before a node that did not answer is watched again
-AT_ONCE = 1.0  # seconds: a node that answers a watch sooner and has no news has no room for it
-LONGEST_PAUSE = 5.0  # seconds before a node without room for watches is asked again
-REFRESH_AFTER = 0.5  # seconds before a lost node is looked up: an election and the calls that wait for it come first
+SILENCE = 10.0  # seconds to avoid an unresponsive node for calls that another node can serve
+RETRY_AFTER = 0.1  # seconds before an unresponsive node is watched again
+AT_ONCE = 1.0  # seconds; a faster watch response with no change means that the node is at its watch limit
+LONGEST_PAUSE = 5.0  # seconds before retrying a node that is at its watch limit
+REFRESH_AFTER = 0.5  # seconds before looking up a lost node, so that the election and pending calls go first
 
 
 class View(NamedTuple):
-    """What a node knows of the group, for its clients."""
+    """A node's view of the group, as reported to clients."""
 
     term: int = 0
     leader: NodeId = NO_NODE
@@ -42,10 +42,10 @@ class View(NamedTuple):
 
 
 class LeaderTracker:
-    """Knows the leader and chooses the node for each request. It is not thread-safe: call it under the owner's lock.
+    """Tracks the leader and picks the node for each request. Not thread-safe: use it under the owner's lock.
 
-    1. The known term never goes back. Within a term the leader, once known, does not change (election safety).
-    2. A node that failed to answer is not asked again before another one was asked.
+    1. The known term never decreases. Within a term, the leader does not change once known (election safety).
+    2. A node that failed to reply is not retried until another node has been tried.
     """
 
     def __init__(self, endpoints: Endpoints, rng: random.Random) -> None:
@@ -58,12 +58,12 @@ class LeaderTracker:
         self._nodes: Sequence[NodeId] = ()
         self._watch_due: dict[NodeId, float] = {}  # the watched nodes, and when to watch each of them again
         self._watched_since: dict[NodeId, float] = {}
-        self._turned_away: dict[NodeId, int] = {}  # how often in a row a node had no room for a watch
+        self._turned_away: dict[NodeId, int] = {}  # consecutive watches that each node declined
         self._guess = 0
         self._choose_watched()
 
     def _choose_watched(self) -> None:
-        """Go on watching nodes that are still there, and add others at random, so that clients watch different ones."""
+        """Keep watching the remaining nodes and add others at random, so that clients spread across nodes."""
         self._nodes = self._endpoints.nodes
         kept = {node: due for node, due in self._watch_due.items() if node in self._nodes}
         others = [node for node in self._nodes if node not in kept]
@@ -71,37 +71,37 @@ class LeaderTracker:
         self._watch_due = kept | dict.fromkeys(others[: MAX_WATCHES - len(kept)], 0.0)
 
     def _learn(self, term: int, leader: NodeId) -> bool:
-        """Note what a node says about the leader. Return whether another leader is known now."""
+        """Record the leader that a node reported. Return whether the known leader changed."""
         if term < self.term or leader == NO_NODE:
             return False
         if leader not in self._endpoints.nodes:
             self._endpoints.refresh()
             return False
         if term == self.term and self.leader == leader:
-            self._suspect = NO_NODE  # another node says that it leads, so try it again
+            self._suspect = NO_NODE  # another node confirms this leader, so try it again
             return False
         self.term, self.leader, self._suspect = term, leader, NO_NODE
         return True
 
     def answered(self, node: NodeId) -> None:
-        """Note that ``node`` has served a call, and so leads."""
+        """Record that ``node`` served a call and is therefore the leader."""
         if self.leader == NO_NODE:
             self.leader = node
         if self._suspect == node:
             self._suspect = NO_NODE
 
     def suspect(self, node: NodeId) -> None:
-        """Note that a call to ``node`` failed, or that it says that it does not lead."""
+        """Record that a call to ``node`` failed, or that it is not the leader."""
         if node == self.leader:
             self._suspect = node
 
     def failed(self, node: NodeId, now: float) -> None:
-        """Note that a call to ``node`` broke or had no answer in time."""
+        """Record that a call to ``node`` failed or timed out."""
         self._silent[node] = now + SILENCE
         self.suspect(node)
 
     def refused(self, node: NodeId, answer: bytes | BaseException, now: float) -> bool:
-        """Note an answer that serves no call. Return whether another leader is known now."""
+        """Record an unsuccessful reply. Return whether the known leader changed."""
         if isinstance(answer, BaseException):
             self.failed(node, now)
             return False
@@ -113,19 +113,19 @@ class LeaderTracker:
         return self._learn(term, leader)
 
     def target(self, now: float) -> NodeId:
-        """Return the leader, or any other node if it is not known or did not answer: that node may name it."""
+        """Return the leader or, if it is unknown or unresponsive, another node that may redirect to it."""
         if self.leader != NO_NODE and self.leader != self._suspect:
             return self.leader
         return self._anyone(now, but={self._suspect})
 
     def reader(self, now: float, too_stale: Collection[NodeId]) -> NodeId:
-        """Return a node for a query that any one can answer: the leader if the states of others were ``too_stale``."""
+        """Return a node for a query that any node can serve. Prefer the leader if other nodes were ``too_stale``."""
         if too_stale and self.target(now) == self.leader and self.leader not in too_stale:
             return self.leader
         return self._anyone(now, but=too_stale)
 
     def _anyone(self, now: float, but: Collection[NodeId]) -> NodeId:
-        """Return each node in turn. Avoid those in ``but`` and those that failed lately, if there are others."""
+        """Pick nodes round-robin, avoiding those in ``exclude`` and those that failed recently if possible."""
         known = self._endpoints.nodes
         answering = [node for node in known if self._silent.get(node, 0.0) <= now]
         nodes = (
@@ -138,7 +138,7 @@ class LeaderTracker:
         return nodes[self._guess % len(nodes)]
 
     def send_watches(self, now: float, done: Callable[[NodeId, bytes | BaseException], None]) -> float:
-        """Send the watches that are due, and return when the next one is. ``done`` must pass answers to `watched`."""
+        """Send the due watches and return when the next is due. ``done`` must forward to `on_watch_response`."""
         if self._endpoints.nodes is not self._nodes:
             self._choose_watched()
         for node in [node for node, due in self._watch_due.items() if due <= now]:
@@ -147,7 +147,7 @@ class LeaderTracker:
         return min(self._watch_due.values(), default=inf)
 
     def watched(self, node: NodeId, answer: bytes | BaseException, now: float) -> bool:
-        """Note the answer to a watch. Return whether another leader is known now."""
+        """Record the response to a watch. Return whether the known leader changed."""
         if isinstance(answer, BaseException):
             self._ask_again(node, now + RETRY_AFTER)
             self.failed(node, now)
@@ -158,16 +158,16 @@ class LeaderTracker:
         if not set(view.members).issubset(self._endpoints.nodes):
             self._endpoints.refresh()
         news = self._learn(view.term, view.leader)
-        # A node that answers without news has no room for watches: ask it again, but not at once.
+        # A node that responds with no change may be at its watch limit, so retry after a delay.
         self._ask_again(node, now if news else now + self._pause(node, now))
         return news
 
     def _pause(self, node: NodeId, now: float) -> float:
-        """Return how long to wait, longer each time that a node answers at once: hundreds of clients may ask it."""
+        """Return a delay that doubles with each immediate response, since hundreds of clients may be polling."""
         at_once = now - self._watched_since.get(node, 0.0) < AT_ONCE
         times = self._turned_away[node] = self._turned_away.get(node, 0) + 1 if at_once else 0
         return min(RETRY_AFTER * 2.0**times, LONGEST_PAUSE)
 
     def _ask_again(self, node: NodeId, due: float) -> None:
-        if node in self._watch_due:  # otherwise the members have changed meanwhile
+        if node in self._watch_due:  # otherwise the membership has changed
             self._watch_due[node] = due

@@ -1,4 +1,4 @@
-"""`rayraft.iterate`: go through the items of a `KeyValue` page by page."""
+"""`rayraft.iterate`: paginated iteration over the items of a `KeyValue`."""
 
 from __future__ import annotations
 
@@ -18,39 +18,39 @@ def iterate(kv: Handle, prefix: str = "", *, start: str = "", end: str | None = 
         print(key, value)
     ```
 
-    ``async for`` does the same in a coroutine. Each page is a query of its own, so the items are not a snapshot: a key
-    that exists throughout appears exactly once, and one that is added or deleted meanwhile may or may not appear.
+    In a coroutine, use ``async for``. Each page is a separate query, so the items are not a snapshot: a key that exists
+    throughout appears exactly once, and a key added or deleted during iteration may or may not appear.
 
     Args:
-        kv: The handle of a `KeyValue`, which may be sharded.
-        prefix: Only keys that begin with this.
-        start: Only keys from this one on.
-        end: Only keys before this one.
-        page_size: Items per query. It is reduced if a page exceeds the size limit of a reply.
+        kv: A handle for a `KeyValue`, which may be sharded.
+        prefix: Include only keys with this prefix.
+        start: The lower bound for keys, inclusive.
+        end: The upper bound for keys, exclusive.
+        page_size: Items per query. It is reduced if a page exceeds the reply size limit.
 
     Raises:
-        BadCall: ``kv`` is not such a handle, a bound is not a string, or ``page_size`` is below 1.
+        BadCall: ``kv`` is not a `KeyValue` handle, a bound is not a string, or ``page_size`` is below 1.
     """
     if not isinstance(kv, Handle) or "scan" not in kv._group.queries:
-        raise BadCall(f"iterate takes the handle of a KeyValue, not {kv!r}: rayraft.connect(name) returns one")
+        raise BadCall(f"iterate takes a KeyValue handle, not {kv!r}: get one with rayraft.connect(name)")
     for name, bound in (("prefix", prefix), ("start", start), ("end", "" if end is None else end)):
         if not isinstance(bound, str):
-            raise BadCall(f"{name} must be a string, as keys are, not {bound!r}")
+            raise BadCall(f"{name} must be a string, not {bound!r}")
     if not isinstance(page_size, int) or page_size < 1:
-        raise BadCall(f"page_size must be a whole number from 1 on, not {page_size!r}")
+        raise BadCall(f"page_size must be a positive integer, not {page_size!r}")
     return Items(kv, prefix, start, end, page_size)
 
 
 class Items:
-    """An iterator over pairs of key and value. `iterate` returns it. After an error it resumes where it was.
+    """The iterator over key-value pairs that `iterate` returns. After an error it resumes where it left off.
 
-    It uses only queries that every version of `KeyValue` has.
+    It uses only queries that every version of `KeyValue` supports.
     """
 
     def __init__(self, kv: Handle, prefix: str, start: str, end: str | None, page_size: int) -> None:
         self._kv, self._prefix, self._end, self._page_size = kv, prefix, end, page_size
         self._after = start or None
-        self._needs_start = bool(start) and start.startswith(prefix)  # `scan` leaves it out
+        self._needs_start = bool(start) and start.startswith(prefix)  # `scan` excludes the start key
         self._page: deque[tuple[str, Any]] = deque()
         self._exhausted = False
 

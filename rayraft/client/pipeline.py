@@ -1,4 +1,4 @@
-"""The pipeline: takes calls, sends them as numbered requests, repeats these, and hands out the answers."""
+"""The pipeline: batches calls into numbered requests, retries them, and delivers the replies."""
 
 from __future__ import annotations
 
@@ -37,73 +37,73 @@ from rayraft.machine.requests import (
 )
 from rayraft.raft.types import NO_NODE, NodeId
 
-MAX_LANES = 16  # of queries; above that, idle ones are dropped
-UNANSWERED = "no node has answered this query before its deadline"
-NOT_AGAIN = "It is not sent again. Does the query take long, or is a majority of the group's nodes away?"
+MAX_LANES = 16  # query lanes; beyond this, idle ones are dropped
+UNANSWERED = "no node replied to this query before its deadline"
+NOT_AGAIN = "It will not be retried. Is the query slow, or is a majority of the group's nodes down?"
 FORGOTTEN = (
-    "the group has forgotten this client: no command came for ClientConfig.session_ttl seconds, or this is a new group "
-    "of the same name. It is not known whether this command took effect, and it is not sent again, because it might "
-    "be applied twice. Read what it would have changed"
+    "this client's session has expired: the group received no command for ClientConfig.session_ttl seconds, or was "
+    "replaced by a new group with the same name. This command may or may not have taken effect, and it will not be "
+    "retried because it could be applied twice. Read the state to check whether it took effect"
 )
-# Bytes a second: before a request is repeated, it gets the time that it takes at this speed. A large one that is
-# repeated too soon keeps the group from answering the first copy.
+# A request's retry timeout is extended by its transfer time at this rate. Retrying a large request too soon would keep
+# the group from replying to the first attempt.
 SLOWEST = 4 << 20
-OPENING = -1  # the number in `Lane.sent` of the request that opens the session
+OPENING = -1  # the key in `Lane.sent` of the request that opens the session
 
 
 class Pipeline(ABC):
-    """Carries calls to the group and their answers back. `rayraft.client.client.Client` adds how that ends.
+    """Sends calls to the group and delivers the replies. `rayraft.client.client.Client` adds the lifecycle.
 
-    ``_lock`` protects all state. It is taken where a thread enters: by a call, with an answer, or in `_run_due`.
+    ``_lock`` protects all state. It is acquired at each entry point: a call, a reply, or `_run_due`.
 
-    1. The requests of a session are numbered 1, 2, 3, … in the order of the calls. Each keeps its bytes and its number
-       through every retry, so the machine applies it once.
-    2. A request that was sent is repeated until it is answered or the client closes, even if its callers gave up:
-       the group waits for its number before it applies later ones. Queries are repeated only while a caller has time
-       for them, and never to a node that may still run them. A query that one node has failed to answer is marked, so
-       that it cannot stall the next one (`rayraft.replica.querying`).
-    3. A session is replaced only when none of its requests is under way, or when the group has forgotten it. In that
-       case calls that may have been applied fail with SessionExpired, because a retry might be applied twice. Calls
-       that were certainly not applied are sent in the new session.
-    4. `ClientConfig.max_open_bytes` and `max_open_calls` limit the calls that have no answer yet.
+    1. A session's requests are numbered 1, 2, 3, … in call order. Each keeps its bytes and its number across retries,
+       so the state machine applies it once.
+    2. A sent request is retried until it gets a reply or the client closes, even if its callers have timed out, because
+       the group applies later numbers only after it. A query is retried only until its callers time out, and never on a
+       node that may still be running it. A query that one node failed to answer is flagged so that it cannot stall the
+       next node (`rayraft.replica.querying`).
+    3. A session is replaced only when it has no requests in flight or has expired. On expiry, calls that may have been
+       applied fail with SessionExpired, because a retry could apply them twice. Calls that were definitely not applied
+       are sent in the new session.
+    4. `ClientConfig.max_open_bytes` and `max_open_calls` limit the pending calls.
     """
 
     def __init__(self, endpoints: Endpoints, config: ClientConfig, clock: Callable[[], float]) -> None:
         self.config = config
         self.trouble = Trouble()
-        self.halted = False  # another group has some of the keys: nothing new is sent
+        self.halted = False  # another shard owns some of the keys, so nothing new is sent
         self._endpoints = endpoints
         self._clock = clock
         self._tracker = LeaderTracker(endpoints, random.Random())
-        self._lock = threading.RLock()  # reentrant, because a request may be answered within the call that sends it
+        self._lock = threading.RLock()  # reentrant, because a reply may arrive within the call that sends the request
         self._commands = Lane(self.trouble)
         self._queries: dict[Reads, Lane] = {}
-        self._refusal: BaseException | None = None  # why it takes no more calls
-        self._open_calls = self._open_bytes = 0  # without an answer
-        self._room = threading.Condition(self._lock)  # is notified when they become fewer
-        self._blocked = 0  # callers who wait for that
+        self._refusal: BaseException | None = None  # why new calls are rejected
+        self._open_calls = self._open_bytes = 0  # calls without a reply
+        self._room = threading.Condition(self._lock)  # notified when pending calls complete
+        self._blocked = 0  # callers waiting for capacity
         self._session = NEW_SESSION
         self._session_used = clock()
-        self._renewed = False  # the session replaces a forgotten one, and nothing has been answered in it yet
+        self._renewed = False  # the session replaces an expired one and has had no reply yet
         self._thread: threading.Thread | None = None
-        self._wakes: SimpleQueue[None] = SimpleQueue()  # the garbage collector may call `_wake` at any moment
+        self._wakes: SimpleQueue[None] = SimpleQueue()  # reentrant: the garbage collector may call `_wake` at any time
         self._wake: Callable[[], None] = partial(self._wakes.put, None)  # makes the thread call `_run_due`
-        self._wakes_always = False  # whether every answer does that
-        self._next_due = inf  # when the thread calls it anyway
+        self._wakes_always = False  # whether every reply wakes the thread
+        self._next_due = inf  # when the thread next runs without a wakeup
 
     @abstractmethod
     def _run_due(self) -> float | None:
-        """Call `_send_due`, and return when to call this again. None ends the thread. The lock is not held."""
+        """Call `_send_due` and return when to run again, or None to stop the thread. Called without the lock."""
 
     @abstractmethod
     def _cut_off(self, error: BaseException) -> None:
-        """Close, because no answer can come any more."""
+        """Close because no more replies can arrive."""
 
     @abstractmethod
     def _on_other_group(self, lane: Lane, refused: Sent) -> None:
-        """Deal with a request whose keys another group has."""
+        """Handle a request whose keys belong to another shard."""
 
-    # --- the way of a call that is answered ---------------------------------------------------------------------------
+    # --- the fast path ------------------------------------------------------------------------------------------------
 
     def send(
         self,
@@ -114,17 +114,17 @@ class Pipeline(ABC):
         waits: bool = False,
         tracing: CommandTrace | None = None,
     ) -> Result:
-        """Send one encoded command, or with ``reads`` a query, in one packet with those that are made at the same time.
+        """Send one encoded command, or a query if ``reads`` is given, in a packet shared with concurrent calls.
 
-        ``waits`` means that the caller waits for the result at once, so that its thread can receive the answer itself.
-        Raise BadCall if the call is too large, Overloaded or ClientClosed.
+        ``waits`` means that the caller will block on the result immediately, so its thread can receive the reply
+        itself. Raise BadCall if the call is too large, Overloaded or ClientClosed.
         """
         size, config = len(call), self.config
         if size > config.max_call_bytes:
             raise too_large(size, config.max_call_bytes)
         if self._lock._is_owned():  # type: ignore[attr-defined]
             refuse_in_signal_handler()
-        with self._lock:  # this runs for every call, so whatever can be done once per packet is done elsewhere
+        with self._lock:  # this runs for every call, so per-packet work is done elsewhere
             is_full = self._open_bytes + size > config.max_open_bytes or self._open_calls >= config.max_open_calls
             if is_full or self._refusal is not None or self._thread is None:
                 self._admit(size, timeout_s)
@@ -143,7 +143,7 @@ class Pipeline(ABC):
                 elif len(lane.sent) - lane.deferred < config.window and not gathering.expected:
                     if at_once:
                         self._pump(lane, packet if waits else None)
-                    elif len(packet.calls) == 1:  # the client's thread runs when this one waits, or after 5 ms
+                    elif len(packet.calls) == 1:  # the client thread runs once this one blocks, or after 5 ms
                         self._wake()
             except BaseException:
                 self._repair()
@@ -151,14 +151,14 @@ class Pipeline(ABC):
         return result
 
     def _pump(self, lane: Lane, awaited: Packet | None = None) -> None:
-        """Send every request that `Lane.next_packets` lets go now. The caller will wait for ``awaited`` at once."""
+        """Send every request that `Lane.next_packets` allows. The caller will block on ``awaited`` immediately."""
         held = lane.gathering.expected > 0 and lane.gathering.goes_on(time.monotonic())
         if self.halted:
             return
         born = 0.0
         if lane.reads is None:
             born = self._clock()
-            if born - self._session_used > self.config.session_ttl / 2:  # the group may be about to forget it
+            if born - self._session_used > self.config.session_ttl / 2:  # the session may be about to expire
                 self._drop_idle_session()
             if self._session == NEW_SESSION:
                 self._open_session()
@@ -167,7 +167,7 @@ class Pipeline(ABC):
             lane.close_filling()
         while lane.waiting and (packets := lane.next_packets(self.config, held)):
             if lane.reads is None and self._session == NEW_SESSION:
-                break  # the last request was answered at once: the group has forgotten this session
+                break  # the last request failed immediately because the session expired
             self._number_and_send(lane, packets, born, awaited)
 
     def _number_and_send(self, lane: Lane, packets: list[Packet], born: float, awaited: Packet | None) -> None:
@@ -189,7 +189,7 @@ class Pipeline(ABC):
         else:
             answered = min(lane.sent, default=number) - 1
             data = encode_request(self._session, number, answered, calls)
-        # From this line on it is under way. After Ctrl-C, `_repair` works out the rest from it.
+        # The request is in flight from this line on. After Ctrl-C, `_repair` derives the remaining state from it.
         lane.sent[number] = sent = Sent(number, packets, data, born, traced=traced)
         lane.last_number = number
         for _ in packets:
@@ -197,9 +197,9 @@ class Pipeline(ABC):
         self._attempt(lane, sent, awaited)
 
     def _attempt(self, lane: Lane, sent: Sent, awaited: Packet | None = None) -> None:
-        """Send a request to a node, for the first time or again."""
+        """Send or resend a request to a node."""
         now, data = time.monotonic(), sent.data
-        patience = self.config.attempt_timeout + len(data) / SLOWEST  # seconds until another node is asked
+        patience = self.config.attempt_timeout + len(data) / SLOWEST  # seconds until another node is tried
         if lane.reads is None:
             sent.node = self._tracker.target(now)
         else:
@@ -209,7 +209,7 @@ class Pipeline(ABC):
                 self._wake()
                 return
         sent.attempt += 1
-        # If Ctrl-C comes before the end of this function, the client's thread sends the request again.
+        # If Ctrl-C interrupts the rest of this function, the client thread resends the request.
         attempt, sent.due = sent.attempt, 0.0
         send = self._endpoints.submit if lane.reads is None else self._endpoints.query
         if sent.traced:
@@ -222,20 +222,20 @@ class Pipeline(ABC):
                 awaited.call = call
             else:
                 call.detach()
-        if sent.attempt == attempt and sent.node != NO_NODE:  # else an answer has come already
+        if sent.attempt == attempt and sent.node != NO_NODE:  # otherwise a reply has already arrived
             sent.due = now + patience
-        if sent.due < self._next_due:  # the client's thread must wake up in time to repeat the request
+        if sent.due < self._next_due:  # the client thread must wake up in time to retry
             self._next_due = sent.due
             self._wake()
 
     def _aim_query(self, lane: Lane, sent: Sent, now: float, patience: float) -> tuple[bytes, float]:
-        """Choose the node for a query. Return what to send, nothing if it still runs there, and how long to wait."""
+        """Pick the node for a query. Return the data to send (empty if it is still running there) and a timeout."""
         if sent.download is not None:
             if not sent.download.is_lost:
                 sent.node = sent.download.node
                 return sent.download.fetch(), patience + FETCH_SECONDS
             sent.download, sent.suspect = None, True
-        if lane.from_any_node:  # do not wait long for one that hangs: asking two nodes does no harm
+        if lane.from_any_node:  # hedge early: querying two nodes is harmless
             sent.node = self._tracker.reader(now, sent.too_stale)
             patience = min(patience, self.config.hedge_after * 2 ** min(sent.attempt, 20))
         else:
@@ -262,16 +262,16 @@ class Pipeline(ABC):
                 has_more = bool(lane.waiting or lane.filling.calls or lane.gathering.expected or self._wakes_always)
             sent.hand_out()
             if has_more:
-                self._wake()  # the client's thread does it, because this one may be Ray's
+                self._wake()  # leave sending to the client thread, because this thread may belong to Ray
             for tracing in sent.traced:
                 if not tracing.waits:
                     tracing.end()
-        except BaseException:  # Ctrl-C, in a thread that waits for the answer
+        except BaseException:  # Ctrl-C in a thread waiting for the reply
             self._repair(sent)
             raise
 
     def _settle(self, lane: Lane, sent: Sent, answer: bytes) -> None:
-        """Note that a request was served."""
+        """Record that a request succeeded."""
         if sent.number == OPENING:
             self._session = int.from_bytes(answer[1:], "little")
         elif not lane.from_any_node:
@@ -289,7 +289,7 @@ class Pipeline(ABC):
             gathering.begin(sum(packet.awaited for packet in sent.packets), calls, time.monotonic())
 
     def _free(self, packets: list[Packet]) -> int:
-        """Make room, because these packets have ended. Return how many calls they have sent."""
+        """Release the capacity of completed packets. Return the number of calls they sent."""
         calls = 0
         for packet in packets:
             self._open_bytes -= packet.size
@@ -299,16 +299,16 @@ class Pipeline(ABC):
             self._room.notify_all()
         return calls
 
-    # --- other ways in, and waiting for room --------------------------------------------------------------------------
+    # --- other entry points and admission control ---------------------------------------------------------------------
 
     command = send  # without ``reads``
 
     def query(self, call: bytes, timeout_s: float, reads: Reads = LINEARIZABLE, *, waits: bool = False) -> Result:
-        """`send` a query."""
+        """Send a query with `send`."""
         return self.send(call, timeout_s, reads, waits=waits)
 
     def batch(self, packet: Packet, timeout_s: float) -> None:
-        """Send a packet of commands as one request. The caller must wait for it at once."""
+        """Send a packet of commands as one request. The caller must block on it immediately."""
         with self._lock:
             self._admit(packet.size, timeout_s)
             if self._commands.gathering.expected:
@@ -317,7 +317,7 @@ class Pipeline(ABC):
 
     def _send_packet(self, lane: Lane, packet: Packet, awaited: Packet | None = None) -> None:
         try:
-            lane.close_filling()  # calls that were made before it are sent before it
+            lane.close_filling()  # earlier calls must be sent first
             self._open_bytes += packet.size
             self._open_calls += len(packet.calls)
             packet.trouble = self.trouble
@@ -329,16 +329,16 @@ class Pipeline(ABC):
             raise
 
     def _admit(self, size: int, timeout_s: float) -> None:
-        """Wait for room for ``size`` bytes, and start the thread. Raise Overloaded, or why no more calls are taken."""
+        """Wait for ``size`` bytes of capacity and start the thread. Raise Overloaded or the rejection error."""
         config, deadline = self.config, time.monotonic() + timeout_s
         while self._refusal is None and self._open_calls:  # a call above the limit is sent alone
             if self._open_bytes + size <= config.max_open_bytes and self._open_calls < config.max_open_calls:
                 break
             if not self._wait_for_room(deadline - time.monotonic()):
-                why = str(self.trouble) or "make fewer calls at a time, or check that most of the nodes are alive"
+                why = str(self.trouble) or "make fewer concurrent calls, or check that a majority of the nodes is up"
                 raise Overloaded(
-                    f"{self._open_calls} calls ({self._open_bytes} bytes) wait for their answers, and there was no "
-                    f"room for another one within {timeout_s} s, so this one was not sent: {why}"
+                    f"{self._open_calls} calls ({self._open_bytes} bytes) are pending and no capacity became "
+                    f"available within {timeout_s} s, so this call was not sent: {why}"
                 ) from self.trouble.cause
         if self._refusal is not None:
             raise own(self._refusal)
@@ -346,7 +346,7 @@ class Pipeline(ABC):
             self._start_thread()
 
     def _wait_for_room(self, timeout_s: float) -> bool:
-        """Release the lock until there is more room. Return False after ``timeout_s`` seconds without any."""
+        """Release the lock until capacity is freed. Return False if none is freed within ``timeout_s`` seconds."""
         self._blocked += 1
         try:
             return wait_for(self._room.wait, timeout_s)
@@ -354,14 +354,14 @@ class Pipeline(ABC):
             self._blocked -= 1
 
     def _recount(self) -> None:
-        """Count the open calls anew, and wake all callers who wait for room."""
+        """Recount the pending calls and wake all callers waiting for capacity."""
         packets = self._packets()
         self._open_bytes = sum(packet.size for packet in packets)
         self._open_calls = sum(len(packet.calls) for packet in packets)
         self._room.notify_all()
 
     def _lane(self, reads: Reads | None) -> Lane:
-        """Return the lane of these calls. Each distinct ``max_staleness_s`` needs one, so drop idle ones if many."""
+        """Return the lane for ``reads``. Each ``max_staleness_s`` needs its own, so excess idle lanes are dropped."""
         if reads is None:
             return self._commands
         if reads not in self._queries and len(self._queries) >= MAX_LANES:
@@ -374,10 +374,10 @@ class Pipeline(ABC):
     def _packets(self) -> list[Packet]:
         return [packet for lane in self._lanes() for packet in lane.packets()]
 
-    # --- the client's thread: it repeats, and finds the leader --------------------------------------------------------
+    # --- the client thread: retries and leader discovery --------------------------------------------------------------
 
     def _start_thread(self) -> None:
-        """Start the thread, unless it was started. After an error (RuntimeError) or Ctrl-C this can be tried again."""
+        """Start the thread if it is not running. This can be retried after a RuntimeError or Ctrl-C."""
         if self._thread is None:
             thread = threading.Thread(target=self._run, name="rayraft-client", daemon=True)
             thread.start()
@@ -394,15 +394,15 @@ class Pipeline(ABC):
                     self._wakes.get_nowait()
 
     def _send_due(self, now: float, latest: float) -> float:
-        """Send what is due, and return when to call this again, which is ``latest`` at the latest."""
+        """Send everything that is due and return when to run again, no later than ``latest``."""
         due = latest
         for lane in self._lanes():
             for number, sent in sorted(lane.sent.items()):
-                if sent.due <= now and lane.sent.get(number) is sent:  # not answered while the others were sent
+                if sent.due <= now and lane.sent.get(number) is sent:  # it may have completed during this loop
                     if lane.reads is not None and sent.is_given_up(now):
                         self._fail(lane, sent, self.trouble.timeout(UNANSWERED, NOT_AGAIN, outcome_known=True))
                         continue
-                    if sent.node != NO_NODE:  # the node did not answer in time, so another one may lead by now
+                    if sent.node != NO_NODE:  # the node timed out, so the leader may have changed
                         self.trouble.lost(sent.node)
                         self._tracker.failed(sent.node, now)
                     self._attempt(lane, sent)
@@ -423,7 +423,7 @@ class Pipeline(ABC):
         self._wake()
 
     def _resend_all(self) -> None:
-        """Have everything that is under way sent to the new leader, in order."""
+        """Schedule all requests in flight to be resent to the new leader, in order."""
         now = time.monotonic()
         for lane in self._lanes():
             for sent in lane.sent.values():
@@ -431,7 +431,7 @@ class Pipeline(ABC):
                     sent.due = now
         self._wake()
 
-    # --- refusals -----------------------------------------------------------------------------------------------------
+    # --- rejections ---------------------------------------------------------------------------------------------------
 
     def _on_refusal(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> None:
         if isinstance(answer, ClientClosed):  # Ray was shut down in this process
@@ -439,9 +439,9 @@ class Pipeline(ABC):
             return
         with self._lock:
             if lane.sent.get(sent.number) is not sent:
-                return  # it was answered already
+                return  # already completed
             if not (sent.attempt == attempt if lane.reads is None else self._is_refused(lane, sent, attempt, answer)):
-                return  # if it was repeated, only the last attempt counts
+                return  # after a retry, only the latest attempt counts
             self.trouble.note(sent.node, answer)
             new_leader = self._tracker.refused(sent.node, answer, time.monotonic())
             match answer[0] if isinstance(answer, bytes) else None:
@@ -455,14 +455,14 @@ class Pipeline(ABC):
                     self._tracker.suspect(sent.node)
                     self._back_off(sent)
                 case _:
-                    sent.node = NO_NODE  # it has answered
+                    sent.node = NO_NODE  # the node has replied
                     if new_leader:
                         self._resend_all()
                     if not new_leader or lane.from_any_node:
                         self._back_off(sent)
 
     def _is_refused(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> bool:
-        """Return whether the node that a query waits for has refused it. Take in the answer if it is a piece."""
+        """Return whether the query's current node rejected it. If the reply is a chunk, add it to the download."""
         node, download = sent.stop_running(attempt), sent.download
         is_fetch = download is not None and node == NO_NODE and attempt == sent.attempt
         if isinstance(answer, BaseException):
@@ -470,7 +470,7 @@ class Pipeline(ABC):
         elif answer[0] == Status.PIECE:
             if download is None and node != NO_NODE:
                 self._on_piece(lane, sent, node, answer)
-            elif download is not None and (is_fetch or has_data(answer)):  # on a slow network data comes late
+            elif download is not None and (is_fetch or has_data(answer)):  # data may be late on a slow network
                 self._on_piece(lane, sent, download.node, answer)
             return False
         elif is_fetch:  # the node has dropped the query
@@ -489,14 +489,17 @@ class Pipeline(ABC):
         self._wake()
 
     def _on_too_stale(self, lane: Lane, sent: Sent) -> None:
-        """Ask the leader next, whose state is the newest. If there is none, ask each of the other nodes."""
+        """Try the leader next, since it has the latest state. If there is no leader, try each remaining node."""
         sent.too_stale |= {sent.node}
         leader_was_asked = sent.node == self._tracker.leader and sent.node == self._tracker.target(time.monotonic())
         if not leader_was_asked and not sent.too_stale.issuperset(self._endpoints.nodes):
             self._attempt(lane, sent)
             return
         asked = f"max_staleness_s={lane.reads.max_age}" if lane.reads is not None else ""
-        error = f"no node certainly has a state as new as {asked} asks: allow more, or is a majority of them away?"
+        error = (
+            f"no node can guarantee state recent enough for {asked}: increase the limit, or check whether a majority "
+            "of the nodes is down"
+        )
         self._fail(lane, sent, TooStale(error))
 
     def _fail(self, lane: Lane, sent: Sent, error: BaseException) -> None:
@@ -508,7 +511,7 @@ class Pipeline(ABC):
     # --- sessions -----------------------------------------------------------------------------------------------------
 
     def _open_session(self) -> None:
-        """Ask for a session if commands wait for one."""
+        """Request a session if commands are waiting for one."""
         lane = self._commands
         if OPENING not in lane.sent and (lane.waiting or lane.filling.calls):
             nonce = random.SystemRandom().getrandbits(63)
@@ -521,21 +524,21 @@ class Pipeline(ABC):
             self._session, self._commands.last_number = NEW_SESSION, 0
 
     def _on_expired(self, refused: Sent) -> None:
-        """Replace the session, which the group has forgotten (invariant 3).
+        """Replace the expired session (invariant 3).
 
-        A request that was sent only once and then refused was not applied. Nor was any request behind it, because the
-        group applies numbers without gaps.
+        A request rejected on its first attempt was not applied. Neither was any later request, because the group
+        applies request numbers without gaps.
         """
         lane, error = self._commands, SessionExpired(FORGOTTEN)
         lost, waiting = lane.unsent_from(refused.number if refused.attempt == 1 and not self._renewed else inf)
         for sent in lost.values():
             sent.outcome = error
-        # One statement, so that Ctrl-C comes either before it or after it.
+        # A single statement, so that Ctrl-C arrives either before or after it.
         lane.sent, lane.waiting, lane.last_number, self._session, self._renewed = lost, waiting, 0, NEW_SESSION, True
         self._repair()
 
     def _end_session(self) -> None:
-        """Tell the group once that the session has ended. If that fails, the group keeps it for its time to live."""
+        """Send one notification that the session has ended. If it is lost, the session expires after its TTL."""
         if self._session != NEW_SESSION:
             node = self._tracker.target(time.monotonic())
             call = self._endpoints.submit(node, encode_ending(self._session), lambda _: None)
@@ -546,9 +549,9 @@ class Pipeline(ABC):
     # --- Ctrl-C -------------------------------------------------------------------------------------------------------
 
     def _repair(self, ended: Sent | None = None) -> None:
-        """Repair everything after Ctrl-C at any place, so that the client's thread can go on.
+        """Restore the invariants after Ctrl-C at any point, so that the client thread can continue.
 
-        ``ended`` is a request that may be in no lane any more. If Ctrl-C interrupts the repair, it can be repeated.
+        ``ended`` is a request that may no longer be in any lane. The repair can be retried if it is interrupted.
         """
         with self._lock:
             for lane in self._lanes():

@@ -1,4 +1,4 @@
-"""Polls of the feed: each asks the leader for events, and is repeated until it is answered."""
+"""Long polls of the change feed. Each requests events from the leader and is retried until it gets a response."""
 
 from __future__ import annotations
 
@@ -15,34 +15,34 @@ import msgspec
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import FETCH_SECONDS
 from rayraft.client.endpoints import Endpoints
-from rayraft.client.lane import Retried
 from rayraft.client.leader import LeaderTracker
+from rayraft.client.retry import Retried
 from rayraft.client.uptime import uptime
 from rayraft.machine.feed import News, Poll, decode_news, encode
 from rayraft.machine.requests import Status
 from rayraft.machine.shards import Elsewhere
 from rayraft.raft.types import NO_NODE
 
-LONGEST = 45.0  # seconds without an answer, after which a poll is sent again: a node answers each one within 30 s
-GONE_SECONDS = 10.0  # after which polls of a group that was shut down fail: it may be started again
+LONGEST = 45.0  # seconds without a response before a poll is resent; a node responds within 30 s
+GONE_SECONDS = 10.0  # grace period for a group that was shut down to restart before its polls fail
 
 OnNews: TypeAlias = Callable[[News | BaseException], None]
 
 
 class OpenPoll(Retried):
-    """A poll without an answer."""
+    """A poll awaiting its response."""
 
     request: bytes
     on_news: OnNews
-    sent: float = 0.0  # when it was sent last, by `uptime`
+    sent: float = 0.0  # `uptime` when it was last sent
 
 
 @dataclass(slots=True, eq=False)
 class Polls:
-    """The open polls of one client. Call its methods with the client's lock held.
+    """The pending polls of one client. Call its methods with the client's lock held.
 
-    1. Each poll is answered once, or withdrawn.
-    2. It waits at the node that leads as far as this client knows.
+    1. Each poll either gets exactly one response or is cancelled.
+    2. Each poll waits at the node that this client believes to be the leader.
     """
 
     _endpoints: Endpoints
@@ -54,9 +54,9 @@ class Polls:
     _gone_since: float = inf
 
     def add(self, poll: Poll, on_news: OnNews) -> Callable[[], None]:
-        """Send a poll, and return a function that withdraws it.
+        """Send a poll and return a function that cancels it.
 
-        ``on_news`` gets its answer, or why there will be none, in any thread and without the lock.
+        ``on_response`` receives the response or an error, on any thread and without the lock held.
         """
         opened = OpenPoll(encode(msgspec.structs.replace(poll, pieces=True)), on_news)
         self._open[opened] = None
@@ -70,12 +70,12 @@ class Polls:
         return withdraw
 
     def end(self) -> list[OpenPoll]:
-        """Return the open polls, which get no answer any more."""
+        """Remove and return the pending polls, which will get no response."""
         polls, self._open = list(self._open), {}
         return polls
 
     def send_due(self, now: float) -> float:
-        """Send what is due, and return when to call this again."""
+        """Send the polls that are due and return when to run again."""
         leader = self._tracker.leader
         for poll in list(self._open):
             has_moved = poll.node not in (NO_NODE, leader) and self._tracker.target(now) == leader
@@ -84,7 +84,7 @@ class Polls:
         return min((poll.due for poll in self._open), default=inf)
 
     def in_vain(self, now: float) -> list[OpenPoll]:
-        """Return the polls to fail, because the group was shut down a while ago."""
+        """Return the polls to fail because the group was shut down and the grace period has passed."""
         self._gone_since = inf if self._endpoints.gone is None else min(self._gone_since, now)
         return self.end() if now - self._gone_since > GONE_SECONDS else []
 
@@ -126,6 +126,6 @@ class Polls:
 
 
 def _news(answer: bytes, took: float) -> News:
-    """Decode an answer that came ``took`` seconds after its question. ``trust`` counts from now on."""
+    """Decode a response that arrived ``took`` seconds after its request, making ``trust`` relative to now."""
     news = decode_news(answer)
     return news if news.trust is None else msgspec.structs.replace(news, trust=news.trust - took)

@@ -1,4 +1,4 @@
-"""How new the state must be that answers a query, and so which nodes may answer it."""
+"""Read consistency: how recent a query's state must be, and therefore which nodes can serve it."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from rayraft.machine.requests import OF_SCREEN, Consistency
 
 @dataclass(frozen=True, slots=True)
 class Reads:
-    """The consistency that queries ask for. ``max_age`` is in seconds, and only for stale reads."""
+    """The consistency level of queries. ``max_age`` is in seconds and applies only to stale reads."""
 
     consistency: Consistency = Consistency.LINEARIZABLE
     max_age: float = 0.0
 
     @classmethod
     def of(cls, name: str, max_staleness_s: float | None) -> Reads:
-        """Return the settings for what a user gave to `Handle.options`. Raise BadConfiguration if they do not fit."""
+        """Parse the read arguments of `Handle.options`. Raise BadConfiguration if they are invalid."""
         try:
             consistency = Consistency[str(name).upper()]
         except KeyError:
             names = ", ".join(repr(each.name.lower()) for each in Consistency)
             raise BadConfiguration(f"read must be one of {names}, not {name!r}") from None
         if consistency is Consistency.STALE and max_staleness_s is None:
-            raise BadConfiguration("read='stale' needs max_staleness_s: how old the state may be, in seconds")
+            raise BadConfiguration("read='stale' needs max_staleness_s, the maximum age of the state in seconds")
         if consistency is not Consistency.STALE and max_staleness_s is not None:
             raise BadConfiguration(f"max_staleness_s is only for read='stale', not for read={name!r}")
         if max_staleness_s is not None and not (isinstance(max_staleness_s, Real) and float(max_staleness_s) > 0):
@@ -38,4 +38,4 @@ class Reads:
 
 
 LINEARIZABLE = Reads()
-FOR_SCREEN = Reads(max_age=OF_SCREEN)  # the same, for a program that shows how the object is
+FOR_SCREEN = Reads(max_age=OF_SCREEN)  # linearizable reads made by monitoring tools

@@ -1,4 +1,4 @@
-"""The result of a call, and the packet of calls that it is sent with."""
+"""The result of a call, and the packet that carries it together with other calls."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 
     Value = typing_extensions.TypeVar("Value", covariant=True, default=Any)
 else:
-    Value = TypeVar("Value", covariant=True)  # it takes a default only from Python 3.13 on
+    Value = TypeVar("Value", covariant=True)  # `TypeVar` accepts a default only since Python 3.13
 
-WITHDRAWN = b""  # takes the place of a call that was withdrawn before it was sent; no encoded call is empty
-SLACK = 0.005  # seconds by which a timeout may come late, so that coroutines can share its timer
+WITHDRAWN = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
+SLACK = 0.005  # seconds that a timeout may fire late, so that coroutines can share a timer
 
 
 class Reply(Struct, eq=False):
-    """The results of one request, shared by its packets. The first caller who asks for them decodes them."""
+    """The results of one request, shared by its packets and decoded on first access."""
 
     _encoded: bytes = b""
     decoded: list[Any] | None = None
@@ -49,7 +49,7 @@ class Reply(Struct, eq=False):
 
 
 class SharedTimer:
-    """Ends the waiting of coroutines that began together. A timer for each would take a fifth of the time of a call."""
+    """A timeout shared by coroutines that started waiting together. One timer each would cost 20% of a call."""
 
     __slots__ = ("_arrivals", "_handle", "_loop", "_when")
 
@@ -58,7 +58,7 @@ class SharedTimer:
         self._handle = loop.call_at(self._when, self._ring)
 
     def join(self, loop: asyncio.AbstractEventLoop, arrival: asyncio.Future[bool], deadline: float) -> bool:
-        """Return whether this timer ends that waiting, too."""
+        """Add a future if its deadline matches this timer's, and return whether it was added."""
         fits = loop is self._loop and len(self._arrivals) > 0 and deadline <= self._when <= deadline + SLACK
         if fits:
             self._arrivals.add(arrival)
@@ -75,40 +75,41 @@ class SharedTimer:
 
 
 class Packet(Struct, eq=False):
-    """Calls that are sent together. Their callers wait for its end.
+    """Calls that are sent together. Their callers wait for the packet to complete.
 
-    1. Calls are added or withdrawn only until `seal`; then their number and order are fixed.
-    2. ``size`` counts every call that was added, withdrawn or not, because the client accounts for them so.
-    3. A packet ends once, by `complete` or by `fail`; later answers change nothing. ``done`` is set last.
-    4. At the end each waiting thread wakes the next one. All at once, they would queue for the interpreter lock, and
-       each would have to be woken twice. So the first of ``_waiters`` is woken at the end, and whenever one leaves.
-    5. ``deadline`` is set by `close`. By then every call in the packet has run out of time.
+    1. Calls are added or withdrawn only until `seal`; afterwards their number and order are fixed.
+    2. ``size`` includes withdrawn calls, to match the client's accounting.
+    3. A packet completes once, through `complete` or `fail`; later replies are ignored. ``done`` is set last.
+    4. On completion, each waiting thread wakes the next. If all were woken at once, they would contend for the GIL and
+       each would have to be woken twice. The first of ``_waiters`` is therefore woken on completion and whenever a
+       waiter leaves.
+    5. ``deadline`` is set by `close`. Every call in the packet has timed out by that deadline.
     """
 
-    trouble: Trouble | None = None  # explains why there is no answer
-    calls: list[bytes] = []  # also those that were withdrawn, whose places the others keep
-    sent_calls: int = 0  # the number of the others
+    trouble: Trouble | None = None  # explains why there is no reply
+    calls: list[bytes] = []  # includes withdrawn calls, so that positions are stable
+    sent_calls: int = 0  # the number of calls not withdrawn
     size: int = 0
     sealed: bool = False
     patience: float = 0.0  # the longest timeout of its calls, in seconds
     deadline: float = inf
     hopeless_at: float = inf  # when to stop waiting for a group that was shut down
-    collecting: bool = False  # True for a batch until its block ends without an error; nothing is sent before
+    collecting: bool = False  # True for a batch until its block exits cleanly; nothing is sent until then
     done: bool = False
-    error: BaseException | None = None  # why it has ended without an answer
-    traced: tuple[CommandTrace, ...] = ()  # of those of its calls that are traced
-    order: tuple[int, ...] = ()  # among packets that had to be sent to other groups
-    whole: bool = False  # its calls take effect in one step, or not at all
-    must_arrive: bool = False  # the client stays open for it, whatever the deadline
-    then: Callable[[], None] | None = None  # is called at the end
-    timer: SharedTimer | None = None  # of the coroutines that began to wait last
-    call: Pending | None = None  # the call under way, if the first caller to wait receives its answer
+    error: BaseException | None = None  # why it completed without a reply
+    traced: tuple[CommandTrace, ...] = ()  # one per traced call
+    order: tuple[int, ...] = ()  # sort key among packets rerouted to other shards
+    whole: bool = False  # all of its calls take effect together, or none does
+    must_arrive: bool = False  # the client stays open for it, regardless of the deadline
+    then: Callable[[], None] | None = None  # called on completion
+    timer: SharedTimer | None = None  # the timer of the most recent awaiting coroutines
+    call: Pending | None = None  # the call in flight, if the first waiter is to receive the reply itself
     _lock: threading.Lock = field(default_factory=threading.Lock)
-    _waiters: list[threading.Lock] = []  # one for each waiting thread, released to wake it
+    _waiters: list[threading.Lock] = []  # one per waiting thread, released to wake it
     _reply: Reply | None = None
     _start: int = 0
     _decoded: list[Any] | None = None
-    # The callers in one event loop are woken together, because each wake-up costs a system call.
+    # Callers in the same event loop are woken together, because each wakeup costs a system call.
     _arrivals: dict[asyncio.AbstractEventLoop, list[asyncio.Future[bool]]] = {}
 
     def add(self, call: bytes, timeout_s: float) -> Result:
@@ -121,12 +122,12 @@ class Packet(Struct, eq=False):
         return Result(self, len(calls) - 1, timeout_s)
 
     def close(self) -> None:
-        """Set the deadline; no call is added after this."""
+        """Set the deadline. No calls are added afterwards."""
         if self.deadline == inf:
             self.deadline = time.monotonic() + self.patience
 
     def seal(self) -> list[bytes]:
-        """Fix the content and return the calls to send."""
+        """Freeze the packet and return the calls to send."""
         with self._lock:
             self.sealed = True
             if self.sent_calls == len(self.calls):
@@ -134,7 +135,7 @@ class Packet(Struct, eq=False):
             return [call for call in self.calls if call is not WITHDRAWN]
 
     def withdraw(self, positions: Sequence[int]) -> bool:
-        """Take back the calls at these positions, all or none. Return False if it is too late."""
+        """Withdraw all the calls at these positions, or none. Return False if it is too late."""
         with self._lock:
             if all(self.calls[position] is WITHDRAWN for position in positions):
                 return True
@@ -146,18 +147,18 @@ class Packet(Struct, eq=False):
             return True
 
     def give_up(self, positions: Sequence[int], timeout_s: float) -> None:
-        """Withdraw these calls, whose deadline has passed, and raise CommandTimeout, unless the answer has just come.
+        """Withdraw these timed-out calls and raise CommandTimeout, unless the reply has just arrived.
 
-        ``positions`` is empty for a caller who only stops waiting: the calls go on.
+        With empty ``positions``, the caller only stops waiting and the calls continue.
         """
         if positions and self.withdraw(positions):
             raise self.withdrawn()
         if not self.done:
             span = f" within {timeout_s} s" if self.hopeless_at == inf else ""
             raise self._timeout(
-                f"no answer{span}",
-                "A command may still take effect, once: call result() again to go on waiting, or read what the command "
-                "would have changed",
+                f"no reply{span}",
+                "A command may still take effect, at most once: call result() again to keep waiting, or read the "
+                "state to check whether it took effect",
                 outcome_known=False,
             )
 
@@ -170,20 +171,20 @@ class Packet(Struct, eq=False):
         return (self.trouble or Trouble()).timeout(message, advice, outcome_known=outcome_known)
 
     def check_sent(self) -> None:
-        """Raise BadCall if the packet is a batch that was not sent, so that no answer can come."""
+        """Raise BadCall if the packet is an unsent batch, which cannot get a reply."""
         if self.collecting:
-            raise BadCall("a batch is sent when its with block ends without an error: ask for results after it")
+            raise BadCall("a batch is sent when its with block ends without an error: read the results after it")
 
     def fail(self, error: BaseException) -> None:
         self.complete(None, error=error)
 
     def complete(self, reply: Reply | None, start: int = 0, error: BaseException | None = None) -> None:
-        """End with the results in ``reply`` from position ``start`` on, or with ``error``."""
+        """Complete with the results in ``reply`` beginning at position ``start``, or with ``error``."""
         with self._lock:
             if not self.done:
                 self._reply, self._start, self.error = reply, start, error
                 self.done = True
-            # Even if it is done already: Ctrl-C may have interrupted the first attempt here.
+            # Wake a waiter even if already done, because Ctrl-C may have interrupted an earlier attempt here.
             if self._waiters and self._waiters[0].locked():
                 self._waiters[0].release()
         if self._arrivals:
@@ -193,7 +194,7 @@ class Packet(Struct, eq=False):
             then()
 
     def dismiss(self) -> None:
-        """Let everybody stop waiting, because no answer is expected. One may still come later."""
+        """Release all waiters because no reply is expected. One may still arrive later."""
         with self._lock:
             waiters, self._waiters = self._waiters, []
             for waiter in waiters:
@@ -205,18 +206,18 @@ class Packet(Struct, eq=False):
         with self._lock:
             awaiting, self._arrivals = self._arrivals, {}
         for loop, arrivals in awaiting.items():
-            with contextlib.suppress(RuntimeError):  # the loop was closed, so nobody waits there
+            with contextlib.suppress(RuntimeError):  # the loop was closed, so it has no waiters
                 loop.call_soon_threadsafe(_arrive, arrivals, answered)
 
     def abandon(self, error: BaseException) -> None:
-        """Fail in a forked child, which has none of the waiting threads, and where a lock may be held for ever."""
+        """Fail in a forked child, which lacks the waiting threads and may have inherited a held lock."""
         self._lock = threading.Lock()
         self._waiters, self._arrivals, self.call = [], {}, None
         self.error, self.done = error, True
 
     @property
     def awaited(self) -> int:
-        """The number of callers who wait for the end."""
+        """The number of callers waiting for completion."""
         with self._lock:
             if self.done:
                 return 0
@@ -224,7 +225,7 @@ class Packet(Struct, eq=False):
             return threads + sum(map(len, self._arrivals.values())) if self._arrivals else threads
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait for the end, at most ``timeout_s`` seconds, and return whether it has come."""
+        """Wait up to ``timeout_s`` seconds for completion, and return whether the packet completed."""
         deadline = time.monotonic() + timeout_s
         waiter = threading.Lock()
         waiter.acquire()
@@ -248,7 +249,7 @@ class Packet(Struct, eq=False):
         return self.done
 
     def _stop_waiting(self, waiter: threading.Lock) -> None:
-        """Remove the waiter of a thread. After the end, wake the next one. It does no harm to do this twice."""
+        """Remove a thread's waiter and, if the packet is complete, wake the next one. This is idempotent."""
         with self._lock:
             if waiter in self._waiters:
                 self._waiters.remove(waiter)
@@ -256,9 +257,9 @@ class Packet(Struct, eq=False):
                 self._waiters[0].release()
 
     def arrival(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[bool] | None:
-        """Return a future of ``loop`` that becomes True at the end, or None if the end has come.
+        """Return a future on ``loop`` that resolves to True on completion, or None if already complete.
 
-        It becomes False if the caller is to stop waiting.
+        The future resolves to False if the caller should stop waiting.
         """
         if self.done:
             return None
@@ -270,25 +271,25 @@ class Packet(Struct, eq=False):
         return arrival
 
     def stop_awaiting(self, loop: asyncio.AbstractEventLoop, arrival: asyncio.Future[bool]) -> None:
-        """Forget a future of `arrival` that nobody awaits any more."""
+        """Unregister a future from `completion_future` that is no longer awaited."""
         with self._lock, contextlib.suppress(KeyError, ValueError):
             self._arrivals[loop].remove(arrival)
 
     def outcome(self, position: int) -> Any:
-        """Return the result of one call, or raise what it raised."""
+        """Return the result of one call, or raise its exception."""
         if self.calls[position] is WITHDRAWN:
             raise self.withdrawn()
         result = (self._decoded or self.results())[position]
         return result if type(result) in PLAIN else unwrap(result)
 
     def outcomes(self) -> list[Any]:
-        """Return the results of all calls in order, or raise the first exception that one of them raised."""
+        """Return the results of all calls in order, or raise the first exception among them."""
         if self.sent_calls < len(self.calls):
             raise self.withdrawn()
         return [result if type(result) in PLAIN else unwrap(result) for result in self.results()]
 
     def results(self) -> list[Any]:
-        """Return the results as they came. Raise why there are none."""
+        """Return the raw results, or raise the error that the packet failed with."""
         if self.error is not None:
             raise own(self.error)
         if self._decoded is None:
@@ -304,10 +305,11 @@ class Packet(Struct, eq=False):
 
 
 class Result(Generic[Value], metaclass=ShowsHowToWait):
-    """The result of one call, which may still be on its way. ``handle.method.remote(...)`` returns it at once.
+    """The result of a call that may still be in flight. ``handle.method.remote(...)`` returns it immediately.
 
-    ``result.result()`` waits for the value, ``await result`` does so in a coroutine, and ``result.done()`` says whether
-    it is there. A Result works only in the process that made the call: send its value to others.
+    Use ``result.result()`` to wait for the value, ``await result`` in a coroutine, and ``result.done()`` to check
+    whether it is ready. A Result works only in the process that made the call; send its value to other processes
+    instead.
     """
 
     __slots__ = ("_packet", "_position", "_timeout_s")
@@ -318,32 +320,32 @@ class Result(Generic[Value], metaclass=ShowsHowToWait):
         self._timeout_s = timeout_s
 
     def done(self) -> bool:
-        """Return True if the call has ended, so that `result` returns or raises at once."""
+        """Return True if the call has completed, so that `result` returns or raises immediately."""
         return self._packet.done
 
     @property
     def failed(self) -> bool:
-        """Whether there will be no answer."""
+        """Whether the call has failed without a reply."""
         return self._packet.error is not None
 
     def result(self, timeout_s: float | None = None, *, timeout: None = None) -> Value:
-        """Wait for the call to end and return what the method returned, or raise what it raised.
+        """Wait for the call to complete and return the method's return value, or raise its exception.
 
         Args:
-            timeout_s: How many seconds to wait. Default: the timeout of the handle. After a shorter wait the call goes
-                on, and you can ask for its result again.
-            timeout: Not allowed; it is there for an error that says so.
+            timeout_s: How many seconds to wait. Defaults to the handle's timeout. If a shorter wait times out, the call
+                continues and you can call `result` again.
+            timeout: Not supported. It exists only to raise an error that points to ``timeout_s``.
 
         Raises:
-            CommandTimeout: There was no answer in time. If its ``outcome_known`` is False, a command may still take
-                effect, once.
-            SessionExpired: The group has forgotten this client, so it is not known whether the command took effect.
-            CommandFailed: The method raised something that cannot be sent to its caller, or the command was skipped.
-            TooStale: No node certainly has a state as new as ``max_staleness_s`` asks for.
-            ClientClosed: This process closed the handle, or shut down the group or Ray, before the answer came.
-            BadCall: The call belongs to a batch whose ``with`` block has not ended, or has raised an exception.
+            CommandTimeout: No reply arrived in time. If its ``outcome_known`` is False, a command may still take
+                effect, at most once.
+            SessionExpired: The client's session expired, so the command may or may not have taken effect.
+            CommandFailed: The method raised an exception that cannot be sent to the caller, or the command was skipped.
+            TooStale: No node can guarantee state recent enough for ``max_staleness_s``.
+            ClientClosed: This process closed the handle, or shut down the group or Ray, before the reply arrived.
+            BadCall: The call belongs to a batch whose ``with`` block has not exited or raised an exception.
         """
-        if timeout is not None:  # the name that it has in concurrent.futures
+        if timeout is not None:  # the parameter name in concurrent.futures
             raise BadCall(f"result() takes timeout_s, in seconds: result(timeout_s={timeout!r})")
         packet = self._packet
         if not packet.done:
@@ -374,7 +376,7 @@ class Result(Generic[Value], metaclass=ShowsHowToWait):
                 packet.give_up((self._position,), timeout_s)
         return packet.outcome(self._position)  # type: ignore[no-any-return]
 
-    # --- common mistakes, answered with what to write instead ---------------------------------------------------------
+    # --- helpful errors for common mistakes ---------------------------------------------------------------------------
 
     if not TYPE_CHECKING:  # so that type checkers report these mistakes, too
 
@@ -386,7 +388,7 @@ class Result(Generic[Value], metaclass=ShowsHowToWait):
 
     def __reduce__(self) -> NoReturn:
         raise BadCall(
-            f"a rayraft Result works only in the process that made the call: pass on the value, not the Result. "
+            "a rayraft Result works only in the process that made the call, so pass on the value instead: "
             f"{HOW_TO_WAIT}"
         )
 
@@ -397,5 +399,5 @@ class Result(Generic[Value], metaclass=ShowsHowToWait):
 
 def _arrive(arrivals: Sequence[asyncio.Future[bool]], answered: bool) -> None:
     for arrival in arrivals:
-        if not arrival.done():  # its caller was cancelled, or gave up
+        if not arrival.done():  # a future is already done if its caller was cancelled or timed out
             arrival.set_result(answered)

@@ -1,4 +1,4 @@
-"""Stored pickles find names here that live elsewhere now (`rayraft.versions.pickled_as`)."""
+"""Aliases for names that stored pickles look up in this module (`rayraft.versions.pickled_as`)."""
 
 from rayraft.spread.handle import ShardedHandle as ShardedHandle
 from rayraft.spread.handle import ShardedObject as ShardedObject

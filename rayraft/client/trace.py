@@ -1,4 +1,4 @@
-"""Where the time of one command went, from the call until its caller has the answer."""
+"""The latency breakdown of one command, from the call until its caller has the result."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from rayraft.machine.steps import FollowerSteps, LeaderSteps
 
 STEPS: Final = {
     "encoding": "the client encodes the arguments",
-    "queue": "the client holds the command back, because others are under way or about to be called",
-    "link": "request and answer are on their way, and the processes at its ends wake up",
-    "turn": "the leader takes the request, and sends its entry to the followers",
+    "queue": "the client queues the command, because others are in flight or expected shortly",
+    "link": "the request and reply are in transit, and the receiving processes wake up",
+    "turn": "the leader receives the request and sends its entry to the followers",
     "write": "the leader writes the entry to its log",
-    "sync": "the leader syncs its log to the disk",
+    "sync": "the leader syncs its log to disk",
     "followers": "the leader waits until a majority has synced the entry",
     "apply": "the leader applies the command to its object",
-    "answer": "the client decodes the answer, and wakes its caller",
+    "answer": "the client decodes the reply and wakes the caller",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """The steps of one command, one after another, in seconds (`rayraft.client.trace.STEPS` says what they are).
+    """The consecutive phases of one command, in seconds. `rayraft.client.trace.STEPS` describes each phase.
 
-    ``follower`` is what the follower that completed the majority did during ``write``, ``sync`` and ``followers``. It
-    is None in a group of one. Where processes use Ray's remote calls instead of links, the steps from ``turn`` to
-    ``apply`` are in ``link``.
+    ``follower`` holds the timings of the follower that completed the majority, which overlap ``write``, ``sync`` and
+    ``followers``. It is None in a single-node group. When processes use Ray remote calls instead of links, the phases
+    from ``turn`` to ``apply`` are included in ``link``.
     """
 
     method: str
@@ -43,11 +43,11 @@ class Trace:
     apply: float
     answer: float
     follower: FollowerSteps | None = None
-    attempts: int = 1  # how often the request was sent: again after a lost connection, or if another node leads
+    attempts: int = 1  # times the request was sent; it is resent after a lost connection or a leader change
 
     @property
     def steps(self) -> dict[str, float]:
-        """The seconds of each step by its name, in order."""
+        """The duration of each phase in seconds, by name and in order."""
         return {name: getattr(self, name) for name in STEPS}
 
     @property
@@ -64,7 +64,7 @@ OnTrace: TypeAlias = Callable[[Trace], Any]
 
 
 def trace_callback(trace: Any) -> OnTrace | None:
-    """Return what takes the traces for the option ``trace`` of a handle. Raise BadConfiguration."""
+    """Return the callback for a handle's ``trace`` option. Raise BadConfiguration if the option is invalid."""
     if trace is True:
         return print
     if trace is False:
@@ -75,16 +75,16 @@ def trace_callback(trace: Any) -> OnTrace | None:
 
 
 class CommandTrace:
-    """Measures one command while it is under way.
+    """Times one command while it is in flight.
 
-    1. ``on_trace`` gets the trace once: when the caller has the answer, or when the answer has come if nobody waits
-       for it. A command without an answer gives no trace.
+    1. ``on_trace`` is called once: when the caller has the result or, if no caller is waiting, when the reply arrives.
+       A command without a reply produces no trace.
     """
 
     __slots__ = ("_answered", "_begun", "_encoded", "_method", "_on_trace", "_sent", "attempts", "leader", "waits")
 
     def __init__(self, method: str, on_trace: OnTrace, *, waits: bool) -> None:
-        """``waits`` means that the caller waits for the answer, and will call `end`."""
+        """``waits`` means that the caller waits for the reply and will call `end`."""
         self._method, self._on_trace, self.waits = method, on_trace, waits
         self._begun = self._encoded = self._sent = time.perf_counter()
         self._answered = 0.0
@@ -100,7 +100,7 @@ class CommandTrace:
         self.attempts += 1
 
     def answered(self) -> None:
-        """Note that the answer has arrived in this process."""
+        """Record that the reply has arrived in this process."""
         self._answered = time.perf_counter()
 
     def end(self) -> None:

@@ -1,4 +1,4 @@
-"""`rayraft.transaction`: a function over a key-value store that takes effect as a whole, or not at all."""
+"""`rayraft.transaction`: optimistic transactions over a key-value store."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ from rayraft.errors import BadCall, CommandTimeout
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
-FIRST_PAUSE, LONGEST_PAUSE = 0.001, 0.2  # seconds before the function runs again; twice as long each time
+FIRST_PAUSE, LONGEST_PAUSE = 0.001, 0.2  # seconds before a retry; doubles each time
 _MISSING = object()
 _DICE = random.Random()
 
 
 class transaction(Generic[Arguments, Value]):
-    """Make a function over a `rayraft.KeyValue` take effect as a whole.
+    """Run a function over a `rayraft.KeyValue` as an atomic transaction.
 
     ```python
     @rayraft.transaction
     def move(kv, a, b, n):
         if kv[a] < n:
-            raise ValueError("too little")
+            raise ValueError("insufficient funds")
         kv[a] -= n
         kv[b] += n
-
 
     move(kv, "ann", "bob", 5)
     ```
 
-    The function runs in your program. Its ``kv`` works as a dictionary, also with ``get``, ``in``, ``del`` and
-    ``scan(prefix)``. ``kv.put(key, value, ttl=..., owned=...)`` and ``kv.increment(key)`` do what the methods of the
-    store do. What the function has changed is written in one command, once, if no key that it has read has changed
-    meanwhile. Otherwise it runs again, so it must change nothing else. If it raises an exception, nothing is written.
+    The function runs in your process. Its ``kv`` argument behaves like a dictionary, and supports ``get``, ``in``,
+    ``del`` and ``scan(prefix)``. ``kv.put(key, value, ttl=..., owned=...)`` and ``kv.increment(key)`` work like the
+    store's methods. The function's writes are committed once, in a single command, provided that no key it read has
+    changed. Otherwise the function is retried, so it must have no other side effects. If it raises an exception,
+    nothing is written.
 
-    In a coroutine write ``await move.remote(kv, ...)``: this runs the function in a thread.
+    In a coroutine, use ``await move.remote(kv, ...)``, which runs the function in a thread.
     """
 
     def __init__(self, function: Callable[Concatenate[Any, Arguments], Value]) -> None:
@@ -48,14 +48,15 @@ class transaction(Generic[Arguments, Value]):
         functools.update_wrapper(cast(Any, self), function)
 
     def __call__(self, kv: Handle, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
-        """Run the function until it has taken effect, and return its result.
+        """Retry the function until it commits, and return its result.
 
-        Raises CommandTimeout if other programs change what it reads for as long as the timeout of the handle.
+        Raises CommandTimeout if it keeps conflicting with other clients until the handle's timeout expires.
         """
         if not isinstance(kv, Handle) or "commit" not in kv._group.commands:
             raise BadCall(
-                f"a transaction takes the handle of a rayraft.KeyValue first, not {kv!r}. A group that was founded by "
-                "an older version has this after kv.cluster.upgrade(rayraft.KeyValue) and a new rayraft.connect(...)"
+                f"a transaction takes a rayraft.KeyValue handle as its first argument, not {kv!r}. If the group was "
+                "created by an older version, call kv.cluster.upgrade(rayraft.KeyValue) and then "
+                "rayraft.connect(...) again"
             )
         deadline, pause = time.monotonic() + kv._timeout_s, FIRST_PAUSE
         while True:
@@ -70,8 +71,8 @@ class transaction(Generic[Arguments, Value]):
                     return result
             if time.monotonic() > deadline:
                 raise CommandTimeout(
-                    f"{self.__name__} found what it had read changed at every attempt, and has changed nothing: do its "
-                    "work in a command of your own class, which runs alone",
+                    f"{self.__name__} conflicted with other writes on every attempt and has changed nothing: move "
+                    "its logic into a command of your own class, since commands run one at a time",
                     outcome_known=True,
                 )
             time.sleep(_DICE.uniform(0, pause))
@@ -85,18 +86,19 @@ class transaction(Generic[Arguments, Value]):
 
 
 class TransactionView:
-    """A key-value store as one attempt of a transaction sees it.
+    """The view of a key-value store for one attempt of a transaction.
 
-    1. Each key is read once, so its value stays the same.
+    1. Each key is read once, so reads are repeatable.
     2. Nothing is written before `commit`.
     """
 
     def __init__(self, kv: Handle) -> None:
         self._kv = kv
-        self._read: dict[str, tuple[Any, int]] = {}  # value and version; version 0: not there
+        self._read: dict[str, tuple[Any, int]] = {}  # value and version; version 0 means missing
         self._scanned: dict[str, list[str]] = {}
         self._written: dict[str, Any] = {}  # _MISSING: deleted
-        self._ends: dict[str, tuple[float | None, str | bool] | None] = {}  # of written keys; None: it stays as it is
+        # For written keys; None keeps the current expiry.
+        self._ends: dict[str, tuple[float | None, str | bool] | None] = {}
 
     def _fetch(self, keys: list[str]) -> None:
         new = [key for key in keys if key not in self._read]
@@ -109,14 +111,14 @@ class TransactionView:
         self._read |= {key: found.get(key, (_MISSING, 0)) for key in new}
 
     def get(self, key: str, default: Any = None) -> Any:
-        """Return the value of ``key``, or ``default`` if it is not there."""
+        """Return the value of ``key``, or ``default`` if it does not exist."""
         if key not in self._written:
             self._fetch([key])
         value = self._written[key] if key in self._written else self._read[key][0]
         return default if value is _MISSING else value
 
     def scan(self, prefix: str = "") -> list[tuple[str, Any]]:
-        """Return the items whose key begins with ``prefix``, in the order of their keys."""
+        """Return the items whose keys start with ``prefix``, in key order."""
         if prefix not in self._scanned:
             self._scanned[prefix] = [key for key, _ in self._kv.scan(prefix)]
         self._fetch(self._scanned[prefix])
@@ -137,7 +139,7 @@ class TransactionView:
         self.put(key, value)
 
     def put(self, key: str, value: Any, *, ttl: float | None = None, owned: bool = False) -> None:
-        """Set ``key`` to ``value``. It ends after ``ttl`` seconds, or with this process if ``owned`` is True."""
+        """Set ``key`` to ``value``. It expires after ``ttl`` seconds or, if ``owned``, when this process exits."""
         if not isinstance(key, str):
             raise TypeError(f"a key must be a string, not {type(key).__name__}")
         self._written[key] = value
@@ -146,7 +148,7 @@ class TransactionView:
             self._ends[key] = ttl, this_process() if owned else False
 
     def increment(self, key: str, by: Any = 1) -> Any:
-        """Add ``by`` to a number (0 when ``key`` is new), and return the new value."""
+        """Add ``by`` to the number at ``key``, which defaults to 0, and return the new value."""
         value = self.get(key, 0) + by
         if key not in self._written:
             self._ends[key] = None
@@ -163,18 +165,18 @@ class TransactionView:
         return {key: version for key, (_, version) in self._read.items()}
 
     def is_valid(self) -> bool:
-        """Return whether all that was read still holds."""
+        """Return whether everything read so far is unchanged."""
         unchanged: bool = self._kv.unchanged(self._versions(), self._scanned)
         return unchanged or not (self._read or self._scanned)
 
     def commit(self) -> bool:
-        """Write the changes. Return False, and write nothing, if what was read has changed."""
+        """Commit the writes. Return False and write nothing if anything that was read has changed."""
         if not self._written:
             return self.is_valid()
         put = {key: value for key, value in self._written.items() if value is not _MISSING}
         gone = [key for key, value in self._written.items() if value is _MISSING]
         if not self._read and not self._scanned:
             self._kv.follow()
-        ends = [self._ends] if self._ends else []  # a class that is kept from an older version does not know them
+        ends = [self._ends] if self._ends else []  # a class stored by an older version lacks this parameter
         done: bool = self._kv.commit(self._versions(), self._scanned, put, gone, *ends)
         return done

@@ -1,4 +1,4 @@
-"""Remembers why nodes do not serve, for the errors of callers who get no answer."""
+"""Track why nodes are failing to serve calls, so that timeout errors can explain the cause."""
 
 from __future__ import annotations
 
@@ -15,22 +15,20 @@ LONGEST_REASON = 500  # characters
 
 
 class Reason(NamedTuple):
-    """Why a node does not serve. ``cause`` is None if that is not one of rayraft's own errors."""
+    """Why a node is not serving calls. ``cause`` is None unless it is one of rayraft's own errors."""
 
     text: str
     cause: RayraftError | None = None
-    is_told: bool = True  # by the node itself
+    is_told: bool = True  # whether the node itself reported it
 
 
-LEADERLESS = Reason(
-    "no leader is known there", NoQuorum("no majority of the nodes can reach each other, so none leads")
-)
+LEADERLESS = Reason("no known leader", NoQuorum("no majority of the nodes can reach each other, so there is no leader"))
 
 
 def own(error: BaseException) -> BaseException:
-    """Return a copy of an error that several callers get, for one of them.
+    """Return a private copy of an error that is shared by several callers.
 
-    An exception keeps the functions that it has passed, with all their variables: a lock would stay taken.
+    A raised exception references the frames it passed through and their variables, which could keep a lock held.
     """
     try:
         made = copy.copy(error)
@@ -41,45 +39,45 @@ def own(error: BaseException) -> BaseException:
 
 
 class Trouble:
-    """Why nodes did not serve since a call was last served.
+    """The reasons why nodes have failed to serve calls since the last successful call.
 
-    1. A reason that a node has given itself stays until the node answers something else. It says more than that the
-       node cannot be reached later: a node whose disk is full reports that and then ends its process.
+    1. A reason reported by a node is kept until that node sends a different reply, because it is more informative than
+       a later connection failure. For example, a node with a full disk reports that and then exits.
     """
 
     def __init__(self) -> None:
-        self.gone: RayraftError | None = None  # the error that says that the group was shut down
+        self.gone: RayraftError | None = None  # set if the group was shut down
         self.known: dict[NodeId, Reason] = {}
 
     def note(self, node: NodeId, answer: bytes | BaseException) -> None:
-        """Note what an answer that serves no call says about its node."""
+        """Record what an unsuccessful reply reveals about its node."""
         if isinstance(answer, BaseException):
             self.lost(node, answer)
         elif answer[0] == Status.FAILED:
             self.known[node] = Reason(*decode_refusal(answer[1:]))
         elif answer[0] == Status.NOT_LEADER and decode_hint(answer[1:])[0] == NO_NODE:
             self.known[node] = LEADERLESS
-        elif answer[0] == Status.NOT_LEADER:  # it knows the leader, so it is well
+        elif answer[0] == Status.NOT_LEADER:  # it knows the leader, so it is healthy
             self.known.pop(node, None)
 
     def lost(self, node: NodeId, error: BaseException | None = None) -> None:
-        """Note that a call to ``node`` broke, or had no answer for long."""
-        how = f"unreachable ({type(error).__name__})" if error is not None else "no answer"
+        """Record that a call to ``node`` failed or timed out."""
+        how = f"unreachable ({type(error).__name__})" if error is not None else "no reply"
         if node not in self.known or not self.known[node].is_told:
             self.known[node] = Reason(how, is_told=False)
 
     def served(self) -> None:
-        """Forget all reasons, as the group has served a call: no node that is away holds up others."""
+        """Clear all reasons: the group has served a call, so the failed nodes are not blocking progress."""
         self.known.clear()
 
     @property
     def cause(self) -> RayraftError | None:
-        """The most helpful error: what a node reports of itself comes before NoQuorum, which is about other nodes."""
+        """The most helpful error. A node's own failure takes precedence over NoQuorum, which is about other nodes."""
         causes = [reason.cause for _, reason in sorted(self.known.items()) if reason.cause is not None]
         return self.gone or min(causes, key=lambda cause: isinstance(cause, NoQuorum), default=None)
 
     def __str__(self) -> str:
-        """Return the reasons in one sentence, which is empty if there are none."""
+        """Return the reasons as one sentence, or an empty string if there are none."""
         if self.gone is not None:
             return str(self.gone)
         nodes_by_text = defaultdict[str, list[str]](list)

@@ -1,4 +1,4 @@
-"""A clock for promises between machines."""
+"""A clock for leases between machines."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-# Returns seconds on a clock that never goes back, and that also runs while this machine is suspended. With
-# `time.monotonic` a process would believe in a promise whose time was over while it slept. It is called several times
-# for each command, so it is no function of Python.
+# Returns seconds on a monotonic clock that keeps running while the machine is suspended. With `time.monotonic`, a
+# process could trust a lease that expired during a suspend. It is called several times per command, so it avoids a
+# Python-level function.
 uptime: Callable[[], float]
 if sys.platform == "linux":
     uptime = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 elif sys.platform == "darwin":
-    uptime = partial(time.clock_gettime, time.CLOCK_MONOTONIC)  # `time.monotonic` reads another clock there
+    uptime = partial(time.clock_gettime, time.CLOCK_MONOTONIC)  # `time.monotonic` uses another clock on macOS
 else:
     uptime = time.monotonic

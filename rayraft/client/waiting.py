@@ -1,4 +1,4 @@
-"""Waiting for something in a thread or in a coroutine, with one text for both."""
+"""Write blocking logic once, as a generator, and run it in either a thread or a coroutine."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from rayraft.client.interrupts import wait_for
 Owner = TypeVar("Owner")
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
-# A group without a leader has another one by then. Who wants to wait for less gets an answer all the same, if there is
-# one: it would mean nothing that there was none yet.
+# Long enough for a leaderless group to elect a leader. A caller with a shorter timeout still waits this long for the
+# group's reply, because a missing reply would say nothing about the outcome.
 ANSWER_SECONDS = 2.0
 
 
 class Awaited(Protocol):
-    """What a step can wait for: `rayraft.client.results.Result`, `Calling`, `Either` and `Arrival`."""
+    """What a generator can wait for: `rayraft.client.results.Result`, `Calling`, `Either` or `Arrival`."""
 
     def result(self) -> Any: ...
 
@@ -35,10 +35,10 @@ class Awaited(Protocol):
 
 
 class Arrival(Future[Any]):
-    """A future that threads and coroutines can wait for with a time limit. It goes on when they stop waiting."""
+    """A future that threads and coroutines can wait for with a timeout. A timeout does not cancel it."""
 
     def offer(self, outcome: Any) -> None:
-        """Set its result, or its exception if ``outcome`` is one. Only the first offer counts."""
+        """Set the result, or the exception if ``outcome`` is one. Later calls are ignored."""
         try:
             if isinstance(outcome, BaseException):
                 self.set_exception(outcome)
@@ -48,20 +48,20 @@ class Arrival(Future[Any]):
             return
 
     def compute(self, function: Callable[[], Any]) -> None:
-        """Set it to what a function returns or raises."""
+        """Call ``function`` and store its result or exception."""
         try:
             self.set_result(function())
         except BaseException as error:
             self.set_exception(error)
 
     def has_come(self, timeout_s: float) -> bool:
-        """Wait for it in this thread, and return whether it is there."""
+        """Block for up to ``timeout_s`` seconds and return whether the future is done."""
         with contextlib.suppress(FutureTimeout):
             self.exception(timeout_s)
         return self.done()
 
     def within(self, timeout_s: float | None) -> Within:
-        """Return this with a limit, after which waiting for it raises TimeoutError."""
+        """Return a view of this future that raises TimeoutError after ``timeout_s`` seconds."""
         return Within(self, timeout_s)
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -89,7 +89,7 @@ class Within:
             arrived: asyncio.Future[None] = loop.create_future()
 
             def wake(_: Any = None) -> None:
-                with contextlib.suppress(RuntimeError):  # the loop was closed, so nobody waits there
+                with contextlib.suppress(RuntimeError):  # the loop was closed, so it has no waiters
                     loop.call_soon_threadsafe(_set, arrived)
 
             self._arrival.add_done_callback(wake)
@@ -109,7 +109,7 @@ def _set(arrived: asyncio.Future[None]) -> None:
 
 
 class Limits:
-    """How long a request may take: its caller says how long to wait in line, and the handle how long for an answer."""
+    """The two timeouts of a request: the caller's for waiting in line, and the handle's for the reply."""
 
     def __init__(self, timeout_s: float | None, call_s: float) -> None:
         self.answer_s = call_s if timeout_s is None else min(call_s, max(timeout_s, ANSWER_SECONDS))
@@ -126,7 +126,7 @@ class Limits:
 
 
 class Calling:
-    """A call of a handle's method that is sent when somebody waits for it: a thread then receives the answer itself."""
+    """A method call that is sent only when it is waited for, so that a thread can receive the reply itself."""
 
     __slots__ = ("_args", "_kwargs", "_method")
 
@@ -141,10 +141,10 @@ class Calling:
 
 
 class Either:
-    """Something to wait for that a thread does in one way and a coroutine in another one."""
+    """An operation with separate implementations for threads and coroutines."""
 
     def __init__(self, here: Callable[[], Any], later: Callable[[], Awaitable[Any]] | None = None) -> None:
-        """Without ``later`` a coroutine leaves it to a thread."""
+        """Without ``asynchronous``, a coroutine runs ``blocking`` in a thread."""
         self.result = here
         self._later = later or (lambda: in_thread(here))
 
@@ -153,26 +153,26 @@ class Either:
 
 
 def in_thread(work: Callable[[], Any]) -> Arrival:
-    """Do something in a new thread with this context. In a pool, runs that wait for each other could fill all."""
+    """Run ``work`` in a new thread with the current context. A pool could deadlock on interdependent runs."""
     done = Arrival()
     threading.Thread(target=copy_context().run, args=(done.compute, work), name="rayraft-run", daemon=True).start()
     return done
 
 
 def task_or_thread() -> object:
-    """Return the task of asyncio that runs here, or the id of the thread."""
+    """Return the current asyncio task, or the thread ID if there is none."""
     return (asyncio.current_task() if running_loop() is not None else None) or threading.get_ident()
 
 
-# --- steps ------------------------------------------------------------------------------------------------------------
+# --- generator-based methods ------------------------------------------------------------------------------------------
 
 Steps = Generator[Awaited, Any, Value]
 
 
 class both(Generic[Owner, Arguments, Value]):
-    """Make a method for threads and coroutines out of one that yields what it waits for.
+    """Turn a generator method that yields what it waits for into a method for both threads and coroutines.
 
-    ``lock.acquire(...)`` waits in its thread, and ``await lock.acquire.remote(...)`` in a coroutine.
+    ``lock.acquire(...)`` blocks its thread, and ``await lock.acquire.remote(...)`` waits in a coroutine.
     """
 
     def __init__(self, steps: Callable[Concatenate[Owner, Arguments], Steps[Value]]) -> None:
@@ -188,12 +188,12 @@ class both(Generic[Owner, Arguments, Value]):
 
 
 class Both(Generic[Arguments, Value]):
-    """One method of one object, as `both` makes it."""
+    """A bound method created by `both`."""
 
     __slots__ = ("_name", "steps")
 
     def __init__(self, steps: Callable[Arguments, Steps[Value]], name: str) -> None:
-        self.steps = steps  # to be taken as a part of others
+        self.steps = steps  # for use with ``yield from`` in other generators
         self._name = name
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
@@ -207,7 +207,7 @@ class Both(Generic[Arguments, Value]):
 
 
 def wait(steps: Steps[Value]) -> Value:
-    """Take the steps in this thread. What a waiting raises, Ctrl-C too, is raised in the steps."""
+    """Run the generator in this thread. Exceptions from waits, including Ctrl-C, are thrown into it."""
     try:
         awaited = next(steps)
         while True:
@@ -223,7 +223,7 @@ def wait(steps: Steps[Value]) -> Value:
 
 
 async def wait_async(steps: Steps[Value]) -> Value:
-    """Take the steps in this coroutine. What a waiting raises, its cancellation too, is raised in the steps."""
+    """Run the generator in this coroutine. Exceptions from waits, including cancellation, are thrown into it."""
     try:
         awaited = next(steps)
         while True:

@@ -1,4 +1,4 @@
-"""`rayraft.watch`: follow the changes that a replicated object announces."""
+"""`rayraft.watch`: stream the changes that a replicated object publishes."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ PUT, DELETE, RESET = "put", "delete", "reset"
 
 
 class Change(NamedTuple):
-    """One change of a watched object.
+    """One change to a watched object.
 
-    ``kind`` is ``"put"`` if ``key`` has the new ``value``, and ``"delete"`` if the key is gone. Its ``value`` is None
-    then, or what the key had if the watch asks for that with ``old=True``. ``kind`` is ``"reset"`` if changes were
-    missed: what was known before does not count, and everything that is there now follows.
+    ``kind`` is ``"put"`` if ``key`` was set to ``value``, and ``"delete"`` if the key was removed. For a delete,
+    ``value`` is None, or the previous value if the watch was created with ``old=True``. ``kind`` is ``"reset"`` if
+    changes were missed: discard everything received so far, because the full current state follows.
 
-    ``position`` is for the argument ``after`` of `watch`.
+    Pass ``position`` as the ``after`` argument of `watch` to resume.
     """
 
     kind: str
@@ -38,32 +38,32 @@ class Change(NamedTuple):
 def watch(
     handle: Handle, prefix: str = "", *, key: str | None = None, after: str | None = None, old: bool = False
 ) -> Watch:
-    """Follow the changes of an object: first what is there, then every change, in order, none missed and none twice.
+    """Stream an object's current state and then every change, in order and without gaps or duplicates.
 
     ```python
     for change in rayraft.watch(kv, "model/"):
         print(change.kind, change.key, change.value)
     ```
 
-    The loop waits for the next change, and ``async for`` does so in a coroutine. It goes on over changes of leader,
-    restarts and upgrades. `rayraft.KeyValue` announces all its changes, an object of your own class those that its
-    commands announce with `rayraft.emit`.
+    The loop blocks until the next change; in a coroutine, use ``async for``. The watch survives leader changes,
+    restarts and upgrades. `rayraft.KeyValue` publishes all its changes. An object of your own class publishes the
+    changes that its commands pass to `rayraft.emit`.
 
     Args:
-        handle: The object.
-        prefix: Only keys that begin with this.
-        key: Only this key.
-        after: The ``position`` of a change: go on after it, also in another process and a week later. The group keeps
-            the last 100,000 changes. If yours is older, the first change is of the kind ``"reset"``.
-        old: Changes of the kind ``"delete"`` have the value that the key had.
+        handle: The object's handle.
+        prefix: Watch only keys with this prefix.
+        key: Watch only this key.
+        after: Resume after the change with this ``position``, even in another process or much later. The group keeps
+            the last 100,000 changes. If the position is older, the first change has the kind ``"reset"``.
+        old: Include the previous value in ``"delete"`` changes.
 
     Raises:
-        BadCall: ``after`` is no position, or both ``prefix`` and ``key`` are given.
+        BadCall: ``after`` is not a position, or both ``prefix`` and ``key`` are given.
         NoSuchGroup: The group was shut down.
         ClientClosed: The handle was closed.
     """
     if isinstance(handle, str):
-        raise BadCall(f"watch takes the handle of an object, not its name: rayraft.connect({handle!r})")
+        raise BadCall(f"watch takes a handle, not a name: use rayraft.connect({handle!r})")
     if key is not None and prefix:
         raise BadCall(f"watch takes a prefix or a key, not both: {prefix!r} and {key!r}")
     home, _, number = (after or f":{FROM_NOW}").rpartition(":")
@@ -75,20 +75,20 @@ def watch(
 
 
 class Watch:
-    """The changes of an object, one after another. `watch` returns it.
+    """The stream of changes that `watch` returns.
 
-    1. One poll is under way at a time. While its answer is worked off, the next one waits at the node, so that a slow
-       program keeps no more than two answers in memory, and the node none.
+    1. One poll is in flight at a time. While its response is consumed, the next poll waits at the node, so a slow
+       consumer buffers at most two responses and the node buffers none.
     """
 
     def __init__(self, handle: Handle, poll: Poll) -> None:
         self._handle = handle
         self._connect(poll)
-        # A key-value store announces nothing before it is asked to. It has a state, so the watch can begin later.
+        # A key-value store publishes nothing until asked to. It can send its full state, so the watch can start later.
         self._must_follow = "follow" in handle._group.commands
         self._begins = poll.after == FROM_NOW
         self._poll = poll
-        # The value of an event is decoded when its turn comes, because that may raise an exception.
+        # An event's value is decoded on delivery, because decoding may raise an exception.
         self._ready: deque[tuple[Change, bytes | None]] = deque()
         self._reached = ""
         self._lock = threading.Lock()  # two threads may share a watch
@@ -99,7 +99,7 @@ class Watch:
 
     def _connect(self, poll: Poll, *, again: bool = False) -> None:
         handle = self._handle._of_topic(poll.topic, exact=poll.exact, again=again)
-        self._client, self._lifeline = handle._access.client(handle._timeout_s)  # the lifeline keeps the client open
+        self._client, self._lifeline = handle._access.client(handle._timeout_s)  # the token keeps the client open
 
     def _ask(self) -> None:
         self._news = news = Arrival()
@@ -111,14 +111,14 @@ class Watch:
                 self._connect(self._poll, again=True)
 
     def _begin_elsewhere(self) -> None:
-        """Go on at the group to which the keys have gone. It has not seen their earlier changes."""
+        """Resume at the shard that now owns the keys, which has not seen their earlier changes."""
         self._poll = replace(self._poll, home="", after=FROM_NOW)
         self._connect(self._poll, again=True)
         self._ask()
 
     @property
     def position(self) -> str:
-        """How far everything was delivered, for the argument ``after`` of `watch`. It also grows without changes."""
+        """The position delivered so far, for the ``after`` argument of `watch`. It advances even without changes."""
         return self._reached if self._ready else _position(self._poll.home, self._poll.after)
 
     @both
@@ -146,7 +146,7 @@ class Watch:
                         self._begin_elsewhere()
                 continue
             with self._lock:
-                if news is self._news:  # no other thread has taken it
+                if news is self._news:  # no other thread has handled it
                     self._on_news(found)
         return change if data is None else change._replace(value=decode_value(data))
 
@@ -161,7 +161,7 @@ class Watch:
         self._ask()
 
     def _state_as_changes(self, news: News) -> list[Change]:
-        """Return all that is there. Only its last change has a position, since one cannot go on in the middle."""
+        """Return the full state as changes. Only the last has a position, since a watch cannot resume midway."""
         poll = self._poll
         items = unwrap(decode_results(news.state)[0]) if news.state else []
         changes = [Change(PUT, key, value, "") for key, value in items if key == poll.topic or not poll.exact]
@@ -172,7 +172,7 @@ class Watch:
         return changes
 
     def close(self) -> None:
-        """End the watch. A loop over it that waits for a change raises ClientClosed."""
+        """Close the watch. A loop that is waiting for a change raises ClientClosed."""
         self._withdraw()
         self._news.offer(ClientClosed("this watch was closed"))
 

@@ -561,7 +561,7 @@ def test_a_query_that_nobody_has_time_for_is_not_asked_again() -> None:
         assert s.next().contents == ["endless"]
         while not endless.done():  # a caller who waits for it has time for it
             threading.Event().wait(0.001)
-        with pytest.raises(CommandTimeout, match="not sent again") as caught:
+        with pytest.raises(CommandTimeout, match="not be retried") as caught:
             endless.result()
         assert caught.value.outcome_known
         assert not lane.packets()

@@ -41,7 +41,7 @@ def test_it_waits_for_what_is_open_and_not_for_what_comes_later(made: Story, cap
         end.result(PATIENCE)
     assert behind.done()
     assert made.next().contents == ["later"]
-    assert "had no answer" not in caplog.text
+    assert "received no reply" not in caplog.text
 
 
 def test_without_anything_open_it_says_nothing(made: Story, caplog: pytest.LogCaptureFixture) -> None:
@@ -62,9 +62,9 @@ def test_it_says_once_how_many_had_no_answer_by_their_deadlines(made: Story, cap
     for _ in range(2):
         wait_for_open_commands("the end of this test")
     *_, last = said(caplog)
-    assert last.startswith("3 commands had no answer by the end of this test, and may or may not take effect")
+    assert last.startswith("3 commands received no reply before the end of this test and may or may not take effect")
     assert last.endswith("unreachable (ConnectionError)")
-    assert len([text for text in said(caplog) if "had no answer" in text]) == 1
+    assert len([text for text in said(caplog) if "received no reply" in text]) == 1
 
 
 def test_a_shutdown_of_ray_that_does_not_wait_says_what_it_may_have_cost(
@@ -75,7 +75,7 @@ def test_a_shutdown_of_ray_that_does_not_wait_says_what_it_may_have_cost(
     made.next().done(ClientClosed("Ray was shut down"))
     wait_for_open_commands("the end")
     [text] = said(caplog)
-    assert text.startswith("3 commands had no answer by the shutdown of Ray in this process")
+    assert text.startswith("3 commands received no reply before the shutdown of Ray in this process")
 
 
 def test_ctrl_c_ends_it_at_once_and_for_good(
@@ -89,7 +89,7 @@ def test_ctrl_c_ends_it_at_once_and_for_good(
     monkeypatch.setattr(Packet, "wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
         wait_for_open_commands("the end")
-    assert said(caplog)[-1].startswith("1 command had no answer by the end")
+    assert said(caplog)[-1].startswith("1 command received no reply before the end")
     wait_for_open_commands("the end")
 
 

@@ -126,7 +126,7 @@ def test_dir_shows_what_can_be_called(handle: Handle) -> None:
 
 
 def test_the_handle_says_what_it_is(handle: Handle, store: Store) -> None:
-    assert repr(handle) == "<rayraft handle of 'store'>"
+    assert repr(handle) == "<rayraft handle for 'store'>"
     assert handle.name == "store"
     assert handle.cluster is store
 
@@ -224,7 +224,7 @@ def test_a_batch_takes_commands_only_and_only_before_it_was_sent(handle: Handle)
         with pytest.raises(AttributeError, match="no command"):
             batch.nonsense()
         put("a", 1)
-    with pytest.raises(BadCall, match="sent already"):
+    with pytest.raises(BadCall, match="already sent"):
         put("b", 2)
     assert handle.count() == 1
 

@@ -33,8 +33,8 @@ def handle() -> Iterator[Handle]:
 @pytest.mark.parametrize(
     ("wrong", "says"),
     [
-        (lambda result: result.get(), r"has no 'get': result\.result\(timeout_s=\.\.\.\)"),
-        (lambda result: result.exception(), r"has no 'exception': result\.result\("),
+        (lambda result: result.get(), r"has no attribute 'get': use result\.result\(timeout_s=\.\.\.\)"),
+        (lambda result: result.exception(), r"has no attribute 'exception': use result\.result\("),
         (lambda result: result(timeout=5), r"result\.result\(timeout_s=\.\.\.\)"),
         (lambda result: result.result(timeout=5), r"result\(timeout_s=5\)"),
         (lambda result: futures.wait([result]), r"\[result\.result\(\) for result in results\]"),
@@ -44,7 +44,7 @@ def handle() -> Iterator[Handle]:
             r"await asyncio\.gather\(\*results\)",
             marks=pytest.mark.skipif(sys.version_info < (3, 11), reason="Python 3.10 takes any awaitable"),
         ),
-        (pickle.dumps, "pass on the value, not the Result"),
+        (pickle.dumps, "pass on the value instead"),
     ],
 )
 def test_a_result_says_how_to_wait_for_it(handle: Handle, wrong: Callable[[Any], Any], says: str) -> None:
@@ -57,7 +57,7 @@ def test_a_result_is_shown_with_how_to_wait_for_it(handle: Handle) -> None:
     result = handle.put.remote("k", 1)
     assert "result.result(timeout_s=...)" in f"{type(result)}"
     result.result()
-    assert "<rayraft Result, answered: result.result(timeout_s=...)" in f"{result}"
+    assert "<rayraft Result, answered: use result.result(timeout_s=...)" in f"{result}"
     waiting = Client(Scripted())
     assert "not answered yet" in repr(waiting.command(b"x", 1.0))
     waiting.close()
@@ -105,7 +105,7 @@ def test_a_handle_is_no_container(handle: Handle, wrong: Callable[[Any], Any]) -
 
 
 def test_an_attribute_is_not_set_in_silence(handle: Handle) -> None:
-    with pytest.raises(AttributeError, match=r"write a method marked with @rayraft.command that sets self\.balance"):
+    with pytest.raises(AttributeError, match=r"write a method decorated with @rayraft.command that sets self\.balance"):
         handle.balance = 3
 
 
@@ -117,7 +117,7 @@ def test_a_method_may_be_replaced_by_a_test(handle: Handle, monkeypatch: pytest.
 
 
 def test_a_method_that_is_not_called_says_how_to(handle: Handle) -> None:
-    assert f"{handle.get}" == "<rayraft method get: call it, get(...), or get.remote(...)>"
+    assert f"{handle.get}" == "<rayraft method get: call get(...) or get.remote(...)>"
     with pytest.raises(AttributeError, match=r"handle\.options\(timeout_s=\.\.\.\)\.get\(\.\.\.\)"):
         handle.get.options(timeout_s=3)
     assert copy.copy(handle.get)("k") is None
@@ -149,7 +149,7 @@ def test_a_way_to_read_that_is_refused_is_told_from_what_is_right(
 
 @pytest.mark.parametrize("wrong", ["32 MB", -1, None, float("nan")])
 def test_a_setting_that_is_no_number_is_named(wrong: Any) -> None:
-    with pytest.raises(BadConfiguration, match=r"ClientConfig\.max_call_bytes must be a number from 0 on, not"):
+    with pytest.raises(BadConfiguration, match=r"ClientConfig\.max_call_bytes must be a non-negative number, not"):
         ClientConfig(max_call_bytes=wrong)
 
 

@@ -48,7 +48,7 @@ def test_the_cause_is_what_a_node_says_of_itself() -> None:
     trouble = Trouble()
     trouble.note(1, not_leader(0, 1))
     trouble.note(2, not_leader(0, 1))
-    assert str(trouble) == "nodes 1 and 2: no leader is known there"
+    assert str(trouble) == "nodes 1 and 2: no known leader"
     assert isinstance(trouble.cause, NoQuorum)
     trouble.note(3, reply(Status.FAILED, encode_refusal(DiskFull("full"))))
     assert isinstance(trouble.cause, DiskFull)

@@ -1,0 +1,36 @@
+"""Retry state and exponential backoff, shared by requests and long polls."""
+
+from __future__ import annotations
+
+import time
+
+from msgspec import Struct
+
+from rayraft.client.config import ClientConfig
+from rayraft.client.download import Download
+from rayraft.machine.pieces import decode_piece
+from rayraft.raft.types import NO_NODE, NodeId
+
+
+class Retried(Struct, eq=False, kw_only=True):
+    """Retry state for a request that is resent until it gets a reply. Rejections of earlier attempts are ignored."""
+
+    node: NodeId = NO_NODE  # the node whose reply is outstanding
+    attempt: int = 0
+    due: float = 0.0  # when to send or resend
+    backoff: float = 0.0
+    download: Download | None = None  # set once a node defers the reply; attempts then fetch chunks from it
+
+    def on_piece(self, node: NodeId, answer: bytes) -> list[bytes] | None:
+        """Add a chunk of the reply. Return all chunks if it was the last; otherwise schedule the next fetch."""
+        download = self.download = self.download or Download(node, decode_piece(answer).ticket)
+        if download.add(answer):
+            return download.pieces
+        self.node, self.due = NO_NODE, 0.0
+        return None
+
+    def back_off(self, config: ClientConfig) -> None:
+        """Schedule the next attempt with exponential backoff."""
+        self.node = NO_NODE
+        self.backoff = min(self.backoff * 2 or config.backoff, config.max_backoff)
+        self.due = time.monotonic() + self.backoff
