@@ -1,1 +1,1 @@
-"""One object over many groups, as a program sees it: each key has its group."""
+"""The client side of sharding: one object partitioned by key across many groups."""

@@ -1,4 +1,4 @@
-"""A handle of an object that is spread over several groups: it sends each call to the groups that have its keys."""
+"""The handle for a sharded object, which routes each call to the shards that own its keys."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ _SAME = "give them a common {tag}"
 
 def not_one_step(what: str, groups: int) -> BadCall:
     return BadCall(
-        f"{what}: its keys are in {groups} groups, so it cannot take effect as one step: {_SAME}, or say that it may "
-        "take effect in parts: handle.options(in_parts=True)"
+        f"{what}: its keys are in {groups} shards, so it cannot be applied atomically: {_SAME}, or allow each shard "
+        "to apply its part independently with handle.options(in_parts=True)"
     )
 
 
@@ -39,14 +39,14 @@ def not_one_step(what: str, groups: int) -> BadCall:
 @stored_with(5)
 @dataclass(frozen=True, slots=True)
 class ShardedObject:
-    """What a handle knows of an object that is spread over groups. It pickles."""
+    """The picklable metadata that a handle needs about a sharded object."""
 
     name: str
     commands: frozenset[str]
     queries: frozenset[str]
     routes: Mapping[str, Route]
-    find: Callable[[str], Any]  # returns the operator's object for a name
-    # Connects to one of the groups: if the last argument is True, over the connections of handles from other processes.
+    find: Callable[[str], Any]  # returns the cluster object for a name
+    # Connects to one shard. If the last argument is True, it shares the connections of handles from other processes.
     connect: Callable[[ShardedObject, int, ClientConfig, bool], Handle] | None = None
     sealed: SealedArguments = field(default_factory=dict)
 
@@ -54,7 +54,7 @@ class ShardedObject:
         return self.find(self.name)
 
     def passed(self, config: ClientConfig) -> PassedGroup:
-        raise BadCall(f"{self.name!r} is spread over several groups, and each handle passes its own")
+        raise BadCall(f"{self.name!r} is sharded, so each shard's handle passes its own group")
 
     def router(self, handles: Sequence[Handle], table: Table | None, *, shared: bool = False) -> Router:
         return Router(self.name, handles, self.routes, partial(self._connect, handles[0]._access.config, shared), table)
@@ -66,12 +66,12 @@ class ShardedObject:
 
 @pickled_as("rayraft.client.sharded")
 class ShardedHandle(Handle):
-    """The handle of an object that ``rayraft.start(..., shards=N)`` has spread over groups.
+    """The handle for an object sharded with ``rayraft.start(..., shards=N)``.
 
-    It is used as any `Handle`. Each group orders its own commands, so there is no order and no common moment between
-    groups: a command with keys in several of them is refused, unless ``options(in_parts=True)`` allows that each group
-    takes its part by itself. Then some parts may have taken effect, and others not, if a group does not serve. Keys
-    with the same part in braces, as ``{ann}/name`` and ``{ann}/age``, are always in one group.
+    Use it like any `Handle`. Each shard orders its own commands, so there is no ordering or atomicity across shards. A
+    command with keys in several shards is rejected unless ``options(in_parts=True)`` allows each shard to apply its
+    part independently. In that case, if a shard is unavailable, some parts may take effect while others do not. Keys
+    with the same tag in braces, such as ``{ann}/name`` and ``{ann}/age``, are always in the same shard.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class ShardedHandle(Handle):
         router: Router | None = None,
         settings: tuple[Mapping[str, Any], ...] = (),
     ) -> None:
-        """``settings`` are those of `options`, in the order in which they were given."""
+        """``settings`` holds the arguments of each `options` call, in order."""
         self._router = router or spread.router(shards, None)
         self._spread = self._group = spread
         self._in_parts = in_parts
@@ -90,7 +90,7 @@ class ShardedHandle(Handle):
         self._timeout_s = self._handle(self._router.ways, 0)._timeout_s
 
     def _handle(self, ways: Ways, number: int) -> Handle:
-        """Return the handle of one group, with the settings of this one."""
+        """Return the handle for one shard, with this handle's settings."""
         handle = ways.handles[number]
         for options in self._settings:
             handle = handle.options(**options)
@@ -99,8 +99,9 @@ class ShardedHandle(Handle):
     @property
     def _access(self) -> Access:  # type: ignore[override]
         raise BadCall(
-            f"{self.name!r} is spread over {len(self._router.table.joined)} groups, and this works with one: give a "
-            "key, or a prefix with a whole {tag}. Locks and queues need a group of their own, of a rayraft.Coordinator"
+            f"{self.name!r} has {len(self._router.table.joined)} shards, but this operation needs a single shard: "
+            f"pass a key, or a prefix that contains a complete {{tag}}. Locks and queues need a separate "
+            "rayraft.Coordinator group"
         )
 
     def _of_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
@@ -118,17 +119,16 @@ class ShardedHandle(Handle):
             router.wait_beyond(ways, self._timeout_s)
 
     def options(self, *, in_parts: bool | None = None, **options: Any) -> ShardedHandle:
-        """Return a handle with other settings: those of `Handle.options`, and ``in_parts``.
+        """Return a handle with different settings: those of `Handle.options`, plus ``in_parts``.
 
-        With ``in_parts=True`` a command whose keys are in several groups is sent to each of them, and takes effect in
-        parts.
+        With ``in_parts=True``, a command whose keys are in several shards is split among them and is not atomic.
         """
         in_parts = self._in_parts if in_parts is None else in_parts
         settings = (*self._settings, options) if options else self._settings
         return ShardedHandle((), self._spread, in_parts, self._router, settings)
 
     def batch(self) -> ShardedBatch:  # type: ignore[override]
-        """Return a `Batch`. All its keys must be in one group, unless the handle was made with ``in_parts=True``."""
+        """Return a `Batch`. All its keys must be in one shard, unless the handle has ``in_parts=True``."""
         return ShardedBatch(self)
 
     def close(self) -> None:
@@ -140,7 +140,7 @@ class ShardedHandle(Handle):
 
     def __repr__(self) -> str:
         groups = len(self._router.ways.handles)
-        return f"<rayraft handle of {self.name!r}, spread over {groups} group{'s' * (groups > 1)}>"
+        return f"<rayraft handle for {self.name!r}, {groups} shard{'s' * (groups > 1)}>"
 
     def __reduce__(self) -> tuple[Callable[..., Handle], tuple[Any, ...]]:
         settings = tuple({name: value for name, value in each.items() if name != "trace"} for each in self._settings)
@@ -160,7 +160,7 @@ def _rebuild(
     settings: tuple[Mapping[str, Any], ...],
     table: bytes,
 ) -> ShardedHandle:
-    """Make a handle that came from another process. All such handles share their connections, and so their router."""
+    """Unpickle a handle from another process. All such handles share their connections and their router."""
     key = spread.name, handles[0]._access.config
     with _making:
         router = _routers.get(key)
@@ -181,10 +181,10 @@ class ShardedMethod:
         self._route = route = handle._spread.routes[name]
         self._key = route.parameters.index(route.key) if route.key else sys.maxsize  # the position of the key
         self._in_parts = handle._in_parts or name in handle._spread.queries
-        self._methods: dict[int, tuple[Ways, Method]] = {}  # of each group, and the ways for which it holds
+        self._methods: dict[int, tuple[Ways, Method]] = {}  # by shard, with the routing it is valid for
 
     def _method(self, ways: Ways, number: int) -> Method:
-        """Return the method of one group. Raise Elsewhere if the keys are on their way."""
+        """Return the method for one shard. Raise Elsewhere if the keys are being moved."""
         if number == MOVING:
             raise Elsewhere
         try:
@@ -192,13 +192,13 @@ class ShardedMethod:
         except ClientClosed:
             if ways is self._router.ways:
                 raise
-            raise Elsewhere from None  # the group has ended, and these ways were replaced
+            raise Elsewhere from None  # the shard was shut down and this routing is outdated
         method: Method = getattr(self._handle._handle(ways, number), self._name)
         self._methods[number] = ways, method
         return method
 
     def remote(self, *args: Any, **kwargs: Any) -> Any:
-        """Send the call and return its `Result` without waiting. A call to several groups has an `AllResults`."""
+        """Send the call and return its `Result` without waiting. A call to several shards returns `AllResults`."""
         if self._key >= len(args):
             return self._begin(args, kwargs)
         while True:
@@ -209,13 +209,13 @@ class ShardedMethod:
                 method = known[1] if known and known[0] is ways else self._method(ways, owner)
                 if kwargs or type(method) is not Method:
                     return method.remote(*args, **kwargs)
-                send, encode, name, sealed, timeout_s, reads = method._bound  # the same, quicker
+                send, encode, name, sealed, timeout_s, reads = method._bound  # `Method.remote`, inlined
                 return send(encode(name, args, kwargs, sealed), timeout_s, reads)
             except Elsewhere:
                 self._router.wait_beyond(ways, self._handle._timeout_s)
 
     def _begin(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False) -> Any:
-        """Send a call whose key is not simply in its place. ``waits`` means that its caller waits at once."""
+        """Send a call that has no single positional key. ``waits`` means that the caller will block immediately."""
         while True:
             ways = self._router.ways
             try:
@@ -228,12 +228,14 @@ class ShardedMethod:
         keys = route.all_keys(args, kwargs)
         if keys is None:
             if route.keys and len(ways.handles) > 1:
-                raise BadCall(f"{self._name}: its keys are in {len(ways.handles)} groups, and it works in one: {_SAME}")
+                raise BadCall(
+                    f"{self._name}: its keys are in {len(ways.handles)} shards, but it requires a single shard: {_SAME}"
+                )
             return EveryGroup(self, args, kwargs)
         owners = at_slots(keys, ways.owners) or {0}
         if len(owners) == 1:
             method = self._method(ways, owners.pop())
-            if self._in_parts:  # its keys may part before it arrives
+            if self._in_parts:  # resharding may separate its keys before it arrives
                 return method.marked(Divisible, args, kwargs, waits=waits)
             if waits and type(method) is Method:
                 return method.marked(bytes, args, kwargs, waits=True)
@@ -241,7 +243,9 @@ class ShardedMethod:
         if MOVING in owners:
             raise Elsewhere
         if not route.split:
-            raise BadCall(f"{self._name}: its keys are in {len(owners)} groups, and it works in one: {_SAME}")
+            raise BadCall(
+                f"{self._name}: its keys are in {len(owners)} shards, but it requires a single shard: {_SAME}"
+            )
         if not self._in_parts:
             raise not_one_step(self._name, len(owners))
         parts = route.parts(args, kwargs, ways.owners)
@@ -252,12 +256,12 @@ class ShardedMethod:
     def _send_part(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
         try:
             return method.marked(Divisible, args, kwargs)
-        except Elsewhere:  # other parts were sent, and must not be sent again
+        except Elsewhere:  # other parts were already sent and must not be resent
             _, encode, name, sealed, timeout_s, reads = method._bound
             return self._router.send(Divisible(encode(name, args, kwargs, sealed)), reads, timeout_s)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Send the call, wait for its answer and return it."""
+        """Send the call, wait for the reply, and return the result."""
         if running_loop() is not None:
             refuse_await(sys._getframe(1), self._name)
         if self._key >= len(args):
@@ -277,20 +281,20 @@ class ShardedMethod:
 
 
 class AllResults:
-    """The results of one call that was sent to several groups, made one. Use it as a `Result`."""
+    """The merged results of a call sent to several shards. Use it like a `Result`."""
 
     __slots__ = ("_join", "_results")
-    _joined_too: tuple[type[Exception], ...] = ()  # exceptions that count as answers
+    _joined_too: tuple[type[Exception], ...] = ()  # exceptions that are passed to the merge as results
 
     def __init__(self, results: Sequence[Result], join: Callable[[list[Any]], Any]) -> None:
         self._results, self._join = results, join
 
     def done(self) -> bool:
-        """Return True if every group has answered."""
+        """Return True if every shard has replied."""
         return all(result.done() for result in self._results)
 
     def result(self, timeout_s: float | None = None) -> Any:
-        """Wait for all groups and return their joined answers, or raise what the first of them raised."""
+        """Wait for all shards and return their merged results, or raise the first shard's error."""
         answers: list[Any] = []
         for result in self._results:
             try:
@@ -310,10 +314,10 @@ class AllResults:
 
 
 class EveryGroup(AllResults):
-    """The result of a call to all groups.
+    """The result of a call to all shards.
 
-    No key may be missing in the answers, or be there twice. So the call says of which move each group must know last,
-    and is made again if some knew another one.
+    No key may be missing from the results or appear twice. The call therefore specifies the latest move that each shard
+    must have seen, and is retried if any shard's latest move differs.
     """
 
     __slots__ = ("_args", "_kwargs", "_method")
@@ -343,7 +347,7 @@ class EveryGroup(AllResults):
         return results
 
     def _joined(self, answers: list[Any]) -> Any:
-        """Return the joined answers. Raise Elsewhere if the call must be made again."""
+        """Return the merged results. Raise Elsewhere if the call must be retried."""
         late = sum(isinstance(answer, Elsewhere) for answer in answers)
         if len(answers) == 1 and not late:
             return answers[0]
@@ -351,8 +355,8 @@ class EveryGroup(AllResults):
             return self._method._route.joined(self._method._name, answers, self._args, self._kwargs)
         if self._is_command and late < len(answers) and not self._method._route.any_time:
             raise CommandFailed(
-                f"{self._method._name} has taken effect in {len(answers) - late} of {len(answers)} groups: keys began "
-                "to move between them at this moment"
+                f"{self._method._name} took effect in only {len(answers) - late} of {len(answers)} shards, because "
+                "keys started moving between shards during the call"
             )
         raise Elsewhere
 
@@ -364,7 +368,7 @@ class EveryGroup(AllResults):
         self._results = self._send()
 
     def result(self, timeout_s: float | None = None) -> Any:
-        """Wait for all groups and return their joined answers, or raise what the first of them raised."""
+        """Wait for all shards and return their merged results, or raise the first shard's error."""
         while True:
             try:
                 return super().result(timeout_s)
@@ -380,12 +384,12 @@ class EveryGroup(AllResults):
 
 
 class ShardedBatch:
-    """Commands for one group, or with ``in_parts`` for several, that are sent at the end of a ``with`` block."""
+    """Commands for one shard, or several with ``in_parts``, that are sent when a ``with`` block exits."""
 
     def __init__(self, handle: ShardedHandle) -> None:
         self._handle = handle
         self._ways = handle._router.ways
-        self._batches: dict[int, Batch] = {}  # by group
+        self._batches: dict[int, Batch] = {}  # by shard
         self._calls: list[Result] = []
 
     def __enter__(self) -> ShardedBatch:
@@ -394,7 +398,7 @@ class ShardedBatch:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Send the commands and wait until all are answered, unless the block raised an exception."""
+        """Send the commands and wait for all replies, unless the block raised an exception."""
         if error is not None:
             return
         if len(self._batches) > 1 and not self._handle._in_parts:
@@ -419,7 +423,10 @@ class ShardedBatch:
         def add(*args: Any, **kwargs: Any) -> Result:
             shards = route.shards(args, kwargs, ways.owners) if route is not None else {0}
             if len(shards) > 1:
-                raise BadCall(f"{name}: its keys are in {len(shards)} groups, and a batch needs one for each: {_SAME}")
+                raise BadCall(
+                    f"{name}: its keys are in {len(shards)} shards, but each command in a batch requires a single "
+                    f"shard: {_SAME}"
+                )
             shard = next(iter(shards), 0)
             batch = self._batches.get(shard)
             if batch is None:
@@ -436,5 +443,5 @@ class ShardedBatch:
 
     @property
     def results(self) -> list[Any]:
-        """What the commands returned, in order."""
+        """The commands' return values, in order."""
         return [result.result() for result in self._calls]

@@ -1,7 +1,7 @@
-"""The steps by which an object is spread over another number of groups, while it serves.
+"""The plan for changing the number of shards while an object keeps serving.
 
-They are data, for whoever carries them out: an operator's program, a supervisor or the simulator. All that was reached
-is in the groups themselves. So the steps can begin anew at any time, also while somebody else takes them.
+The plan yields actions as data, for an operator's client, a supervisor or the simulator to execute. All progress is
+stored in the shards themselves, so the plan can be restarted at any time, even while another process executes it.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.moving import FORGET, JOIN, LEAVE, SHARD, SORT, TABLE, is_part
 from rayraft.machine.table import Table, decode_table, encode_table
 
-SORTED_AT_ONCE: Final = 5_000  # keys; a group does nothing else for some milliseconds
+SORTED_AT_ONCE: Final = 5_000  # keys; blocks a shard for a few milliseconds
 FIRST_SLOTS: Final = 8
-MOVE_SECONDS: Final = 0.03  # how long keys are to be on their way; after each move there is as much time for other work
-SMALL_PART: Final = 64 << 10  # bytes that take a group some milliseconds: with less, a move takes no less time
+MOVE_SECONDS: Final = 0.03  # target duration of a move; each move is followed by an equal pause for other work
+SMALL_PART: Final = 64 << 10  # bytes that take a shard a few milliseconds; smaller moves are no faster
 
 
 class Order(NamedTuple):
-    """A command for one group. Its result is sent to the steps."""
+    """A command for one shard. Its result is sent back into the plan."""
 
     group: int
     method: str
@@ -28,7 +28,7 @@ class Order(NamedTuple):
 
 
 class Start(NamedTuple):
-    """Start groups like the others, unless they run."""
+    """Start new shards configured like the existing ones, unless they are already running."""
 
     groups: range
 
@@ -42,7 +42,7 @@ OnProgress: TypeAlias = Callable[[Table], None]
 
 
 def stored(data: bytes, groups: int) -> Table:
-    """Return the table that the first group has stored. ``groups`` is how many there were at first."""
+    """Decode the routing table stored by the first shard. ``groups`` is the initial number of shards."""
     return decode_table(data) if data else Table.first(groups)
 
 
@@ -53,22 +53,22 @@ def reshard(
     on_progress: OnProgress = lambda table: None,
     first_slots: int = FIRST_SLOTS,
 ) -> Steps:
-    """Spread the keys evenly over ``groups`` groups. Return the table at the end.
+    """Distribute the keys evenly over ``groups`` shards and return the final routing table.
 
-    ``founded`` is how many there were at first. ``on_progress`` is called after each move, and the first one is of
-    ``first_slots``. Raises BadConfiguration if somebody else wants another number meanwhile, and BadCall if the object
-    cannot give keys away now.
+    ``initial_shards`` is the number of shards at bootstrap. ``on_progress`` is called after each move, and the first
+    move covers ``first_slots`` slots. Raises BadConfiguration if another process requests a different number meanwhile,
+    and BadCall if the object cannot hand off keys now.
     """
     table = yield from _read(founded)
-    for number in range(len(table.joined)):  # first, because this shows whether the class can be parted
+    for number in range(len(table.joined)):  # first, because this shows whether the class can be split by key
         while (yield Order(number, SORT, (SORTED_AT_ONCE,))):
             pass
-    if table.groups != groups:  # before groups are started: an empty one that nobody wants is ended
+    if table.groups != groups:  # before starting shards: an empty shard that the table does not need is stopped
         table = yield from _swap(table, table.resized(groups), founded)
     slots = first_slots
     while True:
         if table.groups != groups:
-            raise BadConfiguration(f"somebody else spreads the object over {table.groups} groups, not {groups}")
+            raise BadConfiguration(f"another process is resharding the object to {table.groups} shards, not {groups}")
         if len(table.joined) < groups:
             table = yield from _with_new_groups(table, founded)
             continue
@@ -79,14 +79,14 @@ def reshard(
         if table.move is None:
             table = yield from _swap(table, table.begun(move), founded)
             if table.move != move:
-                continue  # somebody else takes these steps, too
+                continue  # another process is also executing this plan
         try:
             part = yield Order(move.source, LEAVE, (move.number, move.slots))
         except BadCall:
             before, table = table, (yield from _read(founded))
             if table.version == before.version:
                 raise
-            continue  # somebody else has finished this move
+            continue  # another process has finished this move
         if not is_part(part):
             yield from _swap(table, table.cancelled(), founded)
             raise BadCall(part.decode())
@@ -118,6 +118,6 @@ def _read(founded: int) -> Steps:
 
 
 def _swap(table: Table, new: Table, founded: int) -> Steps:
-    """Store a table, unless somebody else has stored one since. Return what is stored."""
+    """Compare and swap the routing table. Return the table that is stored afterwards."""
     data: bytes = yield Order(0, TABLE, (table.version, encode_table(new)))
     return stored(data, founded)

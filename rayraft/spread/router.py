@@ -1,4 +1,4 @@
-"""Finds the group that has a key, also while keys move from one group to another."""
+"""Route calls to the shard that owns a key, even while keys move between shards."""
 
 from __future__ import annotations
 
@@ -26,30 +26,31 @@ from rayraft.machine.table import MOVING, Table
 from rayraft.spread.resharding import stored
 
 log = logging.getLogger("rayraft")
-FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.2  # seconds between two looks at keys that are on their way
-AT_ONCE = 8  # new groups to which a program connects at the same time
-ANSWER_SECONDS = 5.0  # for the first group to say who has what
+FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.2  # seconds between polls while keys are moving
+AT_ONCE = 8  # new shards that a client connects to concurrently
+ANSWER_SECONDS = 5.0  # timeout for fetching the routing table from the first shard
 Find: TypeAlias = Callable[[int], Handle]
 
 
 class Divisible(bytes):
-    """An encoded command that several groups may carry out, each its part."""
+    """An encoded command that may be split among several shards."""
 
 
 class Ways(NamedTuple):
-    """Where calls go. It is replaced as a whole."""
+    """The current destination of each slot. It is immutable and replaced atomically."""
 
-    owners: Sequence[int]  # the group of each slot, or `MOVING`
-    handles: tuple[Handle, ...]  # of each group
+    owners: Sequence[int]  # the shard of each slot, or `MOVING`
+    handles: tuple[Handle, ...]  # one per shard
 
 
 class Refused(NamedTuple):
-    """Calls to be sent again together, and the slots of their keys. None: they are for every group."""
+    """Calls to resend together, and the slots of their keys (None if they go to every shard)."""
 
     reads: Reads | None
     packet: Packet
     slots: frozenset[int] | None
-    # Who has given them back. It stays until they are sent, so that a process that ends waits for them.
+    # The client that returned the calls. It is kept alive until they are resent, so that an exiting process waits for
+    # them.
     client: Client | None
 
 
@@ -57,7 +58,7 @@ _routers: weakref.WeakSet[Router] = weakref.WeakSet()
 
 
 def follow_all(name: str) -> None:
-    """Have the routers of this process find out where the keys of an object are now."""
+    """Make this process's routers for an object refresh their routing tables."""
     for router in list(_routers):
         if router.name == name:
             router.wake()
@@ -69,15 +70,15 @@ def _first_owners(groups: int) -> tuple[int, ...]:
 
 
 class Router:
-    """Knows the groups of one object, and which of them has which keys.
+    """Tracks the shards of one object and the keys that each owns.
 
-    It learns that keys have moved when a group refuses them. Then:
+    The router detects that keys have moved when a shard rejects them. Then:
 
-    1. The client of that group takes no more calls, and waits for the answers to those that were carried out.
-    2. The others are sent again in the order in which they were made, each to the group that has its keys now. Only
-       then new calls go there. So calls with the same key keep their order, and each is carried out once.
-    3. Calls with keys on their way between two groups wait until these have arrived. Calls with other keys do not.
-    4. One thread at a time does all this. Others only `wake` it, and read ``ways`` and ``table``.
+    1. That shard's client stops accepting calls and waits for the replies to the calls that were executed.
+    2. The remaining calls are resent in their original order, each to the shard that now owns its keys. Only then do
+       new calls go there. Calls with the same key therefore keep their order, and each is executed once.
+    3. Calls whose keys are moving between two shards wait for the move to finish. Calls with other keys do not.
+    4. One thread at a time does all of this. Other threads only `wake` it and read ``routing`` and ``table``.
     """
 
     def __init__(
@@ -88,34 +89,34 @@ class Router:
         find: Find,
         table: Table | None = None,
     ) -> None:
-        """``find`` connects to a group that is not among ``handles``. ``table`` is None if no key was ever moved."""
-        self.name = name  # of the object
+        """``connect`` connects to a shard that is not in ``handles``. ``table`` is None if no key has ever moved."""
+        self.name = name  # the object's name
         self.table = table or Table.first(len(handles))
         owners = _first_owners(len(handles)) if table is None else table.owner_of_slots()
         self.ways = Ways(owners, tuple(handles))
         self._routes, self._find = routes, find
         self._on_elsewhere = partial(_wake_router, weakref.ref(self), name, routes, find)
         self._asker: tuple[Client, KeepAlive] | None = None
-        # Only the thread uses these.
-        self._waiting: list[Refused] = []  # calls with keys on their way
+        # Only the router thread uses these.
+        self._waiting: list[Refused] = []  # calls whose keys are moving
         self._order = itertools.count(1)
-        # Protects what follows. It is never held while something else is waited for: clients call `wake` when locked.
+        # Protects the fields below. Never block while holding it: clients call `wake` with their own lock held.
         self._changed = threading.Condition()
-        self._refusing: list[Client] = []  # whose groups have refused keys
-        self._unsent: list[tuple[Reads | None, Packet]] = []  # that no client has taken
-        self._wakes = self._served = 0  # how often the thread was woken, and how much of that it has dealt with
-        self._callers = 0  # who wait for it
+        self._refusing: list[Client] = []  # clients whose shards have rejected keys
+        self._unsent: list[tuple[Reads | None, Packet]] = []  # packets that no client has accepted
+        self._wakes = self._served = 0  # wakeups requested and handled
+        self._callers = 0  # callers waiting for the router thread
         self._running = False
         _routers.add(self)
 
     def client(self, handle: Handle) -> Client:
-        """Return the client of a group. It tells this router if keys have moved."""
+        """Return a shard's client, set up to notify this router when keys have moved."""
         client, _ = handle._access.client(handle._timeout_s)
         client.on_elsewhere = self._on_elsewhere
         return client
 
     def wake(self, *refusing: Client) -> None:
-        """Have the thread find out who has which keys, and send again what was refused."""
+        """Make the router thread refresh the routing table and resend rejected calls."""
         with self._changed:
             self._refusing += refusing
             self._wakes += 1
@@ -124,9 +125,9 @@ class Router:
                 threading.Thread(target=self._run, name="rayraft-router", daemon=True).start()
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
-        """Call `wake`, and wait until the ``condition`` is met."""
+        """Call `wake` and wait until ``condition`` is met."""
         with self._changed:
-            self._callers += 1  # first: the thread goes on as long as there are any
+            self._callers += 1  # increment first: the thread keeps running while there are callers
             try:
                 self.wake()
                 return wait_for(partial(self._changed.wait_for, condition), timeout_s)
@@ -134,33 +135,33 @@ class Router:
                 self._callers -= 1
 
     def wait_beyond(self, ways: Ways, timeout_s: float) -> None:
-        """Wait until ``ways`` are replaced. Raise CommandTimeout."""
+        """Wait until ``routing`` is replaced. Raise CommandTimeout."""
         if not self._wait(lambda: self.ways is not ways, timeout_s):
             raise CommandTimeout(
-                f"the keys of this call were on their way between two groups for {timeout_s} s, and it was not "
-                "sent. If a resharding was interrupted, repeat it: it goes on",
+                f"the call was not sent because its keys were still moving between shards after {timeout_s} s. If "
+                "resharding was interrupted, run it again to resume it",
                 outcome_known=True,
             )
 
     def reroute(self, reads: Reads | None, packet: Packet) -> None:
-        """Send a packet for which the client of its group has taken no more calls."""
+        """Send a packet that its shard's client no longer accepts."""
         packet.close()
         with self._changed:
             self._unsent.append((reads, packet))
             before = self._wakes
-            self._wait(lambda: self._served > before, packet.patience)  # no later call of this thread may go before it
+            self._wait(lambda: self._served > before, packet.patience)  # this thread's later calls must not overtake it
 
     def send(self, call: bytes, reads: Reads | None, timeout_s: float) -> Result:
-        """Send a call as soon as it is known who has its keys."""
+        """Send a call as soon as the owner of its keys is known."""
         packet = Packet()
         result = packet.add(call, timeout_s)
         self.reroute(reads, packet)
         return result
 
-    # --- who has what -------------------------------------------------------------------------------------------------
+    # --- the routing table --------------------------------------------------------------------------------------------
 
     def ask(self) -> Table:
-        """Ask the first group who has what."""
+        """Fetch the routing table from the first shard."""
         asker = self._asker
         if asker is None or asker[0].closed:
             client = self.ways.handles[0]._access.client(ANSWER_SECONDS)[0].successor(keeps_links=True)
@@ -173,19 +174,20 @@ class Router:
         return table
 
     def ask_when(self, wanted: Callable[[Table], bool], timeout_s: float) -> Table:
-        """Return the table as soon as it is as ``wanted``. Raise CommandTimeout."""
+        """Poll the routing table until it satisfies ``condition``, and return it. Raise CommandTimeout."""
         deadline, pause = time.monotonic() + timeout_s, FIRST_PAUSE
         while not wanted(table := self.ask()):
             if time.monotonic() > deadline:
                 raise CommandTimeout(
-                    f"keys were moving between groups for {timeout_s} s, so a call to all of them was not made",
+                    "a call to all shards was not sent because keys were still moving between shards after "
+                    f"{timeout_s} s",
                     outcome_known=True,
                 )
             time.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
         return table
 
-    # --- the thread that follows the keys -----------------------------------------------------------------------------
+    # --- the router thread --------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         settled, seen, pause = False, 0, FIRST_PAUSE
@@ -201,15 +203,15 @@ class Router:
             except ClientClosed as error:
                 self._give_up(error)
                 settled = True
-            except Exception as error:  # a group does not serve now, or Ray's head is away
-                log.debug("the keys of %r could not be followed: %s", self.name, error)
+            except Exception as error:  # a shard is unavailable, or the Ray head is down
+                log.debug("could not update the routing for %r: %s", self.name, error)
                 settled = not (self._waiting or self._refusing or self._unsent or self._callers)
             if not settled:
                 pause = min(2 * pause, LONGEST_PAUSE) if self.table.version == version else FIRST_PAUSE
                 time.sleep(pause)
 
     def _follow(self, table: Table) -> bool:
-        """Take back what was refused, and send it where ``table`` says. Return False if this must be repeated."""
+        """Collect the rejected calls and resend them according to ``table``. Return False if this must be repeated."""
         ways, owners, groups = self.ways, table.owner_of_slots(), len(table.joined)
         lost = {was for was, now in zip(ways.owners, owners, strict=True) if was not in (now, MOVING)}
         losers = [
@@ -219,12 +221,12 @@ class Router:
         ]
         handles = list(ways.handles)
         if groups > len(handles):
-            with ThreadPoolExecutor(AT_ONCE, "rayraft-find") as pool:  # side by side, because calls wait for it
+            with ThreadPoolExecutor(AT_ONCE, "rayraft-find") as pool:  # concurrently, because calls are waiting
                 handles += pool.map(self._find, range(len(handles), groups))
         clients = [self.client(handles[number]) for number in losers]
         served = self._take_back(clients)
         for number in losers:
-            if number < groups:  # the others have ended, or will
+            if number < groups:  # the other shards have stopped or will stop
                 handles[number] = renewed(handles[number])
         self._waiting = self._send_again(self._waiting, owners, handles)
         with self._changed:
@@ -232,14 +234,14 @@ class Router:
                 self.ways = Ways(owners, tuple(handles[:groups]))
             self._served = served
             self._changed.notify_all()
-        for handle in handles[groups:]:  # only now: who finds one closed looks for newer ways
+        for handle in handles[groups:]:  # close last: a caller that finds one closed looks for newer routing
             handle.close()
         return table.move is None and not self._waiting
 
     def _take_back(self, losers: Sequence[Client]) -> int:
-        """Put all calls that nobody has carried out into ``_waiting``, where they stay until they are sent.
+        """Move all unexecuted calls to ``_waiting``, where they stay until they are resent.
 
-        Return how many calls of `wake` that has dealt with.
+        Return the number of `wake` calls handled so far.
         """
         with self._changed:
             refusing, unsent, wakes = self._refusing, self._unsent, self._wakes
@@ -252,7 +254,7 @@ class Router:
         return wakes
 
     def _give_up(self, error: ClientClosed) -> None:
-        """Fail all calls that wait here."""
+        """Fail all calls waiting in this router."""
         with self._changed:
             packets = [one.packet for one in self._waiting] + [packet for _, packet in self._unsent]
             self._waiting, self._unsent, self._served = [], [], self._wakes
@@ -261,10 +263,10 @@ class Router:
             packet.fail(error)
 
     def _send_again(self, refused: list[Refused], owners: list[int], handles: Sequence[Handle]) -> list[Refused]:
-        """Send calls to the groups that have their keys. Return those that must wait.
+        """Send calls to the shards that own their keys, and return the calls that must wait.
 
-        A call also waits if it shares a key with one that waits. Mark the keys of all these in ``owners``. Those that
-        were sent before, and refused once more, keep their places among the others.
+        A call also waits if it shares a key with a waiting call. The slots of all waiting calls are set to `MOVING` in
+        ``owners``. Calls that are rejected again after a resend keep their original order.
         """
         refused.sort(key=lambda one: one.packet.order)
         held: list[Refused] = []
@@ -277,10 +279,10 @@ class Router:
                 held.append(one)
                 continue
             going.append((one, {owners[slot] for slot in slots} or {0}))
-        # This may raise an exception, and then all are sent again. So nothing may be sent before.
+        # If this raises, all calls are resent later, so nothing may be sent before this line.
         clients = {number: self.client(handles[number]) for _, groups in going for number in groups}
         for one, groups in going:
-            if one.slots is None:  # who has made the call for every group makes it again
+            if one.slots is None:  # the caller retries a call to all shards
                 one.packet.fail(Elsewhere())
             elif len(groups) == 1:
                 clients[groups.pop()].resend(one.packet, one.reads)
@@ -291,13 +293,13 @@ class Router:
         return held
 
     def _send_parts(self, one: Refused, owners: list[int], clients: Mapping[int, Client]) -> None:
-        """Send calls whose keys have come to be in several groups."""
+        """Send calls whose keys now belong to several shards."""
         [call, *others] = one.packet.seal()
         name, args, kwargs = decode_call(call)
         route = self._routes.get(name)
         if others or route is None or not route.split or (one.reads is None and not isinstance(call, Divisible)):
             what = "of this batch" if others else f"of this {name}"
-            one.packet.fail(BadCall(f"the keys {what} have come to be in several groups. It has no effect"))
+            one.packet.fail(BadCall(f"the keys {what} now belong to several shards, so it had no effect"))
             return
         parts = route.parts(args, kwargs, owners)
         calls = {number: Divisible(encode_call(name, *given)) for number, given in parts.items()}
@@ -305,10 +307,10 @@ class Router:
         for number, packet in packets.items():
             clients[number].resend(packet, one.reads)
 
-    # --- what was refused ---------------------------------------------------------------------------------------------
+    # --- rejected calls -----------------------------------------------------------------------------------------------
 
     def _opened(self, reads: Reads | None, packet: Packet, client: Client | None = None) -> list[Refused]:
-        """Return the calls of a packet, each to be sent by itself unless they belong together."""
+        """Split a packet into calls that can be resent separately, unless they must stay together."""
         packet.order = packet.order or (next(self._order),)
         calls = packet.seal()
         if not calls or (packet.deadline < time.monotonic() and not packet.awaited):
@@ -331,16 +333,16 @@ class Router:
         try:
             keys = route.all_keys(args, kwargs)
             return None if keys is None else frozenset(map(slot_of, keys))
-        except BadCall:  # the group says what is wrong
+        except BadCall:  # let the shard report the error
             return frozenset()
 
 
 def split(
     whole: Packet, calls: Mapping[int, bytes], join: Callable[[list[Any]], Any] | None = None
 ) -> dict[int, Packet]:
-    """Return a packet for each call, by its position, with the time of ``whole``. That ends when all of them have.
+    """Return one packet per call, by position, with the deadline of ``whole``, which completes when they all do.
 
-    They are the calls of ``whole``; or the parts of its only call, whose answers ``join`` makes one.
+    ``calls`` holds either the calls of ``whole`` or the parts of its only call, whose results ``join`` merges.
     """
     packets, ended = dict[int, Packet](), itertools.count(1)
 
@@ -370,12 +372,12 @@ def renewed(handle: Handle) -> Handle:
 def _wake_router(
     router: weakref.ref[Router], name: str, routes: Mapping[str, Route], find: Find, refusing: Client
 ) -> None:
-    """Wake the router of a client. If the program has dropped its handles, another router sends what is left."""
+    """Wake a client's router. If the application has dropped its handles, a new router sends the remaining calls."""
 
     def replace() -> None:
         Router(name, [find(0)], routes, find).wake(refusing)
 
     if (alive := router()) is not None:
         alive.wake(refusing)
-    else:  # in another thread, because the client is locked now, and connecting takes a while
+    else:  # use another thread, because the client is locked and connecting is slow
         threading.Thread(target=replace, name="rayraft-router", daemon=True).start()

@@ -84,12 +84,12 @@ def test_a_call_that_meets_an_ended_group_goes_by_the_newer_ways(
 
 
 def test_what_is_one_step_in_a_group_is_refused_over_several(kv: ShardedHandle, stores: list[Store]) -> None:
-    with pytest.raises(BadCall, match=r"put_many: its keys are in 4 groups.*common \{tag\}.*in_parts=True"):
+    with pytest.raises(BadCall, match=r"put_many: its keys are in 4 shards.*common \{tag\}.*in_parts=True"):
         kv.put_many(dict.fromkeys(KEYS, 0))
     batch = kv.batch().__enter__()
     for key in KEYS:
         batch.put(key, 0)
-    with pytest.raises(BadCall, match="a batch: its keys are in 4 groups"):
+    with pytest.raises(BadCall, match="a batch: its keys are in 4 shards"):
         batch.__exit__(None, None, None)
     assert not any(held(store) for store in stores), "nothing was sent"
     kv.put_many({"{ann}/name": "Ann", "{ann}/age": 7})
@@ -114,7 +114,7 @@ def test_a_transaction_works_with_the_keys_of_one_group(kv: ShardedHandle) -> No
     kv.put(KEYS[0], 5)
     assert move(kv, "{ann}/a", "{ann}/b") == 1
     assert kv.scan("{ann}/") == [("{ann}/b", 5)]
-    with pytest.raises(BadCall, match="its keys are in 2 groups, and it works in one"):
+    with pytest.raises(BadCall, match="its keys are in 2 shards, but it requires a single shard"):
         move(kv, KEYS[0], next(key for key in KEYS if shard_of(key, SHARDS) != shard_of(KEYS[0], SHARDS)))
 
 
@@ -124,7 +124,7 @@ def test_a_transaction_does_not_scan_all_groups(kv: ShardedHandle, stores: list[
         kv["{ann}/keys"] = len(kv.scan())
 
     kv.put(KEYS[0], 5)
-    with pytest.raises(BadCall, match="commit: its keys are in 4 groups, and it works in one"):
+    with pytest.raises(BadCall, match="commit: its keys are in 4 shards, but it requires a single shard"):
         count(kv)
     assert not any("{ann}/keys" in held(store) for store in stores)
 
@@ -138,9 +138,9 @@ def test_coroutines_await_all_groups(kv: ShardedHandle) -> None:
 
 
 def test_what_needs_one_group_says_so(kv: ShardedHandle) -> None:
-    with pytest.raises(BadCall, match="spread over 4 groups, and this works with one"):
+    with pytest.raises(BadCall, match="has 4 shards, but this operation needs a single shard"):
         rayraft.watch(kv)
-    with pytest.raises(BadCall, match="spread over 4 groups"):
+    with pytest.raises(BadCall, match="4 shards"):
         rayraft.Lock(kv, "nightly").acquire()
     with pytest.raises(BadCall, match="keys must be a list or a dictionary of keys, not generator"):
         kv.get_many(key for key in KEYS)

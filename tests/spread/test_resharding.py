@@ -216,9 +216,9 @@ def test_a_batch_whose_keys_have_parted_has_no_effect() -> None:
         with kv.batch() as batch:
             for who in PEOPLE:
                 batch.note(who, 1)
-        with pytest.raises(BadCall, match=r"keys of this batch have come to be in several groups.*no effect"):
+        with pytest.raises(BadCall, match=r"keys of this batch now belong to several shards.*no effect"):
             _ = batch.results
-        with pytest.raises(BadCall, match="note_all: its keys are in 4 groups"):
+        with pytest.raises(BadCall, match="note_all: its keys are in 4 shards"):
             kv.note_all(dict.fromkeys(PEOPLE, 1))
         assert kv.read_all(PEOPLE) == {who: [0] for who in PEOPLE}
 
