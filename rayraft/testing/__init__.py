@@ -1,4 +1,4 @@
-"""Test an application without Ray: replicated objects in this process, with restarts and a clock that can advance."""
+"""Test an application without Ray, using in-process replicated objects, restarts and a controllable clock."""
 
 from rayraft.testing.sandbox import Sandbox
 

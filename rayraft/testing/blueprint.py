@@ -1,4 +1,4 @@
-"""The class and arguments of a sandbox's object: what a new replica is built from, and a log is replayed on."""
+"""The class and arguments of a sandbox object, used to build replicas and replay logs."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from rayraft.raft.types import Entry
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.operate.start_options import pickled_founding
 
-SEARCH_SECONDS = 30.0  # for naming the command that is not deterministic
+SEARCH_SECONDS = 30.0  # time limit for identifying a nondeterministic command
 _linted: WeakSet[type] = WeakSet()
 
 
 class Blueprint:
-    """Builds objects of the test's own class rather than of a copy, so that patches, breakpoints and coverage work."""
+    """Builds objects from the test's own class, not a pickled copy, so patches, breakpoints and coverage work."""
 
     def __init__(self, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         self.cls = cls
@@ -37,23 +37,23 @@ class Blueprint:
         dumps_visiting((cls, args, kwargs), self._note_class)
 
     def _note_class(self, value: Any) -> None:
-        """Unpickling a class that travels by value would replace the methods of the original by copies."""
+        """Remember a class that is pickled by value, since unpickling it would overwrite the original's methods."""
         if isinstance(value, type) and not cloudpickle.cloudpickle._should_pickle_by_reference(value):
             self._names[value.__module__, value.__name__] = value
 
     def reset_class(self) -> None:
-        """Undo what commands have done to class attributes, as a new process would."""
+        """Undo changes that commands made to class attributes, as a process restart would."""
         self._class_state.replace({})
 
     def lint(self) -> None:
-        """Log the warnings that `rayraft.start` has about the class. This parses its source, so it is done once."""
+        """Log the warnings that `rayraft.start` would log for the class. This parses source, so it runs only once."""
         if not self.is_builtin and self.cls not in _linted:
             _linted.add(self.cls)
             for warning in filter(None, (class_state_warning(self.cls), faults_warning(self.cls))):
                 warn_once(warning, warning)
 
     def build(self) -> ReplicatedMachine:
-        """Return the state that the log begins with. Raises BadConfiguration."""
+        """Return the initial state machine. Raises BadConfiguration."""
         self.reset_class()
         _, args, kwargs = loads(self._founding, self._names)
         try:
@@ -68,7 +68,7 @@ class Blueprint:
         return ReplicatedMachine(machine)
 
     def verify(self, entries: list[Entry], digest: bytes) -> None:
-        """Raise StateDiverged unless a second replica that applies these entries reaches the state of ``digest``."""
+        """Raise StateDiverged unless replaying ``entries`` on a second replica produces ``digest``."""
         second = self.build()
         for entry in entries:
             second.apply(entry)
@@ -77,9 +77,9 @@ class Blueprint:
         culprit = None
         with suppress(CommandFailed):
             culprit = first_difference(self._founding, Evidence(b"", entries), timeout_s=SEARCH_SECONDS)
-        cause = culprit or "a command reads something that has changed since, or a query has changed the object"
+        cause = culprit or "a command depends on something that has since changed, or a query modified the object"
         raise StateDiverged(
-            f"replaying the log of {self.cls.__name__} gives another state, so its replicas would diverge: {cause}. "
-            "Pass times, random numbers and ids as arguments. If the test changes what commands depend on, as with "
-            "mock.patch, start the object with verify=False"
+            f"replaying the log of {self.cls.__name__} produces a different state, so its replicas would diverge: "
+            f"{cause}. Pass times, random numbers and IDs as arguments. If the test changes something that commands "
+            "depend on, for example with mock.patch, start the object with verify=False"
         )

@@ -1,4 +1,4 @@
-"""The clock of a sandbox."""
+"""The sandbox clock."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import time
 
 
 class SandboxClock:
-    """Runs in real time, plus what a test has skipped. Setting the system's clock does not affect it."""
+    """Real time plus the time that a test has skipped. Changes to the system clock do not affect it."""
 
     def __init__(self) -> None:
         self.skipped = 0.0

@@ -1,4 +1,4 @@
-"""A group in a sandbox: what its handles know of it, and their clients."""
+"""A sandbox group: the metadata that its handles need, and their clients."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from rayraft.testing.clock import SandboxClock
 from rayraft.testing.node import LIFETIME, LocalNode, as_node
 from rayraft.testing.workers import LocalWorkers
 
-CLOSED = "the sandbox of this handle is closed: use a handle only in the test that has started its object"
-_open: dict[str, LocalGroup] = {}  # by the key that stands for it in a pickled handle
+CLOSED = "this handle's sandbox is closed: use a handle only in the test that started its object"
+_open: dict[str, LocalGroup] = {}  # by the key stored in pickled handles
 
 
 class LocalGroup:
-    """Is the `Group` of its handles, also of those that were pickled."""
+    """Implements `Group` for sandbox handles, including unpickled ones."""
 
     def __init__(self, name: str, blueprint: Blueprint, clock: SandboxClock, *, verify: bool) -> None:
         marks = marked_methods(blueprint.cls)
@@ -42,7 +42,7 @@ class LocalGroup:
         _open[self._key] = self
 
     def connect(self, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
-        """Return a handle with a client of its own."""
+        """Return a handle with its own client."""
         return Handle(self._new_access(config or ClientConfig(), shared=False), self, timeout_s)
 
     def _new_access(self, config: ClientConfig, *, shared: bool) -> Access:
@@ -59,13 +59,13 @@ class LocalGroup:
 
     @cached_property
     def _shared_client(self) -> tuple[Client, object]:
-        """The client of all handles that were pickled, and what keeps it open."""
+        """The client shared by all unpickled handles, and the token that keeps it open."""
         client = self._new_client(ClientConfig())
         return client, client.hold()
 
     @cached_property
     def observer(self) -> Handle | None:
-        """A handle with which the sandbox looks at workflow runs, if this is a coordinator."""
+        """The handle that the sandbox uses to inspect workflow runs, or None if this is not a coordinator."""
         return self.connect() if "begin_run" in self.commands else None
 
     def operator(self) -> LocalCluster:
@@ -85,14 +85,14 @@ class LocalGroup:
             try:
                 self.node.restart(verify=self.verifies)
             except StateDiverged:
-                self.verifies = False  # it is reported once
+                self.verifies = False  # report it only once
                 raise
 
     def close(self) -> None:
         """Disconnect all handles, stop the node, and verify its log. Raises StateDiverged."""
         has_failed = self.node.gone is not None
         for access in [*self._accesses]:
-            if access.mailbox is not None:  # so that holders of locks and runs learn of it
+            if access.mailbox is not None:  # notify lock holders and workflow runs
                 access.close()
         self.node.stop(closed := ClientClosed(CLOSED))
         self._disconnect(closed)
@@ -116,25 +116,25 @@ class LocalGroup:
 def _find(key: str, name: str) -> LocalGroup:
     if key not in _open:
         raise NoSuchGroup(
-            f"this handle of {name!r} comes from a rayraft.testing.Sandbox, and works only in that process while the "
+            f"this handle for {name!r} comes from a rayraft.testing.Sandbox and works only in that process while the "
             "sandbox is open. To pass a handle to another process, start the object with rayraft.start"
         )
     return _open[key]
 
 
 class LocalCluster:
-    """``handle.cluster`` in a sandbox, where there are no machines to operate."""
+    """The value of ``handle.cluster`` in a sandbox, which has no machines to manage."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
     def shutdown(self, timeout_s: float = 30.0) -> None:
-        """Do nothing, so that an application's own cleanup can run: the group ends with its sandbox."""
+        """Do nothing, so that application cleanup code can run. The group stops when its sandbox closes."""
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
             raise AttributeError(name)
         raise BadCall(
-            f"cluster.{name} needs a Ray cluster, and {self.name!r} runs in a sandbox: use sandbox.restart() or "
+            f"cluster.{name} needs a Ray cluster, but {self.name!r} runs in a sandbox: use sandbox.restart() or "
             "sandbox.advance(), or start the object with rayraft.start"
         )

@@ -1,4 +1,4 @@
-"""The only node of a sandbox's group: a real replica on a disk in memory, driven by a thread of this process."""
+"""The single node of a sandbox group: a real replica with in-memory storage, driven by a local thread."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 
 NODE = 1
-LIFETIME = 9e8  # seconds of a sandbox's clock, 28 years, in which no session expires and no process is given up
+LIFETIME = 9e8  # sandbox seconds (28 years) before a session expires or a process is declared dead
 _ALL = sys.maxsize
-# Only `LocalNode.restart` takes snapshots, so that it can keep the entries that they replace.
+# Only `LocalNode.restart` takes snapshots, so that it can save the entries they replace.
 _CONFIG = ReplicaConfig(
     RaftConfig(NODE, max_clock_drift=0.01), snapshot_entries=_ALL, snapshot_bytes=_ALL, silence=2 * LIFETIME
 )
-_applying = threading.RLock()  # `MOMENT` is one for the process, so one replica works at a time
+_applying = threading.RLock()  # `MOMENT` is process-wide, so only one replica runs at a time
 
 
 @contextmanager
 def as_node() -> Iterator[None]:
-    """Let this thread run replica code, and restore the process-wide state that this changes."""
+    """Let this thread run replica code, then restore the process-wide state that the code changes."""
     with _applying:
         limit, time = sys.getrecursionlimit(), MOMENT.time
         try:
@@ -49,7 +49,7 @@ def as_node() -> Iterator[None]:
 
 
 class LocalNode:
-    """Is the `Endpoints` of its clients and the `Transport` of its replica. The replica is used only in `as_node`."""
+    """Implements `Endpoints` for clients and `Transport` for the replica. Use the replica only in `as_node`."""
 
     nodes = (NODE,)
 
@@ -57,9 +57,9 @@ class LocalNode:
         self.gone: RayraftError | None = None
         self._blueprint, self._clock, self._on_failure = blueprint, clock, on_failure
         self._log, self._snapshots = MemoryLogStore(Configuration(voters=self.nodes)), MemorySnapshotStore()
-        self._entries: list[Entry] = []  # the log from its beginning, for `verify`
+        self._entries: list[Entry] = []  # the complete log, for `verify`
         self._cluster_id = new_cluster_id()
-        self._downtime = 0.0  # which the log's time would otherwise lose against the sandbox's clock
+        self._downtime = 0.0  # keeps log time from falling behind the sandbox clock
         self._inbox: SimpleQueue[Callable[[Replica], object]] = SimpleQueue()
         with as_node():
             self._boot()
@@ -70,7 +70,7 @@ class LocalNode:
         return self._clock.monotonic() + self._downtime
 
     def _boot(self) -> bytes:
-        """Start a replica from the disk. Return the digest of its snapshot, if there is one."""
+        """Start a replica from storage. Return the digest of its snapshot, if any."""
         self._replica = replica = Replica(
             _CONFIG,
             self._log,
@@ -79,7 +79,7 @@ class LocalNode:
             self._blueprint.build(),
             self,
             rng=random.Random(NODE),
-            now=self._now() - 2 * _CONFIG.raft.election_timeout,  # after a restart it waits out its last lease
+            now=self._now() - 2 * _CONFIG.raft.election_timeout,  # skip the wait for the previous lease to expire
             wall_clock=self._clock.now,
             clock=self._now,
             cluster_id=self._cluster_id,
@@ -102,11 +102,11 @@ class LocalNode:
             try:
                 with as_node():
                     if self.gone is None:
-                        MOMENT.time = self._replica.machine.time  # a query may be answered at once
+                        MOMENT.time = self._replica.machine.time  # a query may be answered immediately
                         work(self._replica)
                         self._turn()
                         timeout = min(max(0.0, self._replica.next_deadline - self._now()), 60.0)
-            except BaseException as error:  # a real node's process would end here
+            except BaseException as error:  # a real node's process would exit here
                 self.gone = error if isinstance(error, RayraftError) else RayraftError(f"the node failed: {error!r}")
                 self._on_failure(self.gone)
 
@@ -117,15 +117,15 @@ class LocalNode:
     def _log_time(self) -> int:
         return self._replica.log_time.read(self._now())
 
-    # --- what a test does, in `as_node` -------------------------------------------------------------------------------
+    # --- test controls, called within `as_node` -----------------------------------------------------------------------
 
     def next_timer(self) -> float:
-        """Return the seconds until the next call that `rayraft.after` has ordered."""
+        """Return the seconds until the next call scheduled with `rayraft.after`."""
         due = self._replica.machine.services.timers.next_due
         return inf if due is None else max(0.0, (due - self._log_time()) / 1000)
 
     def catch_up(self) -> None:
-        """Log the clock's time, which queries then see, and make calls that are due."""
+        """Append the current time to the log, so that queries see it, and run the timers that are due."""
         replica = self._replica
         self._turn()
         replica.raft.propose([encode_batch(CommandBatch(self._log_time(), [], replica.log_time.founded, opened=True))])
@@ -133,7 +133,7 @@ class LocalNode:
         self._inbox.put(_nothing)  # the thread's deadline has moved
 
     def verify(self) -> None:
-        """Replay the log on a second object, and compare. Class attributes are those of the second one afterwards."""
+        """Replay the log on a second object and compare. Class attributes keep the second object's values."""
         self._keep_entries()
         self._blueprint.verify(self._entries, self._replica.machine.digest())
 
@@ -141,12 +141,12 @@ class LocalNode:
         self._entries += self._log.entries(len(self._entries) + 1, self._replica.raft.log.applied + 1, _ALL)
 
     def restart(self, *, verify: bool) -> None:
-        """Replace the replica by one that starts from a snapshot. Requests in flight are retried by their clients."""
+        """Replace the replica with one restored from a snapshot. Clients retry the requests in flight."""
         old = self._replica
         self.catch_up()
         self._keep_entries()
         old.compaction.order()
-        while old.compaction.saving:  # without turns, in which a timer could change the state
+        while old.compaction.saving:  # skip the event loop, where a timer could change the state
             old.compaction.compact_if_due()
         if old.compaction.error:
             raise BadConfiguration(old.compaction.error)
@@ -160,8 +160,8 @@ class LocalNode:
             restored = self._boot()
         if verify and restored != before:
             raise StateDiverged(
-                f"{self._blueprint.cls.__name__} has another state after it was restored from a snapshot. Look at what "
-                "its __getstate__ leaves out, and for an attribute that is not equal once it was pickled and unpickled"
+                f"{self._blueprint.cls.__name__} has a different state after being restored from a snapshot. Check "
+                "what its __getstate__ omits, and look for attributes that change when pickled and unpickled"
             )
 
     def stop(self, reason: RayraftError) -> None:
@@ -180,7 +180,7 @@ class LocalNode:
         """Do nothing: the members never change."""
 
     def close(self) -> None:
-        """Do nothing: a client has no connection."""
+        """Do nothing: clients have no connections."""
 
     def submit(self, node: NodeId, request: bytes, done: Done) -> None:
         self._inbox.put(lambda replica: replica.submit(request, done))
@@ -200,4 +200,4 @@ class LocalNode:
 
 
 def _nothing(replica: Replica) -> None:
-    """Only cause a turn."""
+    """Do nothing. Queuing this triggers an event-loop iteration."""

@@ -1,6 +1,7 @@
 """The pytest fixture. Enable it with ``pytest_plugins = ["rayraft.testing.plugin"]`` in ``conftest.py``.
 
-It is not an entry point: pytest would import Ray in every run, and rewrite the assertions of all of rayraft's modules.
+It is not registered as an entry point, because pytest would then import Ray on every run and rewrite the assertions in
+all of rayraft's modules.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from rayraft.testing.sandbox import Sandbox
 
 @pytest.fixture
 def rayraft_sandbox(monkeypatch: pytest.MonkeyPatch) -> Iterator[Sandbox]:
-    """A `rayraft.testing.Sandbox`, which is closed after the test."""
-    # It depends on ``monkeypatch`` so that the test's patches are still in place when the logs are replayed.
+    """A `rayraft.testing.Sandbox` that is closed after the test."""
+    # Depending on ``monkeypatch`` keeps the test's patches in place while the logs are replayed.
     with Sandbox() as sandbox:
         yield sandbox

@@ -1,4 +1,4 @@
-"""`rayraft.testing.Sandbox`: replicated objects in the process of a test."""
+"""`rayraft.testing.Sandbox`: replicated objects that run in the test process."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ if TYPE_CHECKING:
     from rayraft.machine.typed import Instance
     from rayraft.ray.typed import ClassOf
 
-MAX_YEARS = 25  # that the clock can advance in all; below `rayraft.testing.node.LIFETIME`
-SETTLE_SECONDS = 5.0  # for which `advance` waits for a step that is executing
-# Runs count as idle when they look so this often in a row: news may be on its way from one thread to another.
+MAX_YEARS = 25  # the total that the clock can advance; below `rayraft.testing.node.LIFETIME`
+SETTLE_SECONDS = 5.0  # how long `advance` waits for a running step
+# Runs count as idle after this many consecutive idle polls, since events may be in transit between threads.
 QUIET_LOOKS, LOOK_SECONDS = 3, 0.002
 _DEPLOYMENT = frozenset(inspect.signature(start_on_ray).parameters) - {"shards"}
 
 
 class Sandbox:
-    """Runs replicated objects in this process, without Ray and without a disk.
+    """Runs replicated objects in this process, without Ray or a disk.
 
     ```python
     with rayraft.testing.Sandbox() as sandbox:
@@ -44,7 +44,7 @@ class Sandbox:
         sandbox.advance(hours=1)
     ```
 
-    Each object is a group of one real replica, with the handle and the serialization of a deployed one.
+    Each object is a group with one real replica, and uses the same handles and serialization as a deployed group.
     """
 
     def __init__(self) -> None:
@@ -63,17 +63,17 @@ class Sandbox:
         verify: bool = True,
         **deployment: Any,
     ) -> Instance:
-        """Start an object, or connect to it if it runs, and return a handle, as `rayraft.start` does.
+        """Start an object, or connect to it if it is running, and return a handle, like `rayraft.start`.
 
         Args:
             machine: Your class.
-            name: The name of the group. Default: the name of the class.
+            name: The group name. Defaults to the class name.
             args: Arguments for ``__init__``.
             kwargs: Keyword arguments for ``__init__``.
-            timeout_s: How long calls of the handle wait at most, in real time.
-            verify: Whether `restart` and `close` replay the log on a second object, and compare the two.
-            deployment: The other arguments of `rayraft.start`, such as ``nodes`` and ``data_dir``, which are ignored.
-                ``shards`` is refused.
+            timeout_s: The timeout for calls through the handle, in real time.
+            verify: Whether `restart` and `close` replay the log on a second object and compare the two.
+            deployment: Other arguments of `rayraft.start`, such as ``nodes`` and ``data_dir``. They are ignored, except
+                for ``shards``, which is rejected.
         """
         self._check_open()
         _check_deployment(deployment)
@@ -85,7 +85,8 @@ class Sandbox:
             group = self._groups[name] = LocalGroup(name, blueprint, self._clock, verify=verify)
         elif group.blueprint.cls is not cls:
             raise GroupExists(
-                f"{name!r} runs another class in this sandbox, {group.blueprint.cls.__qualname__}: pass another name"
+                f"{name!r} already runs another class in this sandbox, {group.blueprint.cls.__qualname__}: use a "
+                "different name"
             )
         return cast("Instance", group.connect(timeout_s, getattr(deployment.get("settings"), "client", None)))
 
@@ -103,30 +104,31 @@ class Sandbox:
         timeout_s: float = DEFAULT_TIMEOUT_S,
         config: ClientConfig | None = None,
     ) -> Any:
-        """Return a new handle of an object in this sandbox, as `rayraft.connect` does. Raises NoSuchGroup."""
+        """Return a new handle for an object in this sandbox, like `rayraft.connect`. Raises NoSuchGroup."""
         check_timeout(timeout_s)
         cls = None if machine is None else plain_class(machine)
         return checked_as(cls, self._group(name).connect(timeout_s, config))
 
     def restart(self, name: str | None = None) -> None:
-        """Restart the node of one object, or of all, from a snapshot. Handles, locks and watches go on working.
+        """Restart one object's node, or all nodes, from a snapshot. Handles, locks and watches keep working.
 
-        Raises StateDiverged if replaying the log or restoring the snapshot gives another state, and BadConfiguration
-        if the state cannot be pickled.
+        Raises StateDiverged if replaying the log or restoring the snapshot produces a different state, and
+        BadConfiguration if the state cannot be pickled.
         """
         self._check_open()
         for group in [*self._groups.values()] if name is None else [self._group(name)]:
             group.restart()
 
     def now(self) -> float:
-        """Return the sandbox's time of day: `time.time()` plus all that `advance` has skipped."""
+        """Return the sandbox's wall-clock time: `time.time()` plus the time skipped by `advance`."""
         return self._clock.now()
 
     def advance(self, seconds: float | timedelta = 0, *, minutes: float = 0, hours: float = 0, days: float = 0) -> None:
-        """Move the clock of all objects and their workflows forward, and return when what was due has happened.
+        """Advance the clock of all objects and workflows, and return once everything due has run.
 
-        The clock stops at each timer on the way, so a periodic one fires as often as it would in real time. Before each
-        move, workflows run until they wait for a time or a message. A step gets 5 s for that, then the clock moves on.
+        The clock stops at every timer along the way, so a periodic timer fires as often as it would in real time.
+        Before each jump, workflows run until they are waiting for a timer or a message. If a step takes longer than 5
+        s, the clock advances anyway.
         """
         self._check_open()
         left = self._span(seconds, minutes, hours, days)
@@ -147,7 +149,7 @@ class Sandbox:
         return [group for group in self._groups.values() if group.node.gone is None]
 
     def _next_timer(self) -> float:
-        """Return the time of day of the next timer of an object or a run."""
+        """Return the wall-clock time of the next timer in any object or run."""
         with as_node():
             waits = [part.next_timer() for group in self._serving() for part in (group.node, group.run_host)]
             return self.now() + min(waits, default=inf)
@@ -157,18 +159,20 @@ class Sandbox:
         for part in parts:
             if isinstance(part, bool) or not isinstance(part, (int, float)) or not part >= 0:
                 raise BadCall(
-                    f"advance takes a number from 0 on or a timedelta, not {part!r}: the clock cannot go back"
+                    f"advance takes a non-negative number or a timedelta, not {part!r}: the clock cannot go back"
                 )
         span = parts[0] + 60 * (minutes + 60 * (hours + 24 * days))
         if self._clock.skipped + span > MAX_YEARS * 365.25 * 86400:
-            raise BadCall(f"the clock can advance by {MAX_YEARS} years in all, and {span:g} s more would exceed that")
+            raise BadCall(
+                f"the clock can advance by {MAX_YEARS} years in total, and another {span:g} s would exceed that"
+            )
         return span
 
     def _settle(self, stuck: list[dict[str, int]]) -> float:
-        """Wait until no workflow can go on without the clock or the test. Return the next timer's time of day.
+        """Wait until every workflow is blocked on the clock or the test. Return the time of the next timer.
 
-        That is read before the last look, so that a timer which fires after it is not skipped.
-        ``stuck`` is how they looked when this last timed out, so that a blocked step is waited for only once.
+        That time is read before the final poll, so a timer that fires afterwards is not skipped. ``stuck`` holds the
+        runs' progress at the previous timeout, so a blocked step is waited for only once.
         """
         hosts = [(group.run_host, handle) for group in self._serving() if (handle := group.observer) is not None]
         deadline, quiet, before = time.monotonic() + SETTLE_SECONDS, 0, None
@@ -186,9 +190,9 @@ class Sandbox:
             time.sleep(LOOK_SECONDS)
 
     def close(self) -> None:
-        """Stop all objects and discard their data. Raises StateDiverged if replaying a log gives another state."""
+        """Stop all objects and discard their data. Raises StateDiverged if replaying a log gives a different state."""
         groups, self._groups, self._is_closed = self._groups, {}, True
-        with ExitStack() as closing:  # all of them, whichever raises
+        with ExitStack() as closing:  # close every group, even if one raises
             for group in groups.values():
                 closing.callback(group.close)
 
@@ -212,6 +216,6 @@ class Sandbox:
 
 def _check_deployment(options: dict[str, Any]) -> None:
     if options.pop("shards", None) is not None:
-        raise BadConfiguration("a sandbox runs an object as one group: leave out shards, or test with rayraft.start")
+        raise BadConfiguration("a sandbox runs each object as a single group: omit shards, or test with rayraft.start")
     if unknown := sorted(options.keys() - _DEPLOYMENT):
-        raise BadConfiguration(f"start has no argument {unknown[0]!r}: pass those of __init__ in args or kwargs")
+        raise BadConfiguration(f"start has no argument {unknown[0]!r}: pass arguments for __init__ in args or kwargs")

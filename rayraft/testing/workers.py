@@ -1,4 +1,4 @@
-"""Workflows in a sandbox: threads stand in for Ray's workers, and runs follow the sandbox's clock."""
+"""Workflows in a sandbox: threads replace Ray workers, and runs follow the sandbox clock."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from rayraft.errors import CommandTimeout, LockLost, RayraftError
 from rayraft.machine.coordination.pools import SHARED_POOL
 from rayraft.testing.clock import SandboxClock
 
-RECHECK_SECONDS = 0.02  # after which a waiting run notices that the clock has advanced
-JOIN_SECONDS = 1.0  # for runs to unwind at the end; Python cannot interrupt a step that takes longer
+RECHECK_SECONDS = 0.02  # how often a waiting run checks whether the clock has advanced
+JOIN_SECONDS = 1.0  # time for runs to unwind on close; Python cannot interrupt a step that takes longer
 
 
 class LocalWorkers(RunHost):
@@ -57,13 +57,13 @@ class LocalWorkers(RunHost):
     def _serve(self, coordinator: Handle) -> None:
         with suppress(RayraftError):  # the sandbox is closed
             while True:
-                with suppress(CommandTimeout, LockLost):  # the node stood at a breakpoint, or has restarted
+                with suppress(CommandTimeout, LockLost):  # the node was paused at a breakpoint or restarted
                     if (run := serve(coordinator, None)) is not None:
                         running = filter(threading.Thread.is_alive, self._threads)
                         self._threads = [*running, _in_thread(f"run {run.name}", _work, run)]
 
     def join(self) -> None:
-        """Wait for the threads, after the group's clients were closed."""
+        """Wait for the threads to exit. Call this after closing the group's clients."""
         deadline = time.monotonic() + JOIN_SECONDS
         if self._server is not None:
             self._server.join(JOIN_SECONDS)
@@ -73,7 +73,7 @@ class LocalWorkers(RunHost):
     # --- for advancing the clock --------------------------------------------------------------------------------------
 
     def _runs(self) -> list[TakenRun]:
-        """Return the runs that execute now, in a worker's thread or in one that has called `Flow.result`."""
+        """Return the executing runs, whether in a worker thread or in a thread that called `Flow.result`."""
         return [run for run in [*workshop.runs] if run.host is self]
 
     def next_timer(self) -> float:
@@ -82,7 +82,7 @@ class LocalWorkers(RunHost):
         return min((until - now for run in self._runs() for until in _timers(run) if until > now), default=inf)
 
     def progress(self, coordinator: Handle) -> tuple[bool, dict[str, int]]:
-        """Return whether all runs wait for a time, a message or each other, and a value that changes as they go on."""
+        """Return whether all runs are waiting for a timer, a message or each other, and their progress counters."""
         counts, runs = Flows(coordinator).counts(), self._runs()
         all_here = not counts.get("waiting") and counts.get("working", 0) <= len(runs)
         is_idle = all_here and all(self._is_idle(run, coordinator) for run in runs)
@@ -94,8 +94,8 @@ class LocalWorkers(RunHost):
         if run.doing or run.stop is not None or not run.history.is_settled:
             return False
         if not run.backoffs and any(operation.kind != WAIT for operation in operations.values()):
-            return False  # with a backoff, the other steps may be waiting for that one's result
-        if any(pause.listens and key not in operations for key, pause in pauses.items()):  # it has its message
+            return False  # during a backoff, the other steps may be waiting for the retried step
+        if any(pause.listens and key not in operations for key, pause in pauses.items()):  # its message has arrived
             return False
         states = [coordinator.runs(name, exact=True).get(name, {}).get("state") for name in children]
         if any(state is None or state in FINISHED for state in states):
@@ -109,7 +109,7 @@ def _timers(run: TakenRun) -> list[float]:
 
 
 def _work(run: TakenRun) -> None:
-    with suppress(Exception):  # the group has the run's error
+    with suppress(Exception):  # the group has recorded the run's error
         work(run)
 
 

@@ -288,7 +288,7 @@ def test_sandboxes_are_independent(sandbox: Sandbox) -> None:
         (lambda sandbox: sandbox.advance(-1), "cannot go back"),
         (lambda sandbox: sandbox.advance(days=float("nan")), "not nan"),
         (lambda sandbox: sandbox.advance(days=10_000), "25 years"),
-        (lambda sandbox: sandbox.start(Notes, shards=2), "one group"),
+        (lambda sandbox: sandbox.start(Notes, shards=2), "single group"),
         (lambda sandbox: sandbox.start(Notes, items=[]), "args or kwargs"),
         (lambda sandbox: sandbox.start(Notes, name="new", args=(1, 2)), "cannot be created"),
         (lambda sandbox: sandbox.start(rayraft.KeyValue, name="Notes"), "another class"),
