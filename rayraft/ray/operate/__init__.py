@@ -1,1 +1,1 @@
-"""What operators do to a group: found it, resume it from its disks, change, upgrade, back up and repair it."""
+"""Operations on a group: membership changes, rolling restarts, upgrades, backups and repairs."""

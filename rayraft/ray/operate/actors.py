@@ -1,4 +1,4 @@
-"""Creating node actors, and asking several of them at once."""
+"""Creates node actors and calls several of them concurrently."""
 
 from __future__ import annotations
 
@@ -29,37 +29,37 @@ from rayraft.ray.wire import split
 Item = TypeVar("Item")
 T = TypeVar("T")
 
-# A call on a dead process fails at once, not after a second or two.
+# Makes a call to a dead process fail immediately instead of after a second or two.
 QUICK_DEATHS = {"RAY_timeout_ms_task_wait_for_death_info": "0"}
-# A process with its own environment starts later, because Ray has none ready. So only nodes without links get one: they
-# need these settings.
+# A process with a custom environment starts more slowly, because Ray has no prestarted worker for it. Only nodes
+# without links need these settings, so only they get a custom environment.
 WITHOUT_LINKS = {
-    **QUICK_DEATHS,  # so an election begins within milliseconds
-    # A node talks to few processes, and for those plain poll wakes up sooner than epoll (a commit: 5 per cent).
+    **QUICK_DEATHS,  # lets an election start within milliseconds
+    # With a node's few connections, poll wakes up faster than epoll, which cuts commit latency by 5%.
     "GRPC_POLL_STRATEGY": "poll",
 }
-END_SECONDS = 15.0  # for a host to end a node
-AGAIN_SECONDS = 0.5  # after which a node that has not answered is called again
-NAME_SECONDS = 3.0  # for Ray to release the name of a killed actor
-AT_ONCE = 8  # groups that are started or changed at the same time
-# Of every named actor: it outlives its creator, and Ray starts it again whenever its process dies.
+END_SECONDS = 15.0  # timeout for a host to terminate a node
+AGAIN_SECONDS = 0.5  # delay before an unresponsive node is probed again
+NAME_SECONDS = 3.0  # timeout for Ray to release a killed actor's name
+AT_ONCE = 8  # maximum number of groups started or changed concurrently
+# Options for every named actor: it outlives its creator, and Ray restarts it whenever its process dies.
 DETACHED = {
     "namespace": NAMESPACE,
     "lifetime": "detached",
     "max_restarts": -1,
     "max_task_retries": 0,
     "enable_task_events": False,
-    "scheduling_strategy": "DEFAULT",  # not the creator's placement group, which would end it
+    "scheduling_strategy": "DEFAULT",  # an actor in its creator's placement group would be killed with that group
 }
 creating = threading.Lock()  # Ray cannot create one named actor from several threads
 
 
 class NameTaken(ValueError):
-    """Another process has created the actor first."""
+    """Another process created an actor with this name first."""
 
 
 def is_name_taken(error: BaseException) -> bool:
-    """Return whether creating an actor failed for its name. Ray raises ValueError for impossible options, too."""
+    """Return whether actor creation failed on a name conflict. Ray also raises ValueError for invalid options."""
     return isinstance(error, ValueError) and any(words in str(error) for words in ("already taken", "already exists"))
 
 
@@ -71,11 +71,11 @@ def _creating(group: str) -> Iterator[None]:
     except ValueError as error:
         if is_name_taken(error):
             raise NameTaken(str(error)) from error
-        raise BadConfiguration(f"Ray refuses to create a node of {group!r}: {error}") from error
+        raise BadConfiguration(f"Ray failed to create a node of {group!r}: {error}") from error
 
 
 def spec_like(template: NodeSpec, node: NodeId, home: Place) -> NodeSpec:
-    """Return what another node of ``template``'s group is started with."""
+    """Return the spec for another node in the same group as ``template``."""
     config = replace(template.config, raft=replace(template.config.raft, node_id=node))
     directory = directory_of(template.data_dir, home, node)
     return replace(
@@ -85,15 +85,15 @@ def spec_like(template: NodeSpec, node: NodeId, home: Place) -> NodeSpec:
 
 @cache
 def _actor_class(links: bool) -> Any:
-    """Create the class once: Ray sends each new one to the whole cluster."""
+    """Return the Ray actor class, cached because Ray exports each new class to the whole cluster."""
     return ray.remote(num_cpus=0, concurrency_groups=concurrency_groups(links))(Node)
 
 
 def create_actor(spec: NodeSpec) -> Any:
-    """Create the detached actor of a node. Ray starts it again on the same machine whenever its process dies.
+    """Create a node's detached actor. Ray restarts it on the same machine whenever its process dies.
 
-    The class is passed in parts. Ray would put a large argument into the object store, where it lasts only as long as
-    the creating process, and the actor could not restart after that. Raises NameTaken.
+    The pickled class is passed in chunks. Ray would put a large argument in the object store, where it lives only as
+    long as the creating process, and the actor could not restart after that. Raises NameTaken.
     """
     options = _actor_class(spec.links).options(
         name=actor_name(spec.group, spec.node_id),
@@ -106,7 +106,7 @@ def create_actor(spec: NodeSpec) -> Any:
 
 
 def create_host(specs: Sequence[NodeSpec]) -> dict[Key, HostedNode]:
-    """Create the detached actor of several nodes that live on one machine. Each is of another group of one object.
+    """Create a detached host actor for several nodes on one machine, each from a different shard of one object.
 
     Raises NameTaken.
     """
@@ -120,12 +120,12 @@ def create_host(specs: Sequence[NodeSpec]) -> dict[Key, HostedNode]:
 
 
 def create_nodes(specs: Sequence[NodeSpec]) -> dict[Key, Any]:
-    """Create one actor for ``specs``: a host if there are several. Raises NameTaken."""
+    """Create one actor for ``specs``: a node actor for a single spec, a host for several. Raises NameTaken."""
     return create_host(specs) if len(specs) > 1 else {(specs[0].group, specs[0].node_id): create_actor(specs[0])}
 
 
 def replace_actor(old: Any, specs: Sequence[NodeSpec]) -> dict[Key, Any]:
-    """Kill the actor ``old``, if any, and create one for ``specs`` right after. Raises NameTaken."""
+    """Kill the actor ``old``, if any, and immediately create one for ``specs``. Raises NameTaken."""
     if old is not None:
         ray.kill(old, no_restart=True)
     for _ in poll(NAME_SECONDS):
@@ -135,29 +135,29 @@ def replace_actor(old: Any, specs: Sequence[NodeSpec]) -> dict[Key, Any]:
 
 
 def process_of(node: Any) -> Any:
-    """Return the Ray actor that runs a node: its own, or its host."""
+    """Return the Ray actor that runs a node: either the node's own actor or its host."""
     return node.host if isinstance(node, HostedNode) else node
 
 
 @cache
 def _host_class() -> Any:
-    # Without links, the open watch and presence calls of 64 nodes exceed the default.
+    # Without links, the pending watch and presence calls of 64 nodes exceed the default concurrency limit.
     return ray.remote(num_cpus=0, max_concurrency=10_000)(Host)
 
 
-@own_deadline()  # a host that got too little time would be ended with the nodes of other groups
+@own_deadline()  # timing out early would kill the host along with other groups' nodes
 def end_actor(node: Any) -> None:
-    """End the actor of a node for good. A host goes on as long as it has other nodes."""
+    """Terminate a node's actor permanently. A host keeps running as long as it has other nodes."""
     if isinstance(node, HostedNode):
         others = result_of(node.host.end.remote(node.group, node.node), END_SECONDS)
         if isinstance(others, int) and others:
             return
-        node = node.host  # also if it does not answer: the supervisor starts its other nodes again
+        node = node.host  # also if the host is unresponsive: the supervisor restarts its other nodes
     ray.kill(node, no_restart=True)
 
 
 def renew_process(node: Any) -> None:
-    """End the process of a node that answers nobody. Another one is started."""
+    """Kill the process of an unresponsive node so that it is restarted."""
     if isinstance(node, HostedNode):
         if not isinstance(result_of(node.host.renew.remote(node.group, node.node), END_SECONDS), Exception):
             return
@@ -166,8 +166,8 @@ def renew_process(node: Any) -> None:
 
 
 def side_by_side(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
-    """Return what ``work`` returns for each item, in order. It is done for some groups at the same time."""
-    context = copy_context()  # with the deadline
+    """Apply ``work`` to each item, up to `MAX_CONCURRENT_GROUPS` at a time, and return the results in order."""
+    context = copy_context()  # propagates the deadline
     with ThreadPoolExecutor(AT_ONCE, "rayraft-groups") as pool:
         return list(pool.map(lambda item: context.copy().run(work, item), items))
 
@@ -178,15 +178,16 @@ def ask(
     timeout_s: float,
     enough: Callable[[dict[NodeId, Any]], bool] = lambda answers: False,
 ) -> dict[NodeId, Any]:
-    """Call a method of all nodes, and return the results as `gather` does.
+    """Call a method on all nodes and return the results as `gather` does.
 
-    Silent nodes are not waited for if the other answers are ``enough``. Ray holds the first call to a process that it
-    starts again until that runs, unless another call follows: then it refuses both at once, and so it is known what has
-    happened.
+    Stop waiting for unresponsive nodes if ``enough`` accepts the other results. Ray holds the first call to a
+    restarting actor until the actor is up, unless a second call follows, in which case both fail immediately. Each
+    unresponsive node is therefore probed again, which reveals why it did not respond.
     """
     references = {node: getattr(handle, method).remote() for node, handle in nodes.items()}
     answers = gather(references, min(AGAIN_SECONDS, timeout_s))
-    silent = [node for node, answer in answers.items() if type(answer) is TimeoutError]  # that of `gather` itself
+    # Created by `gather`, not by a node.
+    silent = [node for node, answer in answers.items() if type(answer) is TimeoutError]
     if not silent or enough(answers):
         return answers
     for node in silent:
@@ -195,13 +196,13 @@ def ask(
 
 
 def gather(references: Mapping[NodeId, Any], timeout_s: float = FOREVER) -> dict[NodeId, Any]:
-    """Return the results by node. A call that fails, or outlasts ``timeout_s`` or the deadline, gives an exception."""
+    """Return the results by node. A call that fails or exceeds ``timeout_s`` or the deadline maps to an exception."""
     if not references:
         return {}
     seconds = seconds_left(timeout_s)
     ready, _ = ray.wait(list(references.values()), num_returns=len(references), timeout=seconds)
-    # What was left of the deadline says nothing about how long the whole operation has waited.
-    too_late = "no answer before the timeout" if seconds < timeout_s else f"no answer within {seconds:.3g} s"
+    # The time left before the deadline would understate how long the whole operation has waited.
+    too_late = "no response before the timeout" if seconds < timeout_s else f"no response within {seconds:.3g} s"
     results: dict[NodeId, Any] = {}
     for node, reference in references.items():
         try:
@@ -212,7 +213,7 @@ def gather(references: Mapping[NodeId, Any], timeout_s: float = FOREVER) -> dict
 
 
 def result_of(reference: Any, timeout_s: float = FOREVER) -> Any:
-    """Return the result of one call, or an exception, as `gather` does."""
+    """Return the result of a single call, or an exception, as `gather` does."""
     return gather({NO_NODE: reference}, timeout_s)[NO_NODE]
 
 
@@ -221,7 +222,7 @@ def failures(results: Mapping[NodeId, object]) -> dict[NodeId, Exception]:
 
 
 def cause_of(error: Exception) -> str:
-    """Return what a node has raised, without Ray's traceback."""
+    """Return the message of the exception that a node raised, without Ray's traceback."""
     return str(getattr(error, "cause", None) or error)
 
 

@@ -1,4 +1,4 @@
-"""`start` for a group that runs already."""
+"""Attaches `start` to a group that is already running."""
 
 from __future__ import annotations
 
@@ -25,14 +25,15 @@ from rayraft.ray.spec import NodeReport
 from rayraft.ray.survey import alive_machines, machine_in
 
 log = logging.getLogger("rayraft")
-SHOWN = 6  # at most so many parts of a class are named in a message
-ATTACH_SECONDS = 2.0  # between two checks whether a group that does not serve yet still exists
+SHOWN = 6  # maximum number of changed class members named in a message
+ATTACH_SECONDS = 2.0  # interval between checks that an unavailable group still exists
 
 
 def attach(options: StartOptions) -> Cluster | None:
-    """Return the group of this name that runs already, as soon as it serves; None if there is none, or if it ends.
+    """Wait until the running group with this name is available and return it. Return None if there is no such group.
 
-    Raises GroupExists if it is a different group, NoQuorum if it does not serve in time.
+    A group that shuts down during the wait also yields None. Raises GroupExists if the running group does not match
+    ``options``, and NoQuorum if it does not become available in time.
     """
     with MachineRequest() as request:
         return _attach(options, Rescue(request))
@@ -46,7 +47,7 @@ def _attach(options: StartOptions, rescue: Rescue) -> Cluster | None:
             return None
         if options.plant is not None:
             raise GroupExists(
-                f"{options.name!r} runs already: a backup is restored as a new group, under a name that is free"
+                f"{options.name!r} is already running: a backup is restored as a new group, so choose an unused name"
             )
         try:
             stuck = wait_for_leader(cluster, ATTACH_SECONDS)
@@ -55,8 +56,8 @@ def _attach(options: StartOptions, rescue: Rescue) -> Cluster | None:
                 rescue.attempt(cluster, cluster.reports(ATTACH_SECONDS))
                 continue
             raise NoQuorum(
-                f"{error}\nA group of this name runs, but does not serve. If its start was interrupted, end it with "
-                f"`rayraft shutdown {options.name}` and start it again: no data is lost"
+                f"{error}\nA group with this name is running but unavailable. If its startup was interrupted, stop "
+                f"it with `rayraft shutdown {options.name}` and start it again; no data will be lost"
             ) from None
         reports = answered(cluster.reports())
         _check_same(cluster, reports, options)
@@ -67,19 +68,23 @@ def _attach(options: StartOptions, rescue: Rescue) -> Cluster | None:
 
 
 class Rescue:
-    """Does for a group whose machines were replaced what its supervisor would: it may have none."""
+    """Relocates the nodes of a group whose machines were replaced, because the group may have no supervisor to
+    do so.
+    """
 
     def __init__(self, request: MachineRequest) -> None:
         self._request, self._finder = request, DiskFinder()
 
     def attempt(self, cluster: Cluster, reports: Reports) -> bool:
-        """Move nodes to the machines that have their disks, and ask for more. Returns whether a node has moved."""
+        """Move nodes to the machines that have their disks, and request more machines. Return whether any node
+        moved.
+        """
         record = current_record(cluster.name, reports)
         if record is None:
             return False
         rules, homes = record.template.placement, places_of(answered(reports).values(), record)
         record, up = replace(record, places={node: homes[node] for node in record.places}), alive_machines(rules.label)
-        serving = running(reports)  # the supervisor alone moves nodes off draining machines
+        serving = running(reports)  # only the supervisor moves nodes off draining machines
         stranded = [
             node for node in stranded_nodes(record.places, answered(reports), cluster.nodes, up) if node not in serving
         ]
@@ -100,30 +105,32 @@ def _check_same(cluster: Cluster, reports: Mapping[NodeId, NodeReport], options:
     newest, first = newest_of(reports), founders(reports)
     if options.nodes not in (len(cluster.nodes), len(first)):
         raise GroupExists(
-            f"a group {cluster.name!r} runs already, with {len(cluster.nodes)} nodes, not {options.nodes}: change that "
-            f"with rayraft.connect({cluster.name!r}).cluster.scale({options.nodes}), or choose another name for a "
+            f"group {cluster.name!r} is already running with {len(cluster.nodes)} nodes, not {options.nodes}: resize "
+            f"it with rayraft.connect({cluster.name!r}).cluster.scale({options.nodes}), or choose another name for a "
             "new group"
         )
     name = options.founding.name
     methods = {method: mark.is_command for method, mark in marked_methods(options.cls).items()}
     if newest.machine != name and newest.methods != methods and not options.upgrade:
         raise GroupExists(
-            f"a group {cluster.name!r} runs already, with the class {newest.machine} (methods: "
+            f"group {cluster.name!r} is already running with the class {newest.machine} (methods: "
             f"{', '.join(sorted(newest.methods))}), not {name}: choose another name, shut the group down with "
             f"rayraft.connect({cluster.name!r}).cluster.shutdown(), or upgrade it to a new version of its class with "
             f"rayraft.connect({cluster.name!r}).cluster.upgrade({name})"
         )
     for report in reports.values():
         if report.node_id in first and machine_in(options.data_dir, Path(report.directory).parent) is None:
-            raise GroupExists(f"a group {cluster.name!r} runs already, in another data directory: {report.directory}")
+            raise GroupExists(
+                f"group {cluster.name!r} is already running in another data directory: {report.directory}"
+            )
 
 
 def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> None:
-    """Upgrade a group that was founded earlier to the code that `start` was given, or warn that it runs other code.
+    """Upgrade an existing group to the code passed to `start`, or warn that the group runs different code.
 
-    A group that was resumed is upgraded unless ``upgrade`` is False. One that runs already is upgraded only if it is
-    True, because others use it; but also by default if it is stuck at a command, since it may be waiting for repaired
-    code. Raises UpgradeFailed.
+    A resumed group is upgraded unless ``upgrade`` is False. A running group may have other clients, so it is upgraded
+    only if ``upgrade`` is True. The exception is a group stuck at a command, which is upgraded by default because it
+    may be waiting for a fix. Raises UpgradeFailed.
     """
     name, upgrade = options.cls.__name__, options.upgrade
     resumed, stuck = before.origin is not Origin.RUNNING, before.stuck
@@ -132,31 +139,31 @@ def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> No
     is_other = found.machine != name and not upgrade
     changed = [] if is_other else differences(cluster, found.node_id, options.cls, options.template.machine)
     if stuck and not (may_upgrade and changed):
-        log.error(f"{cluster.name!r} runs, but does not serve: {stuck}")
+        log.error(f"{cluster.name!r} is running but unavailable: {stuck}")
     parts = ", ".join(changed[:SHOWN]) + (f" and {len(changed) - SHOWN} more" if len(changed) > SHOWN else "")
     if is_other:
         log.warning(
-            f"{cluster.name!r} goes on with its class {found.machine} (version {found.version}), not with {name}: to "
-            f"change that, call handle.cluster.upgrade({name})"
+            f"{cluster.name!r} keeps running its class {found.machine} (version {found.version}), not {name}: to "
+            f"switch, call handle.cluster.upgrade({name})"
         )
     elif changed and may_upgrade:
         try:
             version = cluster.upgrade(options.cls, without_absent=resumed and not stuck, timeout_s=seconds_left())
         except UpgradeFailed as error:
-            if not resumed or newest_of(cluster.reports()).version != found.version:  # somebody else was faster
+            if not resumed or newest_of(cluster.reports()).version != found.version:  # another client upgraded it first
                 raise
             cluster.shutdown()
-            end = "\n" if "\n" in str(error) else ". "  # it may have code to paste
+            end = "\n" if "\n" in str(error) else ". "  # the message may end with code to paste
             raise UpgradeFailed(
                 f"{error}{end}The group was shut down again: start(..., upgrade=False) resumes it with the old code"
             ) from None
         log.warning(
-            f"{cluster.name!r} now runs the edited code of {name} (version {version}; edited: {parts}). What was done "
-            "before stays as it was"
+            f"{cluster.name!r} now runs the edited code of {name} (version {version}; edited: {parts}). Commands "
+            "that were already applied are not affected"
         )
     elif changed:
         log.warning(
-            f"{cluster.name!r} goes on with the code of {name} that it has (version {found.version}), which differs "
+            f"{cluster.name!r} keeps running its stored code for {name} (version {found.version}), which differs "
             f"from yours (edited: {parts}): to use yours, call handle.cluster.upgrade({name}) or start(..., "
             "upgrade=True)"
         )

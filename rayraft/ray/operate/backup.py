@@ -1,4 +1,4 @@
-"""Back up a group while it serves: one node saves its state, and the caller fetches the file."""
+"""Online backup: one node takes a snapshot, and the caller downloads it."""
 
 from __future__ import annotations
 
@@ -15,36 +15,39 @@ from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.process.backup_source import IDLE_SECONDS
 from rayraft.storage.backup import BackupHeader, BackupWriter
 
-LEADER_SECONDS = 30.0  # a group that has no leader for longer has lost its majority
+LEADER_SECONDS = 30.0  # a group without a leader for this long has lost its quorum
 
 
 class _Unable(Exception):
-    """This node cannot give a backup, but another one may."""
+    """This node cannot provide a backup, but another node may."""
 
 
 @sets_deadline
 def take_backup(cluster: GroupActors, path: str | Path, *, timeout_s: float) -> BackupHeader:
-    """Write a backup to ``path``, as `Cluster.backup` does."""
+    """Write a backup to ``path``. Implements `Cluster.backup`."""
     path = Path(path).expanduser()
     if path.is_dir():
         raise BadConfiguration(f"{str(path)!r} is a directory: pass the path of the file to write the backup to")
     if not path.parent.is_dir():
-        raise DiskFailed(f"{path} cannot be written, because there is no directory {path.parent}: create it first")
+        raise DiskFailed(f"cannot write {path} because the directory {path.parent} does not exist: create it first")
     failed: dict[NodeId, object] = {}
     leader = cluster.leader(min(timeout_s, LEADER_SECONDS))
-    for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):  # ask the leader last, to spare it
+    # Try the leader last to keep load off it.
+    for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):
         try:
             return _fetch(cluster.actor(node), path)
         except _Unable as error:
             failed[node] = error
     reasons = listed(failed)
-    raise NoQuorum(f"no node of {cluster.name!r} could give a backup ({reasons}): see `rayraft status {cluster.name}`")
+    raise NoQuorum(
+        f"no node of {cluster.name!r} could provide a backup ({reasons}): see `rayraft status {cluster.name}`"
+    )
 
 
 def _fetch(actor: Any, path: Path) -> BackupHeader:
     def ask(method: Any, *arguments: Any) -> Any:
         if expired():
-            raise _Unable("the time is over: pass a larger timeout_s")
+            raise _Unable("timed out: pass a larger timeout_s")
         answer = result_of(method.remote(*arguments), 2 * IDLE_SECONDS)
         if isinstance(answer, Exception):
             raise _Unable(" ".join(cause_of(answer).split()))
@@ -53,14 +56,14 @@ def _fetch(actor: Any, path: Path) -> BackupHeader:
     ticket = ask(actor.backup_begin)
     try:
         while (header := ask(actor.backup_header, ticket)) is None:
-            pass  # each call waits for a while
+            pass  # each call is a long poll
         with BackupWriter(path) as writer:
             writer.write_header(header)
             held = 0
             while held < header.snapshot_bytes:
                 data = ask(actor.backup_read, ticket, held)
                 if not data:
-                    raise _Unable(f"its file ends after {held} of {header.snapshot_bytes} bytes")
+                    raise _Unable(f"its snapshot is truncated after {held} of {header.snapshot_bytes} bytes")
                 writer.write(data)
                 held += len(data)
             return writer.commit()

@@ -1,6 +1,7 @@
-"""One deadline for everything that an operator's call asks the nodes, however deep.
+"""A single deadline for all the node calls that an admin operation makes, however deeply nested.
 
-Whoever begins an operation sets it. The steps are not given it: each wait ends with it, or with its own shorter limit.
+The operation's entry point sets the deadline in a context variable, so it is not passed as an argument. Each wait ends
+at the deadline or at its own timeout, whichever comes first.
 """
 
 from __future__ import annotations
@@ -17,19 +18,19 @@ Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 
 FOREVER = float("inf")
-LAST_SECONDS = 0.5  # for an answer to what is asked when the time is over: most nodes need less
+LAST_SECONDS = 0.5  # minimum wait for a call made after the deadline; most nodes respond sooner
 POLL_SECONDS = 0.05
-_end: ContextVar[float] = ContextVar("end", default=FOREVER)  # by the monotonic clock
+_end: ContextVar[float] = ContextVar("end", default=FOREVER)  # on the monotonic clock
 
 
 def deadline(timeout_s: float) -> AbstractContextManager[None]:
-    """Let nothing that is asked here be waited for much longer than ``timeout_s``. An earlier deadline stays."""
+    """Limit all waits in the block to about ``timeout_s`` in total. An earlier enclosing deadline still applies."""
     return own_deadline(min(timeout_s, _end.get() - time.monotonic()))
 
 
 @contextmanager
 def own_deadline(timeout_s: float = FOREVER) -> Iterator[None]:
-    """Take no notice of an earlier deadline, in order to undo what was begun. This can also decorate a function."""
+    """Set a deadline that ignores any enclosing one, for cleanup and rollback. Also works as a decorator."""
     token = _end.set(time.monotonic() + timeout_s)
     try:
         yield
@@ -38,7 +39,7 @@ def own_deadline(timeout_s: float = FOREVER) -> Iterator[None]:
 
 
 def sets_deadline(method: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
-    """Make the argument ``timeout_s`` of a method hold for everything in it."""
+    """Decorate a method so that its ``timeout_s`` argument sets the deadline for the whole call."""
     signature = inspect.signature(method)
 
     @functools.wraps(method)
@@ -56,14 +57,14 @@ def expired() -> bool:
 
 
 def seconds_left(at_most: float = FOREVER) -> float:
-    """Return for how long an answer can be waited for."""
+    """Return how long to wait for a response: the time until the deadline, capped by ``at_most``."""
     return min(at_most, max(LAST_SECONDS, _end.get() - time.monotonic()))
 
 
 def poll(timeout_s: float = FOREVER, pause: float | None = None) -> Iterator[None]:
-    """Repeat a loop, with pauses, for ``timeout_s`` or until the deadline. The caller leaves it when it is content.
+    """Drive a polling loop for ``timeout_s`` or until the deadline, sleeping between iterations.
 
-    The loop runs at least once, and once more when the time is over.
+    The caller breaks out on success. The loop runs at least once, and one last time after the timeout.
     """
     end = time.monotonic() + timeout_s
     while True:

@@ -1,4 +1,4 @@
-"""Evidence that a group existed before, when none of its disks is found. Such a group must not start empty."""
+"""Finds evidence that a group existed before, even though none of its disks was found. It must not start empty."""
 
 from __future__ import annotations
 
@@ -11,21 +11,23 @@ from rayraft.ray.survey import DiskKind, Survey, directory_of
 
 
 def earlier_data(group: str, data_dir: str, found: Survey) -> str:
-    """Return where the group's data was and what to do about it; empty if nothing shows that there was any."""
+    """Describe where the group's data was and how to proceed. Return an empty string if there is no evidence of
+    data.
+    """
     return next(_evidence(group, data_dir, found), "")
 
 
 def _evidence(group: str, data_dir: str, found: Survey) -> Iterator[str]:
     if found.copies:
         yield (
-            f"its data is in {', '.join(found.copies)}, which was copied or renamed, and may be stale. To use it, move "
-            f"it to {data_dir} with the name of a machine that is up; to start anew, move it elsewhere"
+            f"its data is in {', '.join(found.copies)}, which was copied or renamed and may be stale. To use it, "
+            f"move it to {data_dir} under the name of a machine that is up; to start fresh, move it elsewhere"
         )
     if names := sorted(str(place) for place, has_data in found.unusable.items() if has_data):
         yield f"there is data in {data_dir} on {', '.join(names)}, where rayraft cannot be imported: install it there"
-    is_first_shard = is_shard(group) and number_of(group) == 0  # which is bootstrapped before the others
+    is_first_shard = is_shard(group) and number_of(group) == 0  # the first shard is bootstrapped before the others
     if is_first_shard and any(answer.other_shards for answer in found.answers.values()):
-        yield f"other shards have data beside {data_dir}. Bring back the machines or volumes of this one"
+        yield f"other shards have data next to {data_dir}. Bring back this shard's machines or volumes"
     for record in _records(group, data_dir):
         if not _was_deleted(record, found):
             where = ", ".join(
@@ -34,29 +36,30 @@ def _evidence(group: str, data_dir: str, found: Survey) -> Iterator[str]:
             )
             yield (
                 f"this Ray cluster last ran it in {where}, and no machine has that data now. Bring those machines or "
-                f"their volumes back, or restore a backup. To start anew, run `rayraft forget {whole_of(group)}` first"
+                f"their volumes back, or restore a backup. To start fresh, run `rayraft forget {whole_of(group)}` "
+                "first"
             )
     for disk in found.all_of(DiskKind.REMOVED):
         down = {str(place) for place in disk.places.values() if not any(each.is_at(place) for each in found.machines)}
         if down:
             yield (
-                f"{disk.directory} on {disk.place} is left of a former member, whose peers were on "
-                f"{', '.join(sorted(down))}. Bring those machines back; to start anew, delete that directory"
+                f"{disk.directory} on {disk.place} is left over from a former member whose peers were on "
+                f"{', '.join(sorted(down))}. Bring those machines back; to start fresh, delete that directory"
             )
 
 
 def _records(group: str, data_dir: str) -> list[GroupRecord]:
-    """Return the records of the object that used this directory, whether it was sharded or not."""
+    """Return the records of the object that used this directory, whether or not it was sharded."""
     if not is_shard(group):
         keys = [(group, data_dir), (shard_name(group, 0), f"{data_dir}/{SHARD_DIRECTORY}0")]
     elif number_of(group) == 0:
         keys = [(group, data_dir), (whole_of(group), str(Path(data_dir).parent))]
     else:
-        keys = []  # the first shard knows which others exist
+        keys = []  # the first shard records which other shards exist
     return [record for key in keys if (record := find_record(*key)) is not None]
 
 
 def _was_deleted(record: GroupRecord, found: Survey) -> bool:
-    """Return whether the data was deleted on purpose: all its machines have stayed up, and none has it."""
+    """Return whether the data was deleted deliberately: all its machines stayed up, yet none has the data."""
     up = {ray_node for machine in found.machines for ray_node in machine.ray_nodes}
     return all(not up.isdisjoint(ray_nodes) for ray_nodes in record.ray_nodes.values())

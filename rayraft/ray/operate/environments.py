@@ -1,7 +1,7 @@
-"""Creates actors in the right runtime environment.
+"""Creates actors in the correct runtime environment.
 
-An actor inherits the environment and the job of the process that creates it, and Ray offers no way to drop inherited
-parts. So a group's new actors are created by one of its existing actors.
+An actor inherits the environment and job of the process that creates it, and Ray offers no way to drop inherited
+settings. A group's new actors are therefore created by one of its existing actors.
 """
 
 from __future__ import annotations
@@ -24,12 +24,14 @@ from rayraft.ray.wire import check_version
 
 T = TypeVar("T")
 log = logging.getLogger("rayraft")
-READY_SECONDS = 5.0  # for any actor of a group to answer
+READY_SECONDS = 5.0  # timeout for any of a group's actors to respond
 CREATE_SECONDS = 30.0
 
 
 def in_group_environment(cluster: GroupActors, create: Callable[..., T], *arguments: Any, without: Any = None) -> T:
-    """Call ``create`` in an actor of the group other than ``without``; here if none can. Raises NameTaken."""
+    """Call ``create`` in one of the group's actors other than ``without``, or locally as a fallback. Raises
+    NameTaken.
+    """
     actors = [*(process_of(cluster.actor(node)) for node in cluster.nodes), find_supervisor(cluster.name)]
     try:
         return call_in_any([actor for actor in actors if actor not in (None, without)], create, *arguments)
@@ -39,7 +41,7 @@ def in_group_environment(cluster: GroupActors, create: Callable[..., T], *argume
 
 
 def call_in_any(actors: Iterable[Any], function: Callable[..., T], *arguments: Any) -> T:
-    """Call ``function`` in the first of ``actors`` that answers. Raises NameTaken, and NoQuorum for other failures."""
+    """Call ``function`` in the first of ``actors`` to respond. Raises NameTaken, or NoQuorum for other failures."""
     probes = {actor.__ray_ready__.remote(): actor for actor in actors}
     waiting = list(probes)
     while waiting:
@@ -48,18 +50,18 @@ def call_in_any(actors: Iterable[Any], function: Callable[..., T], *arguments: A
             break
         if isinstance(result_of(ready[0], READY_SECONDS), Exception):
             continue
-        # The lambda is pickled by value, so an actor of an older version can run it.
+        # The lambda is pickled by value, so an actor running an older version can execute it.
         result = result_of(probes[ready[0]].__ray_call__.remote(lambda _: function(*arguments)), CREATE_SECONDS)
         if not isinstance(result, Exception):
             return result  # type: ignore[no-any-return]
         if is_name_taken(getattr(result, "cause", result)):
             raise NameTaken(cause_of(result))
         raise NoQuorum(f"{function.__name__} failed in an actor of the group: {cause_of(result)}")
-    raise NoQuorum("no actor of the group answers")
+    raise NoQuorum("none of the group's actors responded")
 
 
 def checked_runtime_env(given: object) -> dict[str, Any]:
-    """Return ``given`` as a runtime environment. Raises BadConfiguration."""
+    """Validate ``given`` as a runtime environment and return it as a dict. Raises BadConfiguration."""
     if not isinstance(given, Mapping):
         raise BadConfiguration(
             f"runtime_env must be a dictionary as for ray.init, not {type(given).__name__}: "
@@ -68,7 +70,7 @@ def checked_runtime_env(given: object) -> dict[str, Any]:
     try:
         RuntimeEnv(**given)
     except (ValueError, TypeError) as error:
-        raise BadConfiguration(f"Ray refuses this runtime_env: {error}") from error
+        raise BadConfiguration(f"Ray rejected this runtime_env: {error}") from error
     return dict(given)
 
 
@@ -87,27 +89,27 @@ class NewEnvironment:
         return self.call(specs[0], replace_actor, old, specs)
 
     def call(self, spec: NodeSpec, function: Callable[..., T], *arguments: Any) -> T:
-        """Call ``function`` in this environment, on the machine of ``spec``. Raises BadConfiguration."""
+        """Call ``function`` in this environment, on the machine named by ``spec``. Raises BadConfiguration."""
         task = ray.remote(num_cpus=0, max_retries=0)(lambda function, *arguments: function(*arguments))
         try:
             reference = task.options(runtime_env=self._runtime_env, **spec.home.options()).remote(function, *arguments)
         except (ValueError, TypeError) as error:
             raise BadConfiguration(
-                f"Ray refuses this runtime_env: {error} To upload a local working_dir or py_modules, pass them to "
-                "ray.init(runtime_env=...), and runtime_env={} here"
+                f"Ray rejected this runtime_env: {error} To upload a local working_dir or py_modules, pass them to "
+                f"ray.init(runtime_env=...) and pass runtime_env={{}} here"
             ) from error
         result = result_of(reference)
-        if type(result) is TimeoutError:  # cancelling a task that is just completing can crash Ray's core
+        if type(result) is TimeoutError:  # canceling a task that is about to complete can crash Ray Core
             ray.cancel(reference, force=True)
         if isinstance(result, Exception):
             raise BadConfiguration(
                 f"node {spec.node_id} of {spec.group!r} cannot run in the new runtime_env on machine {spec.home}, so "
-                f"no further node is restarted: {cause_of(result)}"
+                f"no more nodes will be restarted: {cause_of(result)}"
             )
         return result  # type: ignore[no-any-return]
 
 
 def _check_runs(spec: NodeSpec) -> None:
     check_version(spec.group, spec.protocol, spec.oldest_protocol)
-    if not spec.keep_class:  # an upgraded group may no longer need what its first class did
+    if not spec.keep_class:  # an upgraded group may not need its initial class's dependencies
         open_founding(spec.machine)

@@ -1,4 +1,4 @@
-"""What has happened to a group: what its nodes have noted, put together."""
+"""Collects and merges the event logs of a group's nodes."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ ANSWER_SECONDS = 10.0
 
 
 class Happened(NamedTuple):
-    time: float  # of day
-    nodes: list[NodeId]  # who has noted it
+    time: float  # Unix time
+    nodes: list[NodeId]  # the nodes that recorded the event
     what: str
     of_group: bool
 
 
 def events_of(cluster: Cluster) -> tuple[list[Happened], dict[NodeId, Exception]]:
-    """Return the events of a group in order, and the nodes that have not told theirs."""
+    """Return a group's events in chronological order, and the error for each node that did not respond."""
     answers = gather({node: cluster.actor(node).events.remote() for node in cluster.nodes}, ANSWER_SECONDS)
     silent = failures(answers)
     return merge({node: answer for node, answer in answers.items() if node not in silent}), silent
 
 
 def merge(noted: dict[NodeId, list[tuple[float, str, bool]]]) -> list[Happened]:
-    """Put the events of all nodes in order. Those of the group come once, with the time of the first who noted them.
+    """Merge the nodes' events chronologically. A group-wide event appears once, with its earliest timestamp.
 
-    Each node notes such an event once, one that was away perhaps hours later. So the same words of another node are the
-    same event, and the same words of the same node are another one: members can change to and fro.
+    Each node records a group-wide event once, possibly hours later if the node was down. The same text from another
+    node is therefore the same event. The same text from the same node is a new event, because membership can change
+    back and forth.
     """
     found: list[Happened] = []
     newest: dict[str, Happened] = {}

@@ -1,4 +1,4 @@
-"""The node actors of one group, and what they report."""
+"""A group's node actors, and helpers that interpret their reports."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ from rayraft.ray.wire import check_version
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.divergence import Divergence
 
-CLOSE_BEHIND = 100  # entries that a node under load may lack and still count as caught up
-COMPARED_EVERY = 0.5  # seconds, while a state that differs may be replaced
+CLOSE_BEHIND = 100  # log entries by which a node under load may lag and still count as caught up
+COMPARED_EVERY = 0.5  # seconds between comparisons while a diverged replica may be rebuilding
 NOT_KNOWN = (
-    "the command that caused it is not known (yet): `rayraft status` names it once it is found. A command must depend "
-    "on nothing but the state and its arguments"
+    "the command that caused it is not known yet: `rayraft status` shows it once it is identified. A command must "
+    "depend only on the state and its arguments"
 )
-COMPARE_SECONDS = 10.0  # for the nodes to compare the states that they have saved
+COMPARE_SECONDS = 10.0  # timeout for the nodes to compare their snapshots
 Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
 
 
 class GroupActors:
-    """The nodes of one group, as Ray actors. They may change meanwhile: `look_again` finds them again."""
+    """The Ray actors of a group's nodes. Membership can change at any time; `refresh` looks the actors up again."""
 
     def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None) -> None:
-        """Without ``handles``, Ray's head is asked for them. Raises NoSuchGroup."""
+        """Look up the actors in Ray unless ``handles`` is given. Raises NoSuchGroup."""
         self._name = name
         self._handles = find_nodes(name) if handles is None else dict(handles)
 
@@ -49,16 +49,16 @@ class GroupActors:
         return sorted(self._handles)
 
     def actor(self, node: NodeId) -> Any:
-        """The Ray actor handle of one node."""
+        """Return a node's Ray actor handle."""
         return self._handles[node]
 
     def reports(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
-        """Return what each node reports, or why it did not within ``timeout_s`` seconds."""
+        """Return each node's report, or the exception that prevented it within ``timeout_s`` seconds."""
         reports = self._answers("report", timeout_s)
         leader = newest_leader(reports)
         if leader is None or leader.configuration.members() == self.nodes:
             return reports
-        self.look_again()  # somebody else has changed the members
+        self.look_again()  # another client changed the membership
         others = {node: handle.report.remote() for node, handle in self._handles.items() if node not in reports}
         reports |= gather(others, timeout_s)
         return {node: report for node, report in reports.items() if node in self._handles}
@@ -66,16 +66,16 @@ class GroupActors:
     def _answers(
         self, method: str, timeout_s: float = 5.0, enough: Callable[[Reports], bool] = lambda answers: False
     ) -> dict[NodeId, Any]:
-        """Return the nodes' answers, see `ask`. If all actors are gone, ask those of the group that was started again.
+        """Call ``method`` on all nodes with `call_all`. If all actors are dead, retry on the restarted group's actors.
 
-        Raise WrongVersion if a node has a rayraft that does not work together with this one.
+        Raises WrongVersion if a node runs an incompatible version of rayraft.
         """
         answers = ask(self._handles, method, timeout_s, enough)
         if _are_gone(answers):
             self.look_again()
             answers = ask(self._handles, method, timeout_s, enough)
         for report in answered(answers).values():
-            if report.replica is not None:  # else its restart is what is needed
+            if report.replica is not None:  # a node that is not running must remain restartable
                 check_version(self._name, report.protocol, report.oldest_protocol, report.host)
         return answers
 
@@ -84,13 +84,13 @@ class GroupActors:
 
     @sets_deadline
     def leader(self, timeout_s: float = 30.0) -> NodeId:
-        """Wait until a node leads and serves. Returns its id; raises NoQuorum after ``timeout_s`` seconds."""
+        """Wait until a leader is serving and return its ID. Raises NoQuorum after ``timeout_s`` seconds."""
         report, _ = self.leader_report(timeout_s)
         return report.node_id
 
     @sets_deadline
     def leader_report(self, timeout_s: float = 30.0) -> tuple[NodeReport, ReplicaStatus]:
-        """Do as `leader`, and return what that node has reported."""
+        """Wait as `leader` does, and return the leader's report and replica status."""
         timeout_s = seconds_left(timeout_s)
         for _ in poll():
             reports = self._answers("report", enough=lambda reports: serving_leader(reports) is not None)
@@ -98,36 +98,36 @@ class GroupActors:
             if leader is not None:
                 return reports[leader.leader], leader
             self.look_again()
-        raise NoQuorum(f"no leader of {self._name!r} within {timeout_s:.3g} s:\n{_explain(reports)}")
+        raise NoQuorum(f"{self._name!r} has no leader after {timeout_s:.3g} s:\n{_explain(reports)}")
 
     def configuration(self) -> Configuration:
-        """Return who votes, learns, witnesses and is preferred as leader. Raises NoQuorum."""
+        """Return the current voters, learners, witnesses and preferred leaders. Raises NoQuorum."""
         _, status = self.leader_report()
         return status.configuration
 
     def quick_reports(self) -> dict[NodeId, NodeReport | Exception]:
-        """Return the reports of the nodes that answer at once. If none does, wait longer."""
+        """Return the reports of the nodes that respond promptly, waiting longer only if none does."""
         return self._answers("report", enough=lambda reports: bool(answered(reports)))
 
     def look_again(self) -> None:
-        """Find the nodes again, because somebody else may have changed the members."""
+        """Look up the nodes again, in case another client changed the membership."""
         with contextlib.suppress(NoSuchGroup):
             self._handles = find_nodes(self._name)
 
     @sets_deadline
     def digests(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
-        """Return the applied index and the hash of the state of every node that answers and has a state."""
+        """Return the applied index and state hash of every node that responds and holds a replica."""
         return _digests_in(self._answers("digest", timeout_s))
 
     @sets_deadline
     def wait_until_equal(self, timeout_s: float = 30.0) -> dict[NodeId, tuple[int, str]]:
-        """Wait until every node has applied the same commands and has the same state; return the index and the hash.
+        """Wait until all nodes have the same applied index and state. Return the index and state hash of each node.
 
-        Use it on a group without load: under load the nodes are never at one index. Nodes whose states differ compare
-        them now, so that a wrong one is replaced.
+        Use this only on an idle group, because under load the nodes are never at the same index. If replicas differ,
+        this triggers a comparison so that the diverged replica is rebuilt.
 
-        Raises StateDiverged if states differ all the same, and names the command if it is known. Raises CommandTimeout
-        if nodes do not answer or have not applied the same after ``timeout_s`` seconds.
+        Raises StateDiverged if the replicas still differ, naming the responsible command if it is known. Raises
+        CommandTimeout if nodes are unreachable or have not converged after ``timeout_s`` seconds.
         """
         compared = False
         for _ in poll():
@@ -142,18 +142,18 @@ class GroupActors:
                     self._have_compared()
                     compared = True
                 elif any(found.culprit and not found.by_majority for found in self._divergences()):
-                    break  # nobody knows which state is right, so none will be replaced
+                    break  # no majority agrees on a state, so no replica will be rebuilt
                 time.sleep(COMPARED_EVERY)
         raise self._not_equal(answers, timeout_s)
 
     def _have_compared(self) -> None:
-        """Have the nodes compare their states soon: they do when the leader has saved its own."""
+        """Trigger a state comparison by making the leader take a snapshot."""
         leading = serving_leader(self.quick_reports())
         if leading is not None:
             result_of(self._handles[leading.leader].take_snapshot.remote(), 5.0)
 
     def _divergences(self) -> list[Divergence]:
-        """Return what the nodes know of differences that are not over."""
+        """Return the unresolved divergences that the nodes report."""
         found = [status.divergence for status in running(self.quick_reports()).values()]
         return [divergence for divergence in found if divergence is not None and not divergence.over]
 
@@ -163,18 +163,21 @@ class GroupActors:
         if differing:
             told = max(map(str, self._divergences()), key=len, default="")
             same = f"nodes {differing} have applied the log up to entry {digests[differing[0]][0]} and have different"
-            return StateDiverged(f"{self._name!r} is not equal on all nodes: {told or f'{same} states; {NOT_KNOWN}'}")
+            return StateDiverged(
+                f"the replicas of {self._name!r} have diverged: {told or f'{same} states; {NOT_KNOWN}'}"
+            )
         lines = [
             f"  node {node}: {f'has applied entry {digests[node][0]}' if node in digests else cause_of(answer)}"
             for node, answer in sorted(answers.items())
         ]
         return CommandTimeout(
-            f"the nodes of {self._name!r} did not come to the same state within {timeout_s:g} s. Under load they never "
-            "do: call this when no commands are sent, or give it a longer timeout_s\n" + "\n".join(lines)
+            f"the nodes of {self._name!r} did not converge to the same state within {timeout_s:g} s. They never "
+            "converge under load: call this while no commands are being sent, or pass a larger timeout_s\n"
+            + "\n".join(lines)
         )
 
     def wait_until_all_have(self, timeout_s: float) -> None:
-        """Wait until every node that answers has in its log what the leader has now, or the time is over."""
+        """Wait until every reachable node has replicated the leader's current log, or until the timeout."""
         goal = 0
         for _ in poll(timeout_s):
             reports = self.quick_reports()
@@ -184,10 +187,10 @@ class GroupActors:
                 return
 
     def take_snapshot(self, timeout_s: float = 600.0) -> dict[NodeId, str]:
-        """Have every node save its state and cut its log: one after the other, the leader last.
+        """Take a snapshot and compact the log on every node, one node at a time and the leader last.
 
-        So there is always a majority that is not busy with it. After ``timeout_s`` seconds a node is left to finish
-        alone. Returns the nodes that have not finished, and why.
+        This keeps a majority free to serve requests. A node that takes longer than ``timeout_s`` seconds finishes in
+        the background. Returns the nodes that did not finish, each with the reason.
         """
         with deadline(timeout_s):
             leading = serving_leader(self.quick_reports())
@@ -214,9 +217,9 @@ class GroupActors:
         return found
 
     def _not_compared(self, goals: Mapping[NodeId, int]) -> dict[NodeId, str]:
-        """Return the nodes whose snapshots do not count yet, and why.
+        """Return the nodes whose snapshots are not verified yet, each with the reason.
 
-        States are compared only when the leader, too, has saved its own.
+        Snapshots are compared only after the leader has taken its own.
         """
         for _ in poll(COMPARE_SECONDS):
             reasons = {node: _why_not_saved(self._report(node), goal) for node, goal in goals.items()}
@@ -225,41 +228,41 @@ class GroupActors:
         return {node: reason for node, reason in reasons.items() if reason}
 
     def admit(self, node: NodeId, actor: Any) -> None:
-        """Add a node that was just started."""
+        """Register the actor of a newly started node."""
         self._handles[node] = actor
 
     def dismiss(self, node: NodeId) -> Any:
-        """Forget a node that is being ended. Returns its actor, if it has one."""
+        """Unregister a node that is being terminated. Return its actor, if it has one."""
         return self._handles.pop(node, None)
 
 
 def client_of(group: GroupActors, config: ClientConfig | None = None) -> Client:
-    """Return a new client of the group. The caller closes it."""
+    """Return a new client for the group. The caller must close it."""
     return Client(RayEndpoints(group.name, group._handles), config or ClientConfig())
 
 
-# --- what the states say ----------------------------------------------------------------------------------------------
+# --- state digests ----------------------------------------------------------------------------------------------------
 
 
 def _digests_in(answers: Mapping[NodeId, Any]) -> dict[NodeId, tuple[int, str]]:
-    """Return the applied index and the hash of the nodes that have answered and have a state."""
+    """Return the applied index and state hash of each node that responded and holds a replica."""
     found = {node: answer for node, answer in answers.items() if not isinstance(answer, Exception)}
     return {node: (index, digest.hex()) for node, (index, digest) in found.items() if digest}
 
 
 def _differing(digests: Mapping[NodeId, tuple[int, str]]) -> list[NodeId]:
-    """Return nodes that have applied the same and have different states."""
+    """Return nodes that are at the same applied index but have different states."""
     by_index: dict[int, dict[NodeId, str]] = {}
     for node, (index, digest) in digests.items():
         by_index.setdefault(index, {})[node] = digest
     return next((sorted(there) for there in by_index.values() if len(set(there.values())) > 1), [])
 
 
-# --- what the reports say ---------------------------------------------------------------------------------------------
+# --- node reports -----------------------------------------------------------------------------------------------------
 
 
 def _are_gone(answers: Mapping[NodeId, Any]) -> bool:
-    """Return whether no node answered, and Ray knows that at least one actor is dead for good."""
+    """Return whether no node responded and Ray reports at least one actor as permanently dead."""
     errors = failures(answers).values()
     return len(errors) == len(answers) and any(isinstance(error, ActorDiedError) for error in errors)
 
@@ -269,53 +272,53 @@ def answered(reports: Reports) -> dict[NodeId, NodeReport]:
 
 
 def running(reports: Reports) -> dict[NodeId, ReplicaStatus]:
-    """Return the status of each node that takes part."""
+    """Return the replica status of each running node."""
     return {node: report.replica for node, report in answered(reports).items() if report.replica is not None}
 
 
 def founders(reports: Reports) -> set[NodeId]:
-    """Return the voters with which the group was founded."""
+    """Return the voters that the group was bootstrapped with."""
     return {voter for report in answered(reports).values() if report.identity for voter in report.identity.voters}
 
 
 def newest_leader(reports: Reports) -> ReplicaStatus | None:
-    """Return the status of the leader of the newest term."""
+    """Return the status of the leader with the highest term."""
     leaders = [status for status in running(reports).values() if status.role == "leader"]
     return max(leaders, key=lambda status: status.term, default=None)
 
 
 def newest_log(reports: Reports) -> ReplicaStatus | None:
-    """Return the status of the node with the newest log, which knows best who the members are."""
+    """Return the status of the node with the most recent log, which has the latest membership."""
     return max(running(reports).values(), key=lambda status: (status.term, status.last_index), default=None)
 
 
 def serving_leader(reports: Reports) -> ReplicaStatus | None:
-    """Return the status of the leader of the newest term, if it serves: it has then applied its no-op."""
+    """Return the status of the leader with the highest term if it is serving, that is, has applied its no-op entry."""
     newest = newest_leader(reports)
     return newest if newest is not None and newest.serves else None
 
 
 def newest_of(reports: Reports) -> NodeReport:
-    """Return the report of a node with the newest version of the class: others may be behind."""
+    """Return the report of a node with the latest class version. Other nodes may lag behind."""
     found = answered(reports).values()
     if not found:
-        raise NoQuorum(f"no node of the group answers:\n{_explain(reports)}")
+        raise NoQuorum(f"none of the group's nodes responded:\n{_explain(reports)}")
     return max(found, key=lambda report: report.version)
 
 
 def _is_saving(report: NodeReport | Exception, goal: int) -> bool:
-    """Return whether the node is still saving a state as new as ``goal``.
+    """Return whether the node is still writing a snapshot and has none at index ``goal`` or later.
 
-    A busy group begins the next snapshot as soon as one is finished.
+    The index check matters because a busy group starts the next snapshot as soon as one finishes.
     """
     replica = report.replica if isinstance(report, NodeReport) else None
     return replica is not None and replica.saving and replica.snapshot < goal
 
 
 def _why_not_saved(report: NodeReport | Exception, goal: int) -> str:
-    """Return why the log is not cut behind a state as new as ``goal``; an empty text if it is.
+    """Return why the log is not yet compacted to a snapshot at ``goal`` or later, or an empty string if it is.
 
-    A witness has no state, and cuts its log later.
+    A witness has no state and compacts its log later.
     """
     if isinstance(report, Exception):
         return str(report)
@@ -325,8 +328,10 @@ def _why_not_saved(report: NodeReport | Exception, goal: int) -> str:
     if replica.snapshot >= goal or (report.node_id in replica.configuration.witnesses and not replica.saving):
         return ""
     if replica.saving:
-        return "it is still saving its state"
-    return replica.snapshot_error or "it has saved its state, and will cut its log once a majority has the same one"
+        return "the snapshot is still being written"
+    return replica.snapshot_error or (
+        "the snapshot is written; the log will be compacted once a majority confirms the same state"
+    )
 
 
 def _explain(reports: Reports) -> str:

@@ -1,4 +1,4 @@
-"""Find machines whose rayraft is another one than that of this program: they cannot run its actors."""
+"""Detects machines whose rayraft installation differs from the driver's, and so cannot run its actors."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ ANSWER_SECONDS = 20.0
 
 
 def check_installed(places: Iterable[Place]) -> None:
-    """Raise WrongVersion if one of these machines has another rayraft. One that does not answer is passed over.
+    """Raise WrongVersion if any of these machines has a different rayraft build. Unresponsive machines are skipped.
 
-    This costs a task on each machine, so it is for when something has failed there.
+    This runs a task on each machine, so call it only to diagnose a failure.
     """
     ours = _installed()
     task = ray.remote(num_cpus=0, max_retries=0)(_installed)
@@ -31,9 +31,9 @@ def check_installed(places: Iterable[Place]) -> None:
             continue
         if theirs[1:] != ours[1:]:
             raise WrongVersion(
-                f"machine {place} has another rayraft than this program: {_text(*theirs)} there, {_text(*ours)} here. "
-                "Install the same one on every machine of the Ray cluster (`pip install ...`) and start Ray there "
-                "again, or run the program with the one that the machines have"
+                f"machine {place} has a different rayraft build than this driver: {_text(*theirs)} there, "
+                f"{_text(*ours)} here. Install the same build on every machine in the Ray cluster (`pip install "
+                "...`) and restart Ray there, or run the driver with the build that the machines have"
             )
 
 
@@ -42,7 +42,7 @@ def _text(folder: str, protocol: int, code: str) -> str:
 
 
 def _installed() -> tuple[str, int, str]:
-    """Return where rayraft is, its protocol, and a hash of its code: not every change has a version number."""
+    """Return rayraft's path, protocol version and source hash. The hash catches changes between releases."""
     import hashlib
     from pathlib import Path
 
@@ -55,4 +55,4 @@ def _installed() -> tuple[str, int, str]:
     return str(folder), rayraft.ray.wire.PROTOCOL_VERSION, code.hexdigest()
 
 
-_installed.__module__ = "__main__"  # so that the function itself is sent: the machine may have none of this name
+_installed.__module__ = "__main__"  # pickles the function by value, because the remote build may not define it

@@ -1,4 +1,4 @@
-"""`start` for a group that does not run: start its nodes, and found it, or resume it from their disks."""
+"""Launches a group that is not running: starts its nodes, then bootstraps the group or resumes it from disk."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import Survey
 from rayraft.storage.identity import new_cluster_id
 
-MOST_NODES = 64  # of one host: its name has them all
+MOST_NODES = 64  # per host, because the host's actor name lists all its nodes
 _BLANK = (NodeState.BLANK, NodeState.FORMATTED)
 
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """A group whose nodes have actors, which were not asked for anything yet."""
+    """A group whose node actors have been created but not yet called."""
 
     plan: StartPlan
     cluster: Cluster
@@ -59,16 +59,16 @@ def launch(
     disks: Sequence[Survey] = (),
     create: Callable[[Sequence[NodeSpec]], dict[Key, Any]] = create_nodes,
 ) -> dict[str, Launch]:
-    """Create the nodes' actors of groups that do not run. Return nothing if another program starts one of them, too.
+    """Create the node actors for groups that are not running. Return {} if another driver is starting one of them.
 
-    ``disks`` is what the machines have stored of each group, if that is known already. Raises as `survey_disks` and
+    ``disks`` holds each group's disk survey, if already available. Raises the same errors as `survey_disks` and
     `plan_start`.
     """
-    # The first shard waits alone: the machines that come for it serve the others, too.
+    # Only the first shard waits for machines, because the other shards use the same ones.
     disks = disks or [survey_when_ready(groups[0]), *side_by_side(survey_when_ready, groups[1:])]
     if (
         not list_groups().keys().isdisjoint(options.name for options in groups)
-    ):  # started while this program waited for machines
+    ):  # started while this driver waited for machines
         return {}
     plans = {options.name: plan_start(options, found) for options, found in zip(groups, disks, strict=True)}
     actors: dict[Key, Any] = {}
@@ -88,7 +88,7 @@ def launch(
     if not is_first:
         return {}
     for plan, found in zip(plans.values(), disks, strict=True):
-        if plan.cluster_id:  # at once: by an older record, another program would take these actors for stranded
+        if plan.cluster_id:  # save now: with an older record, another driver would consider these actors stranded
             save_record(make_record(plan.options.template, plan.cluster_id, plan.places, found.machines))
     return {
         name: Launch(plan, Cluster(name, {node: actors[name, node] for node in plan.places}))
@@ -97,12 +97,12 @@ def launch(
 
 
 def hosts_for(specs: Iterable[NodeSpec]) -> list[list[NodeSpec]]:
-    """Return which nodes get one actor: those of a machine, but never two of the same group.
+    """Partition nodes into actors: nodes on one machine share a host, unless they belong to the same group.
 
-    Nodes without links have actors of their own.
+    Nodes without links get their own actors.
     """
     forks = "forkserver" in multiprocessing.get_all_start_methods()
-    rows: dict[tuple[Place, int], list[NodeSpec]] = {}  # the first node of each group on a machine, the second, ...
+    rows: dict[tuple[Place, int], list[NodeSpec]] = {}  # keyed by machine and the node's rank in its group there
     counts: Counter[tuple[Place, str]] = Counter()
     hosts = []
     for spec in specs:
@@ -117,12 +117,12 @@ def hosts_for(specs: Iterable[NodeSpec]) -> list[list[NodeSpec]]:
 
 
 def abort(launches: Iterable[Launch]) -> None:
-    """End the nodes of groups that are not started after all."""
+    """Terminate the nodes of groups whose launch was abandoned."""
     side_by_side(end_actor, [each.cluster.actor(node) for each in launches for node in each.cluster.nodes])
 
 
 def finish(launched: Launch) -> Cluster:
-    """Found the group, or resume it if it was founded before. If that fails, end its actors."""
+    """Bootstrap the group, or resume it if it already has data. On failure, terminate its actors."""
     cluster, plan, options = launched.cluster, launched.plan, launched.plan.options
     try:
         reports = _first_reports(cluster, plan)
@@ -136,7 +136,7 @@ def finish(launched: Launch) -> Cluster:
             lost = _resume(cluster, plan, reports)
         here = [cluster.actor(node) for node in reports]
         told = [here[0].campaign.remote(), *(actor.note_places.remote(plan.places) for actor in here)]
-        gather(dict(enumerate(told)), 5.0)  # any of these may fail
+        gather(dict(enumerate(told)), 5.0)  # best effort
         stuck = wait_for_leader(cluster)
         if not is_new and stuck is None:
             _retire_strangers(cluster, plan.absent)
@@ -148,7 +148,7 @@ def finish(launched: Launch) -> Cluster:
     places = {node: place for node, place in plan.places.items() if node in cluster.nodes}
     origin = Origin.NEW if is_new else Origin.RESUMED
     cluster.found = Found(origin, places, lost, plan.unfinished, options.data_dir, str(stuck or ""))
-    if not lost:  # else a warning reports everything
+    if not lost:  # otherwise a warning reports the same details
         announce(f"{options.name!r}: {cluster.found}")
     return cluster
 
@@ -158,7 +158,7 @@ def _is_sealed(report: NodeReport) -> bool:
 
 
 def _found(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId, NodeReport]) -> None:
-    """Found the group: no node is sealed before all have their identities, and equal objects."""
+    """Bootstrap the group. No node is sealed until all nodes have an identity and identical initial state."""
     voters = tuple(range(1, options.nodes + 1))
     witnesses = voters[options.nodes - options.witnesses :]
     begun = (report.identity.cluster_id for report in reports.values() if report.identity is not None)
@@ -171,17 +171,18 @@ def _found(cluster: Cluster, options: StartOptions, reports: Mapping[NodeId, Nod
         options.plant(cluster)
     elif options.settings.digest_entries and len({report.initial for report in formatted.values()}) > 1:
         raise BadConfiguration(
-            f"{options.founding.name}.__init__ is not deterministic: the nodes have created objects that differ, so "
-            "the group was not founded. Let __init__ depend only on its arguments, and pass times, random numbers and "
-            "ids in args or kwargs"
+            f"{options.founding.name}.__init__ is not deterministic: the nodes created different objects, so the "
+            "group was not bootstrapped. Make __init__ depend only on its arguments, and pass timestamps, random "
+            "numbers and IDs in args or kwargs"
         )
     _on_every_node(cluster, voters, "seal")
 
 
 def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeReport]) -> dict[NodeId, str]:
-    """Resume the group. Returns the voters that do not start, and why.
+    """Resume the group. Return the voters that did not start, each with the reason.
 
-    Raises LostDisk if only the machines have seen its disks: it must never be founded again over missing ones.
+    Raises LostDisk if the survey saw the group's disks but the nodes cannot: a group must never be bootstrapped again
+    over missing disks.
     """
     if not any(map(_is_sealed, reports.values())):
         reasons = plan.absent | {
@@ -190,11 +191,12 @@ def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeRepo
             for node, report in reports.items()
         }
         raise LostDisk(
-            f"{cluster.name!r} was founded before, but its nodes do not find their data any more: {listed(reasons)}. "
-            "Check that the disks are mounted where Ray runs, and start it again"
+            f"{cluster.name!r} existed before, but its nodes can no longer find their data: {listed(reasons)}. Check "
+            "that the disks are mounted where Ray runs, then start the group again"
         )
     formatted = [node for node, report in reports.items() if report.state is NodeState.FORMATTED]
-    # Founders, if that was interrupted between two seals. Others have not finished joining, and stay as they are.
+    # Seal the initial voters if bootstrap was interrupted midway. Other formatted nodes never finished joining and are
+    # left alone.
     unsealed = [node for node in formatted if (identity := reports[node].identity) and identity.voters]
     reports = {**reports, **_on_every_node(cluster, unsealed, "seal")}
     return _check_disks(cluster.name, plan.options.nodes, reports, plan.absent, plan.aside)
@@ -202,7 +204,7 @@ def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeRepo
 
 @own_deadline()
 def _retire_strangers(cluster: Cluster, absent: Collection[NodeId]) -> None:
-    """End the actors of nodes that were removed while they were down, or whose joining was interrupted."""
+    """Terminate the actors of nodes that were removed while down or that never finished joining."""
     configuration = cluster.configuration()
     for node in cluster.nodes:
         if not configuration.has_member(node):
@@ -210,12 +212,12 @@ def _retire_strangers(cluster: Cluster, absent: Collection[NodeId]) -> None:
 
 
 def _on_every_node(cluster: Cluster, nodes: Sequence[NodeId], step: str, *arguments: Any) -> dict[NodeId, NodeReport]:
-    """Carry out one step of founding a group on all ``nodes``. Repeating a step changes nothing."""
+    """Run one bootstrap phase on all ``nodes``. Each phase is idempotent."""
     answers = gather({node: getattr(cluster.actor(node), step).remote(*arguments) for node in nodes})
     if failed := failures(answers):
         raise NoQuorum(
-            f"{cluster.name!r} could not be founded, because some nodes do not answer: {listed(failed)}. Start it "
-            "again: it continues from here"
+            f"could not bootstrap {cluster.name!r} because some nodes are unreachable: {listed(failed)}. Start it "
+            "again to continue"
         )
     _raise_fatal(cluster.name, answers.values())
     return answers
@@ -228,9 +230,9 @@ def _check_disks(
     absent: Mapping[NodeId, str],
     aside: Mapping[NodeId, str],
 ) -> dict[NodeId, str]:
-    """Check whether the disks that are there can elect a leader. Returns the voters that are missing, and why.
+    """Check that the available disks can elect a leader. Return the missing voters, each with the reason.
 
-    Raises LostDisk, NoQuorum.
+    Raises LostDisk or NoQuorum if they cannot.
     """
     up, newest, first = running(reports), newest_log(reports), founders(reports)
     configuration = newest.configuration if newest is not None else Configuration(voters=tuple(sorted(first)))
@@ -240,31 +242,31 @@ def _check_disks(
     lost = {node: absent.get(node) or _why_down(reports.get(node)) for node in sorted(voters - up.keys())}
     blank = any(reports[node].state in _BLANK for node in lost.keys() & reports.keys())
     for node in lost.keys() & aside.keys():
-        lost[node] += f" (if {aside[node]} is its disk, renamed but not a copy, rename it back to node-{node})"
+        lost[node] += f" (if {aside[node]} is its renamed disk and not a copy, rename it back to node-{node})"
     if vote_result(configuration, {voter: voter in up for voter in voters}) is not VoteResult.WON:
         reasons = listed(lost)
         if blank:
-            reasons += ". If such a node was started with another directory=, put a link to that in this place"
+            reasons += ". If such a node was started with a custom directory=, create a symlink to that directory here"
         error = LostDisk if blank else NoQuorum
         raise error(
             f"{group!r} cannot resume without a majority of its disks: {reasons}. Bring them back and start it "
-            "again; if they are lost for good, `rayraft recover` continues from those that are left"
+            "again; if they are permanently lost, use `rayraft recover` to continue from the remaining disks"
         )
     return lost
 
 
 def _why_down(report: NodeReport | None) -> str:
     if report is None:
-        return "no directory of it under data_dir; if it has one elsewhere, put a link to that there"
+        return "it has no directory under data_dir; if its directory is elsewhere, add a symlink to it"
     if report.state in _BLANK:
         return f"its directory {report.directory} is missing or empty"
     return str(report.error or report.state.value)
 
 
 def _other_size(group: str, has: int, wanted: int) -> BadConfiguration:
-    """Return the error for another number of nodes than the group has.
+    """Return the error for a ``nodes`` argument that does not match the group's size.
 
-    `start` does not scale the group: the number may be a slip, and a smaller group would lose copies.
+    `start` never scales a group: the number may be a mistake, and shrinking the group would discard replicas.
     """
     change = f", then call handle.cluster.scale({wanted}), and use nodes={wanted} from then on"
     return BadConfiguration(
@@ -274,9 +276,9 @@ def _other_size(group: str, has: int, wanted: int) -> BadConfiguration:
 
 
 def _raise_fatal(group: str, reports: Iterable[NodeReport]) -> None:
-    """Raise what an operator must put right. Lost or damaged disks are raised only if no majority is left.
+    """Raise errors that need an operator. Lost or corrupt disks are fatal only if no majority remains.
 
-    A node that is stuck at a command counts as started: to repair that, it has to run.
+    A node that is stuck at a command counts as started, because it must be running to be repaired.
     """
     errors = [None if report.replica and report.replica.stuck else report.error for report in reports]
     failed = [error for error in errors if error is not None]
@@ -286,14 +288,15 @@ def _raise_fatal(group: str, reports: Iterable[NodeReport]) -> None:
     if failed and len(errors) - len(failed) < majority(len(errors)):
         if isinstance(failed[0], DirectoryInUse):
             raise DirectoryInUse(
-                f"{group!r} seems to run already, perhaps in another Ray cluster on this machine: use it with "
-                f'ray.init(address="auto") and then rayraft.connect({group!r}), or end it there first ({failed[0]})'
+                f"{group!r} appears to be running already, perhaps in another Ray cluster on this machine: connect "
+                f'to it with ray.init(address="auto") and rayraft.connect({group!r}), or shut it down there first '
+                f"({failed[0]})"
             )
         raise failed[0]
 
 
 def _first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, NodeReport]:
-    """Wait until all new actors have started, except on machines that are away, and return what they report."""
+    """Wait for all new actors to start, except those on machines that are down, and return their reports."""
     here = [node for node in cluster.nodes if node not in plan.absent]
     answers = gather({node: cluster.actor(node).report.remote() for node in here})
     if failed := failures(answers):

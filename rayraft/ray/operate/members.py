@@ -1,7 +1,7 @@
-"""Changes the members of a group while it serves. New nodes catch up as learners before they vote (thesis §4.2.1).
+"""Online membership changes. New nodes catch up as learners before they vote (thesis §4.2.1).
 
-Each change returns when it is committed, or raises. All of them may be repeated after an error: what is done already is
-not done again.
+Each change either returns once it is committed or raises. All changes can be retried after an error: completed work is
+not repeated.
 """
 
 from __future__ import annotations
@@ -33,33 +33,33 @@ from rayraft.ray.surveying import mark_removed, survey
 from rayraft.replica.administration import ChangeMembers, Order, TransferLeadership, encode_order
 
 log = logging.getLogger("rayraft")
-HANG_SECONDS = 2.0  # without an answer, before checking who leads
-LEAVE_SECONDS = 5.0  # for a removed node to notice it by itself
-TAKE_BACK_SECONDS = 5.0  # to undo what was begun; if this fails, the supervisor does it later
-WITHDRAW_SECONDS = 10.0  # for a node that could not join to mark its disk: its process may only be starting
-SURVEY_SECONDS = 90.0  # for the machine of a new node to report its disks; Ray gives up a worker that hangs after 60
-VACATE_SECONDS = 5.0  # for a running node to notice that its directory was emptied
-OTHERS_SECONDS = 10.0  # for the other machines to report which ids were used
+HANG_SECONDS = 2.0  # wait for a response this long before checking for a new leader
+LEAVE_SECONDS = 5.0  # timeout for a removed node to notice its removal
+TAKE_BACK_SECONDS = 5.0  # timeout for a rollback; if it fails, the supervisor finishes it later
+WITHDRAW_SECONDS = 10.0  # timeout for a node that failed to join to flag its disk; its process may still be starting
+SURVEY_SECONDS = 90.0  # timeout for surveying a new node's machine; Ray abandons a hung worker after 60 s
+VACATE_SECONDS = 5.0  # timeout for a running node to notice that its directory was emptied
+OTHERS_SECONDS = 10.0  # timeout for the other machines to report which node IDs are used
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NewNode:
-    """What is wanted of a node that is to be started. It lives wherever there is room, unless this says where."""
+    """Options for a new node. Unless a machine is given, the node is placed on any machine with capacity."""
 
     directory: str | Path | None = None
     machine: str | None = None
-    replaces: NodeId = NO_NODE  # see `NodeSpec`; it lives on the machine of this node if no other is free
+    replaces: NodeId = NO_NODE  # see `NodeSpec`; the replaced node's machine is used if no other is free
     ordered: bool = False  # see `NodeSpec`
-    avoid: Place | None = None  # not there: this machine may be away, though Ray has not noticed yet
+    avoid: Place | None = None  # a machine to avoid: it may be down although Ray has not noticed yet
 
 
-# --- what an operator asks for ----------------------------------------------------------------------------------------
+# --- admin operations -------------------------------------------------------------------------------------------------
 
 
 def add(cluster: GroupActors, new: NewNode, *, witness: bool = False, learner: bool = False) -> NodeId:
-    """Start a node under an id that was never used, and let it catch up and vote. Returns the id.
+    """Start a node with an unused ID, let it catch up, and promote it to voter. Return the ID.
 
-    If somebody else adds a node with a higher id meanwhile, this one is ended and another one is started.
+    If another client adds a node with a higher ID in the meantime, this node is terminated and a new one is started.
     """
     while True:
         spec, cluster_id = _start_node(cluster, new)
@@ -79,13 +79,13 @@ def add(cluster: GroupActors, new: NewNode, *, witness: bool = False, learner: b
                 raise
         if new.directory is not None:
             raise MembershipRefused(
-                f"node {node} was not added, because somebody else added one at the same moment: try again with "
-                "another directory, because this one now belongs to that node"
+                f"node {node} was not added because another client added a node at the same time: retry with a "
+                f"different directory, because this one now belongs to node {node}"
             )
 
 
 def remove(cluster: GroupActors, node: NodeId, timeout_s: float = FOREVER) -> None:
-    """Remove ``node`` from the group, within ``timeout_s``, and end its actor. Its directory stays."""
+    """Remove ``node`` from the group within ``timeout_s`` and terminate its actor. Its directory is kept."""
     _require_member(cluster, node)
     with deadline(timeout_s):
         _change(cluster, ChangeKind.REMOVE, node)
@@ -93,9 +93,9 @@ def remove(cluster: GroupActors, node: NodeId, timeout_s: float = FOREVER) -> No
 
 
 def replace(cluster: GroupActors, new: NewNode) -> NodeId:
-    """Have a new node take the place of another one in one joint change, once it has caught up. Returns its id.
+    """Replace a node with a new one in a single joint change, once the new node has caught up. Return the new ID.
 
-    If this is interrupted, the supervisor finishes it, or the next call that asks for the same.
+    An interrupted replacement is finished by the supervisor or by the next identical call.
     """
     old = new.replaces
     before = _require_member(cluster, old)
@@ -106,19 +106,20 @@ def replace(cluster: GroupActors, new: NewNode) -> NodeId:
         configuration = cluster.configuration()
         if configuration.has_member(old) or not configuration.has_member(node):
             raise
-        if old in before.voters and node not in configuration.voters:  # another node took the place
+        if old in before.voters and node not in configuration.voters:  # a different node replaced it
             with contextlib.suppress(Exception):
                 remove(cluster, node, TAKE_BACK_SECONDS)
             raise MembershipRefused(
-                f"somebody else has replaced node {old} of {cluster.name!r} meanwhile (voters: "
-                f"{', '.join(map(str, configuration.voters))}), so node {node}, started for the same, was removed"
+                f"another client has already replaced node {old} of {cluster.name!r} (voters: "
+                f"{', '.join(map(str, configuration.voters))}), so the redundant replacement, node {node}, was "
+                "removed"
             ) from error
-        _end_removed(cluster, old)  # somebody else has finished the change, or its answer was lost
+        _end_removed(cluster, old)  # another client finished the change, or the response was lost
     return node
 
 
 def _started_earlier(cluster: GroupActors, new: NewNode, configuration: Configuration) -> NodeId:
-    """Return a healthy member that was started for the same replacement, on a machine that fits; or NO_NODE."""
+    """Return a healthy member already started for this replacement on a suitable machine, or NO_NODE."""
     if new.directory is None:
         for node, report in answered(cluster.reports()).items():
             fits = report.replaces == new.replaces and new.machine in (None, report.home.value)
@@ -128,15 +129,17 @@ def _started_earlier(cluster: GroupActors, new: NewNode, configuration: Configur
 
 
 def begin_replacement(cluster: GroupActors, new: NewNode) -> NodeId:
-    """Start the new node, as the first half of `replace`. It learns, or is a witness if the old one is."""
+    """Start the new node, the first half of `replace`. It joins as a learner, or as a witness if the old node
+    is one.
+    """
     witness = new.replaces in _require_member(cluster, new.replaces).witnesses
     return add(cluster, new, witness=witness, learner=not witness)
 
 
 def finish_replacement(cluster: GroupActors, old: NodeId, new: NodeId) -> None:
-    """Have the learner ``new`` take the place of ``old`` once it has caught up: the second half of `replace`.
+    """Swap the learner ``new`` in for ``old`` once it has caught up, the second half of `replace`.
 
-    This is refused if ``old`` is no longer a member: of two callers that replace it at once, only one succeeds.
+    The change is rejected unless ``old`` is still a member, so only one of two concurrent replacements succeeds.
     """
     configuration = _require_member(cluster, old)
     changes = [MembershipChange(ChangeKind.REMOVE, old)]
@@ -150,7 +153,7 @@ def finish_replacement(cluster: GroupActors, old: NodeId, new: NodeId) -> None:
 
 @own_deadline()
 def remove_learners(cluster: GroupActors, added: Sequence[NodeId]) -> None:
-    """Remove those of ``added`` that are still learners. Soon raises NoQuorum if the group is gone."""
+    """Remove the nodes in ``added`` that are still learners. Fails fast with NoQuorum if the group is down."""
     if added:
         cluster.leader(TAKE_BACK_SECONDS)
         for node in set(added) & set(cluster.configuration().learners):
@@ -158,9 +161,9 @@ def remove_learners(cluster: GroupActors, added: Sequence[NodeId]) -> None:
 
 
 def set_members(cluster: GroupActors, voters: Sequence[NodeId], learners: Sequence[NodeId]) -> None:
-    """Make exactly these the members, in one step: promote, demote and remove (joint consensus, Raft §6)."""
+    """Set the exact membership in one change that promotes, demotes and removes nodes (joint consensus, Raft §6)."""
     if both := sorted(set(voters) & set(learners)):
-        raise MembershipRefused(f"{both} cannot be voters and learners at once: put each of them in one list only")
+        raise MembershipRefused(f"{both} cannot be both voters and learners: put each node in only one list")
     configuration = cluster.configuration()
     members, wanted = set(configuration.members()), {*voters, *learners}
     if unknown := wanted - members:
@@ -177,7 +180,7 @@ def set_members(cluster: GroupActors, voters: Sequence[NodeId], learners: Sequen
 
 
 def transfer(cluster: GroupActors, to: NodeId) -> None:
-    """Make ``to`` the leader."""
+    """Transfer leadership to node ``to``."""
     _require_member(cluster, to)
     while cluster.leader(seconds_left()) != to:
         order(cluster, TransferLeadership(to))
@@ -188,7 +191,8 @@ def _require_member(cluster: GroupActors, node: NodeId) -> Configuration:
     if not configuration.has_member(node):
         members = ", ".join(map(str, configuration.members()))
         raise MembershipRefused(
-            f"node {node!r} is no member of {cluster.name!r} (members: {members}): add_node() starts one"
+            f"node {node!r} is not a member of {cluster.name!r} (members: {members}): use add_node() to start a new "
+            "node"
         )
     return configuration
 
@@ -197,7 +201,7 @@ def _require_member(cluster: GroupActors, node: NodeId) -> Configuration:
 
 
 def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
-    """Start an actor on a blank disk, under the next id. It waits to be made a member. Also return the cluster's id."""
+    """Start a node on a blank disk with the next free ID, ready to be added. Return its spec and the cluster ID."""
     leader, status = cluster.leader_report()
     if leader.identity is None:
         raise NoQuorum(f"node {leader.node_id}, the leader of {cluster.name!r}, has no identity on its disk")
@@ -206,12 +210,12 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
     if new.directory is not None:
         _wait_until_vacated(cluster, place, str(Path(new.directory).expanduser().resolve()))
     highest = max(status.configuration.highest_id, *status.configuration.members(), *cluster.nodes)
-    # Some higher ids were used by nodes that never became members: their disks may turn up again.
+    # Skip IDs used by nodes that never became members, because their disks may reappear.
     for node in (node for node in itertools.count(highest + 1) if node not in used):
         spec = spec_like(template, node, place)
         directory = spec.directory if new.directory is None else str(Path(new.directory).expanduser().resolve())
         spec = dataclasses.replace(spec, directory=directory, replaces=new.replaces, ordered=new.ordered)
-        with contextlib.suppress(NameTaken):  # somebody else is adding a node at this moment
+        with contextlib.suppress(NameTaken):  # another client is adding a node concurrently
             actor = in_group_environment(cluster, create_actor, spec)
             break
         if expired():
@@ -231,7 +235,7 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
 
 
 def _wait_until_vacated(cluster: GroupActors, place: Place, directory: str) -> None:
-    """Wait for a node that runs on ``directory`` to stop. If that was emptied, it would write among the new files."""
+    """Wait for any node running in ``directory`` to stop, so that it cannot write among the new node's files."""
     for node, report in answered(cluster.quick_reports()).items():
         if (report.home, report.directory) == (place, directory):
             for _ in poll(VACATE_SECONDS):
@@ -241,15 +245,15 @@ def _wait_until_vacated(cluster: GroupActors, place: Place, directory: str) -> N
 
 
 def spec_of(cluster: GroupActors, node: NodeId) -> NodeSpec:
-    """Return what a node was started with. Raises NoQuorum."""
+    """Return the spec that a node was started with. Raises NoQuorum."""
     spec = result_of(cluster.actor(node).spec.remote(), 30.0)
     if not isinstance(spec, NodeSpec):
-        raise NoQuorum(f"node {node} of {cluster.name!r} does not answer: {spec}")
+        raise NoQuorum(f"node {node} of {cluster.name!r} is unreachable: {spec}")
     return spec
 
 
 def wait_for_room(cluster: GroupActors, count: int, on_progress: Callable[[str], None]) -> None:
-    """Ask the autoscaler for the machines of ``count`` new nodes all at once, and wait for them."""
+    """Request machines for ``count`` new nodes from the autoscaler in one batch, and wait for them."""
     leader, status = cluster.leader_report()
     rules, homes = spec_of(cluster, leader.node_id).placement, _homes(cluster, status.configuration).values()
     wait_for_machines(
@@ -260,7 +264,7 @@ def wait_for_room(cluster: GroupActors, count: int, on_progress: Callable[[str],
 def _find_place(
     cluster: GroupActors, template: NodeSpec, configuration: Configuration, new: NewNode
 ) -> tuple[Place, set[NodeId]]:
-    """Return the machine of a new node, and the ids that were used already. Raises NotEnoughMachines, NoQuorum."""
+    """Choose a machine for a new node. Return it with the IDs already used. Raises NotEnoughMachines or NoQuorum."""
     rules, homes = template.placement, _homes(cluster, configuration)
     if new.machine is not None:
         rules = msgspec.structs.replace(rules, machines=(new.machine,), allow_colocated=True)
@@ -271,15 +275,15 @@ def _find_place(
         avoided = [*unusable, *filter(None, [new.avoid])]
         return [machine for machine in alive_machines(rules.label) if not any(map(machine.is_at, avoided))]
 
-    while True:  # each round rules out one machine
+    while True:  # each iteration rules out one machine
         wait_for_machines(cluster.name, rules, lambda: Shortfall.of(1, usable(), rules, staying.values()))
         machines = usable()
         if new.machine is not None and not unusable and not any(new.machine in machine.names for machine in machines):
             names = ", ".join(machine.name for machine in machines)
-            raise NotEnoughMachines(f"no machine called {new.machine!r} is up (up: {names or 'none'})")
+            raise NotEnoughMachines(f"no machine named {new.machine!r} is up (up: {names or 'none'})")
         with naming_unusable(unusable):
             beside = homes if free_machines(machines, rules, homes.values()) else staying
-            if new.replaces in homes:  # the old node's zone is free for the new one
+            if new.replaces in homes:  # the new node may reuse the old node's zone
                 others = [machine for machine in machines if not machine.is_at(homes[new.replaces])]
                 if free_machines(others, rules, staying.values()) and not rules.allow_colocated:
                     machines, beside = others, staying
@@ -290,7 +294,7 @@ def _find_place(
             break
         unusable.append(place)
     if place not in there.answers:
-        raise NoQuorum(f"machine {place}, chosen for a new node of {cluster.name!r}, has gone away: try again")
+        raise NoQuorum(f"machine {place}, chosen for a new node of {cluster.name!r}, became unreachable: try again")
     others = [machine for machine in eligible(usable(), template.placement) if machine not in chosen]
     elsewhere = survey(template.data_dir, others, OTHERS_SECONDS, strict=False)
     return place, there.used() | elsewhere.used() | known_places(cluster.name, cluster.quick_reports()).keys()
@@ -308,56 +312,56 @@ def _wait_until_caught_up(cluster: GroupActors, node: NodeId) -> None:
         if match and match >= status.commit - CLOSE_BEHIND:
             return
     raise MembershipRefused(
-        f"node {node} has not caught up in time, it has {match} of {status.commit} entries: try again with a larger "
-        "timeout_s"
+        f"node {node} did not catch up in time ({match} of {status.commit} log entries): retry with a larger timeout_s"
     )
 
 
 def _was_passed_over(cluster: GroupActors, node: NodeId) -> bool:
-    """Return whether somebody else's node with a higher id has become a member first."""
+    """Return whether another client's node with a higher ID became a member first."""
     with contextlib.suppress(NoQuorum):
         configuration = cluster.configuration()
         return node <= configuration.highest_id and not configuration.has_member(node)
     return False
 
 
-# --- nodes that end ---------------------------------------------------------------------------------------------------
+# --- terminating nodes ------------------------------------------------------------------------------------------------
 
 
 @own_deadline()
 def _give_up(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote: bool) -> None:
-    """Remove and end a node that could not be added.
+    """Remove and terminate a node that could not be added.
 
-    If no leader confirms the removal, the node may be a member. Then it is ended only if it cannot vote and there is a
-    supervisor, which finishes the removal when it sees the marked disk. Otherwise it keeps running.
+    If no leader confirms the removal, the node may still be a member. In that case it is terminated only if it cannot
+    vote and the group has a supervisor, which finishes the removal when it sees the flagged disk. Otherwise the node
+    keeps running.
     """
     node, may_end = spec.node_id, False
     with contextlib.suppress(Exception), deadline(TAKE_BACK_SECONDS):
         _change(cluster, ChangeKind.REMOVE, node)
         may_end = True
-    with contextlib.suppress(Exception):  # Ray's head is away
+    with contextlib.suppress(Exception):  # Ray's head is down
         may_end = may_end or (not may_vote and find_supervisor(cluster.name) is not None)
     if may_end:
         _withdraw(cluster, spec, cluster_id)
     else:
-        text = "%r: node %d keeps running, because it may have become a member. If configuration() lists it, "
-        log.warning(text + "remove_node(%d) removes it", cluster.name, node, node)
+        text = "%r: node %d was left running because it may have become a member. If configuration() lists it, "
+        log.warning(text + "remove it with remove_node(%d)", cluster.name, node, node)
 
 
 @own_deadline()
 def _withdraw(cluster: GroupActors, spec: NodeSpec, cluster_id: str) -> None:
-    """End a node that will not become a member, and mark its disk, so that the node never starts on it."""
+    """Terminate a node that will not become a member, and flag its disk so that the node never starts from it."""
     node = spec.node_id
     silent = isinstance(result_of(cluster.actor(node).retire.remote(cluster_id), WITHDRAW_SECONDS), Exception)
     end(cluster, node, ask=not silent)
-    if silent:  # its process has ended now, and cannot write an identity any more
-        with contextlib.suppress(Exception):  # if its machine is away, a cold start will recognise the leftover
+    if silent:  # the process has exited, so it can no longer write an identity
+        with contextlib.suppress(Exception):  # if the machine is down, a cold start detects the leftover directory
             mark_removed(spec.home, spec.directory, node, cluster_id, WITHDRAW_SECONDS)
 
 
 def _end_removed(cluster: GroupActors, node: NodeId) -> None:
-    """End a removed node, after it has noticed its removal and marked its disk. A leader first hands over."""
-    if node not in cluster.nodes:  # its actor has ended already
+    """Terminate a removed node once it has noticed its removal and flagged its disk. A leader steps down first."""
+    if node not in cluster.nodes:  # its actor has already exited
         return
     for _ in poll(LEAVE_SECONDS):
         report = result_of(cluster.actor(node).report.remote(), LEAVE_SECONDS)
@@ -368,14 +372,14 @@ def _end_removed(cluster: GroupActors, node: NodeId) -> None:
 
 
 def retire(cluster: GroupActors, node: NodeId, *, ask: bool = True) -> None:
-    """Have a node that is not a member mark its disk, and `end` it."""
+    """Make a non-member flag its disk as removed, then call `terminate_node`."""
     if ask:
         result_of(cluster.actor(node).retire.remote(), LEAVE_SECONDS)
     end(cluster, node, ask=ask)
 
 
 def end(cluster: GroupActors, node: NodeId, *, ask: bool = True) -> None:
-    """End the actor of a node that is not a member. Do not ``ask`` it first if its machine is away."""
+    """Terminate a non-member's actor. Pass ``graceful=False`` if its machine is down."""
     actor = cluster.dismiss(node)
     if actor is not None:
         if ask:
@@ -384,7 +388,7 @@ def end(cluster: GroupActors, node: NodeId, *, ask: bool = True) -> None:
             end_actor(actor)
 
 
-# --- orders to the leader ---------------------------------------------------------------------------------------------
+# --- admin requests ---------------------------------------------------------------------------------------------------
 
 
 def _change(cluster: GroupActors, kind: ChangeKind, node: NodeId) -> None:
@@ -392,9 +396,9 @@ def _change(cluster: GroupActors, kind: ChangeKind, node: NodeId) -> None:
 
 
 def order(cluster: GroupActors, what: Order) -> None:
-    """Have the leader carry out an order. If leadership moves meanwhile, ask the new leader.
+    """Send an admin request to the leader, retrying on the new leader if leadership changes.
 
-    Every order may be repeated: it names the result, and is refused if that has become impossible.
+    Admin requests are idempotent: each states the desired result and is rejected if that result has become impossible.
     """
     data = encode_order(what)
     for _ in poll():
@@ -405,15 +409,15 @@ def order(cluster: GroupActors, what: Order) -> None:
         if isinstance(reply, bytes) and reply[0] == Status.REFUSED:
             raise MembershipRefused(reply[1:].decode())
         if isinstance(what, TransferLeadership) and not expired():
-            return  # the caller checks who leads now
+            return  # the caller checks which node is the leader now
     raise MembershipRefused(
-        f"the change was not finished in time; the leader, node {leader}, answered: {_said(reply)}. It may still "
-        "take effect: check handle.cluster.configuration(), or try again"
+        f"the change did not complete in time; the leader, node {leader}, replied: {_said(reply)}. It may still take "
+        "effect: check handle.cluster.configuration(), or try again"
     )
 
 
 def _ask_leader(cluster: GroupActors, leader: NodeId, data: bytes) -> bytes | Exception:
-    """Return the leader's answer to an order. If it hangs, wait only until another node leads."""
+    """Return the leader's reply to an admin request. If the leader hangs, wait only until another node is elected."""
     answer = cluster.actor(leader).order.remote(data)
     while True:
         reply: bytes | Exception = result_of(answer, HANG_SECONDS)

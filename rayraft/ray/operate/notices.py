@@ -1,4 +1,4 @@
-"""One-line notices that `rayraft.start` shows to the person at a script or a notebook."""
+"""One-line notices that `rayraft.start` prints for users of scripts and notebooks."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ _said: set[str] = set()
 
 
 def announce(text: str) -> None:
-    """Print good news if the program has configured no logging: Python's own default shows only warnings."""
+    """Print an informational message if logging is not configured, because Python's default shows only warnings."""
     if not log.hasHandlers():
         print(f"rayraft: {text}", file=sys.stderr)
 
 
 def warn_once(subject: str, text: str) -> None:
-    """Log a warning once per process for each ``subject``, however many groups the process starts."""
+    """Log a warning once per process and ``subject``, no matter how many groups the process starts."""
     if subject not in _said:
         _said.add(subject)
         log.warning("%s", text)

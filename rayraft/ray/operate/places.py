@@ -1,4 +1,4 @@
-"""Which machine each node of a running group is on: as the nodes report it, and as the Ray cluster remembers it."""
+"""Tracks which machine each node of a running group is on, from node reports and the Ray cluster's record."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.survey import alive_machines
 
 log = logging.getLogger("rayraft")
-PUBLISH_SECONDS = 2.0  # for a node to store where the others live
+PUBLISH_SECONDS = 2.0  # timeout for a node to store its peers' locations
 
 
 def places_of(reports: Iterable[NodeReport], record: GroupRecord | None = None) -> dict[NodeId, Place]:
-    """Return the machine of each node: by its own report, else by the ``record``, else as the others remember it."""
+    """Return each node's machine, preferring its own report, then ``record``, then the locations its peers stored."""
     reports = list(reports)
     remembered = {node: place for report in reports for node, place in report.places.items()}
     return {**remembered, **(record.places if record else {}), **{report.node_id: report.home for report in reports}}
 
 
 def current_record(group: str, reports: Reports) -> GroupRecord | None:
-    """Return the record of a running group; None if there is none, or only that of an earlier group of this name."""
+    """Return a running group's record, or None if it is missing or belongs to an earlier group with the same name."""
     record = find_record(group)
     clusters = {report.identity.cluster_id for report in answered(reports).values() if report.identity is not None}
     return record if record is not None and (not clusters or record.cluster_id in clusters) else None
@@ -36,13 +36,13 @@ def known_places(group: str, reports: Reports) -> dict[NodeId, Place]:
 
 
 def publish_places(cluster: GroupActors, places: Mapping[NodeId, Place]) -> None:
-    """Have every node that answers store ``places``, and what the others know."""
+    """Store ``places``, merged with the locations already known, on every reachable node."""
     known = {**known_places(cluster.name, cluster.quick_reports()), **places}
     gather({node: cluster.actor(node).note_places.remote(known) for node in cluster.nodes}, PUBLISH_SECONDS)
 
 
 def record_members(cluster: GroupActors, places: Mapping[NodeId, Place] | None = None) -> None:
-    """Update the group's record from its nodes, and with ``places``. A failure does not fail the caller's operation."""
+    """Update the group's record from its nodes' reports and ``places``. Failures are logged, not raised."""
     try:
         reports = cluster.quick_reports()
         newest = newest_log(reports)
@@ -55,4 +55,4 @@ def record_members(cluster: GroupActors, places: Mapping[NodeId, Place] | None =
             members = {node: place for node, place in known.items() if newest.configuration.has_member(node)}
             save_record(make_record(spec, source.identity.cluster_id, members, alive_machines(spec.placement.label)))
     except Exception as error:
-        log.debug("the members of %r are not recorded: %s", cluster.name, error)
+        log.debug("could not record the members of %r: %s", cluster.name, error)

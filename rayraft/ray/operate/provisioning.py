@@ -1,4 +1,4 @@
-"""Waits for machines that an operation needs, and asks the autoscaler for them meanwhile."""
+"""Requests the machines that an operation needs from the autoscaler, and waits for them."""
 
 from __future__ import annotations
 
@@ -18,23 +18,25 @@ from rayraft.ray.placement import Machine, Place, Placement, free_machines, labe
 
 log = logging.getLogger("rayraft")
 POLL_SECONDS = 0.5
-RECHECK_SECONDS = 10.0  # without a change of machines: a volume may be mounted late
-STRAGGLER_SECONDS = 30.0  # for the other machines, once enough are up
-RESERVE_SECONDS = 15.0  # of the deadline, for the operation itself; at most a third of it
+RECHECK_SECONDS = 10.0  # recheck even if no machine joined or left, because a volume may be mounted late
+STRAGGLER_SECONDS = 30.0  # extra wait for the remaining machines once enough are up
+RESERVE_SECONDS = 15.0  # time reserved for the operation itself, at most a third of what is left
 REMIND_SECONDS = 30.0
 
 
 class Shortfall(NamedTuple):
-    """The machines that an operation lacks."""
+    """The machines that an operation is missing."""
 
-    needed: int = 0  # it cannot go on without so many more
-    wanted: int = 0  # it would use so many
-    expected: str = ""  # where they have the group's data; such machines may come without an autoscaler
-    homes: Collection[Place] = ()  # machines that are down, where nodes lived
+    needed: int = 0  # additional machines required to proceed
+    wanted: int = 0  # additional machines that the operation would use
+    expected: str = ""  # path of the group's data on those machines, which may join without an autoscaler
+    homes: Collection[Place] = ()  # machines that hosted nodes and are now down
 
     @classmethod
     def of(cls, count: int, machines: Iterable[Machine], rules: Placement, homes: Iterable[Place] = ()) -> Shortfall:
-        """Return what ``count`` new nodes lack, beside those at ``homes``. The head is a last resort."""
+        """Return the shortfall for ``count`` new nodes, given existing nodes at ``homes``. The head is a last
+        resort.
+        """
         free = free_machines(machines, rules, homes)
         if rules.allow_colocated and free:
             return cls()
@@ -42,7 +44,7 @@ class Shortfall(NamedTuple):
         return cls(min(1, count) if rules.allow_colocated else max(0, count - len(free)), wanted)
 
     def selectors(self, rules: Placement) -> list[dict[str, str]]:
-        """Return a label selector for each wanted machine. One that is named by a label is asked for by name."""
+        """Return a label selector for each wanted machine. A machine identified by a label is requested by name."""
         named = [{home.key: home.value} for home in self.homes if home.key][: self.wanted]
         return [*named, *[label_selector(rules, ())] * (self.wanted - len(named))]
 
@@ -54,10 +56,10 @@ def wait_for_machines(
     on_progress: Callable[[str], None] | None = None,
     hold: MachineRequest | None = None,
 ) -> None:
-    """Return when ``check`` finds no shortfall, or when waiting is pointless; the caller then says what is missing.
+    """Wait until ``check`` reports no shortfall or waiting is pointless. The caller reports any missing machines.
 
-    ``check`` is called again whenever machines come or go. After a wait, stragglers get some time, too. The
-    demand is withdrawn on return, unless the caller passes a request to ``hold`` the machines with.
+    ``check`` is called again whenever machines join or leave. Once enough are up, stragglers get a grace period. The
+    autoscaler request is withdrawn on return, unless the caller passes its own request as ``hold``.
     """
     seen, lack = _ray_nodes(), check()
     if not lack.needed:
@@ -80,13 +82,13 @@ def wait_for_machines(
                     end = min(end, time.monotonic() + STRAGGLER_SECONDS)
             coming = lack.wanted - request.refused()
             if coming < max(1, lack.needed) and not (lack.expected and lack.needed):
-                check()  # machines may have come since
+                check()  # machines may have joined since the last check
                 return
 
 
 @contextlib.contextmanager
 def naming_unusable(places: Collection[Place]) -> Iterator[None]:
-    """Add the machines that were ignored for lack of rayraft to a NotEnoughMachines."""
+    """Extend a NotEnoughMachines error with the machines that were skipped because rayraft is not installed."""
     try:
         yield
     except NotEnoughMachines as error:

@@ -1,12 +1,12 @@
-"""Moves a node to the machine that has its disk now, under the same id and without copying data.
+"""Moves a node to the machine that now has its disk, keeping its ID and without copying data.
 
 Invariants (`check_moves` verifies the first three):
 
-1. A node moves only to its own disk: never to a copy, nor to the disk of another group of the same name.
-2. It moves only to a machine that the placement allows, and that has room for it.
-3. It stays on a machine that is up, has its disk and is not being drained.
-4. Its old actor is killed first. A process that survives this behind a partition still holds the directory's lease
-   (`rayraft.storage.lease`), so the new one waits.
+1. A node moves only to its own disk, never to a copy or to the disk of another group with the same name.
+2. A node moves only to a machine that the placement allows and that has capacity for it.
+3. A node stays on a machine that is up, has its disk and is not draining.
+4. The old actor is killed first. A process that survives behind a partition still holds the directory's lease
+   (`rayraft.storage.lease`), so the new process waits.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.survey import Answer, Disk, DiskKind, Survey, alive_machines, machine_in
 from rayraft.ray.surveying import BackgroundSurvey, survey
 
-SURVEY_SECONDS = 30.0  # for a machine that has answered before
-FIRST_BACKOFF, LONGEST_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are asked again
-SEARCH_SECONDS = 90.0  # for a silent machine, before a node is rebuilt without its answer
-STOP_SECONDS = 10.0  # for a node on a draining machine to close its log
-_moving = threading.Lock()  # the shards of an object share their hosts
+SURVEY_SECONDS = 30.0  # timeout for a machine that has responded before
+FIRST_BACKOFF, LONGEST_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are surveyed again
+SEARCH_SECONDS = 90.0  # wait for an unresponsive machine this long before rebuilding the node
+STOP_SECONDS = 10.0  # timeout for a node on a draining machine to close its log
+_moving = threading.Lock()  # an object's shards share hosts
 
 
 def stranded_nodes(
@@ -45,7 +45,7 @@ def stranded_nodes(
     actors: Collection[NodeId],
     up: Sequence[Machine],
 ) -> list[NodeId]:
-    """Return the nodes whose disks may be elsewhere: their machine is down or draining, or has not got the disk."""
+    """Return the nodes whose disks may be elsewhere, because their machine is down, draining or missing the disk."""
 
     def is_stranded(node: NodeId) -> bool:
         report, machine = reports.get(node), next((machine for machine in up if machine.is_at(homes[node])), None)
@@ -59,11 +59,12 @@ def stranded_nodes(
 def plan_moves(
     group: GroupRecord, stranded: Collection[NodeId], found: Survey, up: Sequence[Machine]
 ) -> dict[NodeId, NodeSpec]:
-    """Return the new spec of each stranded node whose disk another machine has. ``up`` are all machines."""
+    """Return a new spec for each stranded node whose disk is on another machine. ``up`` lists all live machines."""
     template, homes, moves = group.template, dict(group.places), {}
     disks = {node: _disks_of(group, node, found) for node in stranded}
     for node in stranded:
-        if any(machine.is_at(homes[node]) for machine in up):  # then a directory under its name belongs to it alone
+        # A live machine has sole ownership of the directory under its name.
+        if any(machine.is_at(homes[node]) for machine in up):
             disks[node] = {at: disk for at, disk in disks[node].items() if not _is_under(template, homes[node], disk)}
     seen_by = {node: [machine for machine in found.machines if machine.place in disks[node]] for node in stranded}
     moving = [node for node in stranded if not any(machine.is_at(homes[node]) for machine in seen_by[node])]
@@ -78,7 +79,7 @@ def plan_moves(
 
 
 def _is_under(template: NodeSpec, home: Place, disk: Disk) -> bool:
-    """Return whether another machine has found ``disk`` under the name of ``home``, in a ``{machine}`` path."""
+    """Return whether another machine sees ``disk`` under the name of ``home`` in a ``{machine}`` path."""
     return disk.place != home and machine_in(template.data_dir, Path(disk.directory).parent) == home.value
 
 
@@ -97,34 +98,37 @@ def check_moves(
     rules, staying = group.template.placement, [home for node, home in group.places.items() if node not in stranded]
     for node, spec in moves.items():
         (disk,) = [disk for disk in found.disks if (disk.place, disk.directory) == (spec.home, spec.directory)]
-        assert disk.identity is not None, "1: it is a node's disk"
-        assert (disk.identity.cluster_id, disk.node) == (group.cluster_id, node), "1: it is this node's disk"
-        assert not disk.copied, "1: it is not a copy"
+        assert disk.identity is not None, "1: the disk belongs to a node"
+        assert (disk.identity.cluster_id, disk.node) == (group.cluster_id, node), "1: the disk belongs to this node"
+        assert not disk.copied, "1: the disk is not a copy"
         others = [*staying, *(other.home for other in moves.values() if other is not spec)]
         assert spec.home in [machine.place for machine in free_machines(found.machines, rules, others)], (
-            "2: it has room"
+            "2: the machine has capacity"
         )
         assert node in stranded, "3: a healthy node stays"
-        assert spec.home != group.places[node], "3: its machine does not have its disk"
+        assert spec.home != group.places[node], "3: the old machine does not have the disk"
 
 
 class DiskFinder:
-    """Looks for the disks of one group's stranded nodes. It asks each new machine at once, and the others rarely."""
+    """Searches for the disks of a group's stranded nodes. New machines are surveyed immediately, others with
+    backoff.
+    """
 
     def __init__(self) -> None:
-        self._silent: dict[tuple[str, ...], float] = {}  # machines that have not answered yet, and since when
-        self._heard: set[tuple[str, ...]] = set()  # those that have: asking them again does not delay a rebuild
+        self._silent: dict[tuple[str, ...], float] = {}  # machines that have not responded yet, and since when
+        self._heard: set[tuple[str, ...]] = set()  # surveying these again does not delay a rebuild
         self._survey = BackgroundSurvey()
-        self._answers: dict[tuple[str, ...], Answer | None] = {}  # by the Ray nodes of a machine; None: no rayraft
+        # Keyed by a machine's Ray nodes; None if rayraft is not installed there.
+        self._answers: dict[tuple[str, ...], Answer | None] = {}
         self._stranded: Collection[NodeId] = ()
         self._backoff = self._again = 0.0
 
     def is_searching(self, node: NodeId) -> bool:
-        """Return whether a machine may yet report the disk of ``node``. One that stays silent is given up."""
+        """Return whether a machine may still report the disk of ``node``. Unresponsive machines eventually time out."""
         return node in self._stranded and any(time.monotonic() - at < SEARCH_SECONDS for at in self._silent.values())
 
     def moves(self, group: GroupRecord, stranded: Collection[NodeId], up: Sequence[Machine]) -> dict[NodeId, NodeSpec]:
-        """Return what `plan_moves` finds."""
+        """Survey the candidate machines and return the result of `plan_moves`."""
         now, template = time.monotonic(), group.template
         if stranded != self._stranded:
             self._heard = set()
@@ -142,15 +146,15 @@ class DiskFinder:
         self._silent = {key: self._silent.get(key, now) for key in {each.ray_nodes for each in silent} - self._heard}
         self._answers |= {each.ray_nodes: found.answers.get(each.place) for each in new if each not in silent}
         answers = {each.place: answer for each in candidates if (answer := self._answers.get(each.ray_nodes))}
-        # A node whose own machine is silent waits: that machine may still have its disk.
+        # A node whose own machine has not responded waits, because that machine may still have its disk.
         sure = [node for node in stranded if not any(machine.is_at(group.places[node]) for machine in silent)]
         return plan_moves(group, sure, Survey(answers, candidates), up)
 
 
 def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
-    """Give a node a new actor, as ``spec`` says. Does nothing if another process has just done that.
+    """Replace a node's actor according to ``spec``. Do nothing if another process has just done so.
 
-    If the node's host is down, the other shards' nodes of that host move with it, where their disks allow.
+    If the node's host is down, the other shards' nodes on that host move too, provided the new machine has their disks.
     """
     with _moving:
         node, running = spec.node_id, list_groups()
@@ -186,7 +190,7 @@ def _actor_of(spec: NodeSpec, running: Groups) -> Any:
 
 
 def _neighbours(spec: NodeSpec, running: Groups, up: Sequence[Machine]) -> list[tuple[GroupRecord, NodeSpec]]:
-    """Return the moves of the nodes that share a host with that of ``spec``, and whose disks its new machine has."""
+    """Return the moves for nodes that share a host with ``spec``'s node and whose disks are on its new machine."""
     target = eligible([machine for machine in up if machine.is_at(spec.home)], spec.placement)
     moves = []
     for name, node in running.beside(spec.group, spec.node_id):

@@ -1,7 +1,7 @@
-"""Going on after a command that ends the process of every node: without it, with repaired code, or by trying again.
+"""Recovers from a poison command, which crashes every node, by skipping it, upgrading the class or retrying it.
 
-An operator decides, and the decision is an entry of the log. Every node follows it when it applies the command, also
-when it applies its log again much later.
+An operator makes the decision, which is recorded as a log entry. Every node honors that entry when it applies the
+command, including when it replays its log much later.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from rayraft.ray.operate.upgrades import full_members, refusal, with_new_attribu
 from rayraft.replica.administration import Order, RepairEntry, TryAgain, encode_order
 from rayraft.replica.status import ReplicaStatus, Stuck, repair_key
 
-CHECK_SECONDS = 2.0  # between two checks whether the nodes are stuck
-ORDER_SECONDS = 10.0  # for one attempt to have an order carried out
+CHECK_SECONDS = 2.0  # interval between checks for stuck nodes
+ORDER_SECONDS = 10.0  # timeout for one attempt at an admin request
 
 
 def _stuck_nodes(reports: Reports) -> dict[NodeId, Stuck]:
@@ -39,14 +39,14 @@ def _stuck_nodes(reports: Reports) -> dict[NodeId, Stuck]:
 
 
 def stuck_command(reports: Reports) -> Stuck | None:
-    """Return the command at which the node that got furthest is stuck; None if no node is stuck."""
+    """Return the command that the most advanced node is stuck at, or None if no node is stuck."""
     return max(_stuck_nodes(reports).values(), key=lambda stuck: stuck.index, default=None)
 
 
 def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck | None:
-    """Wait as `GroupActors.leader` does; but a group that waits for an operator counts as started, too.
+    """Wait as `GroupActors.leader` does, but also accept a stuck group that is waiting for an operator.
 
-    Returns the command at which it is stuck, or None. Raises NoQuorum.
+    Returns the command that the group is stuck at, or None. Raises NoQuorum.
     """
     end = time.monotonic() + timeout_s
     while True:
@@ -54,10 +54,10 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
             cluster.leader(CHECK_SECONDS)
             return None
         except NoQuorum:
-            with own_deadline():  # what they report when the time is over decides
+            with own_deadline():  # the reports are needed even after the deadline
                 reports = cluster.reports()
             is_over = time.monotonic() > end or expired()
-            # Until then a node may start that can apply the command.
+            # Wait for all nodes or the timeout, because a node that is still starting may be able to apply the command.
             if is_stuck(reports) and (is_over or len(running(reports)) == len(reports)):
                 return stuck_command(reports)
             if is_over:
@@ -65,7 +65,7 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
 
 
 def is_stuck(reports: Reports) -> bool:
-    """Return whether a node is stuck, and so are all others that run and apply commands."""
+    """Return whether at least one node is stuck, and so is every other running node except witnesses."""
     return stuck_command(reports) is not None and all(
         replica.stuck is not None or node in replica.configuration.witnesses
         for node, replica in running(reports).items()
@@ -76,37 +76,41 @@ def is_stuck(reports: Reports) -> bool:
 def skip_command(
     cluster: GroupActors, *, without_absent: bool = False, although_answered: bool = False, timeout_s: float = 120.0
 ) -> Stuck:
-    """Have all nodes skip the command at which they are stuck, so that the group serves again. Returns the command.
+    """Make all nodes skip the command they are stuck at, so that the group is available again. Return the command.
 
-    The command changes nothing, and its caller gets a CommandFailed. If a node has applied it, there is nothing to
-    skip: the others take over the state of that node by themselves. So every member is asked first. ``without_absent``
-    goes on without those that do not answer: if one of them has applied the command, it is rebuilt and its answer is
-    undone. ``although_answered`` skips a command that a node has applied once, before it began to end processes: its
-    caller may have been told that it was done.
+    The command has no effect, and its caller gets CommandFailed. If any node has applied the command, there is nothing
+    to skip, because the other nodes automatically adopt that node's state. Every member is therefore queried first.
 
-    Raises RayraftError if nothing is stuck, not all members are, or the command was applied meanwhile; NoQuorum if it
-    is not done in time.
+    ``without_absent`` proceeds without unreachable members. If one of them has applied the command, it is rebuilt and
+    the command's effect is undone. ``although_answered`` skips a command that a node applied before the command began
+    to cause crashes, and that may thus have been acknowledged to its caller.
+
+    Raises RayraftError if no command is stuck, only some members are stuck, or the command was applied in the meantime.
+    Raises NoQuorum on timeout.
     """
     stuck, members = _wait_until_all_stuck(cluster, without_absent)
     if stuck.place is None:
-        raise RayraftError(f"{stuck}. It cannot be skipped, because it is not known which command of the entry it is")
-    survivors = [node for node, own in members.items() if own.reached >= stuck.index]  # in an earlier process
+        raise RayraftError(
+            f"{stuck}. It cannot be skipped because it is not known which command in the entry caused the crash"
+        )
+    # Applied it in an earlier process.
+    survivors = [node for node, own in members.items() if own.reached >= stuck.index]
     if survivors and not although_answered:
         names = ", ".join(map(str, survivors))
         raise RayraftError(
-            f"{stuck.command} (entry {stuck.index}) was applied once by node {names}, so its caller may have been told "
-            "that it is done. Find out what has changed since then, such as a library or a machine, undo that, and try "
-            "again (`rayraft retry`). although_answered=True skips the command all the same"
+            f"{stuck.command} (entry {stuck.index}) was previously applied by node {names}, so it may have been "
+            "acknowledged to its caller. Find and undo what has changed since then, such as a library or a machine, "
+            "then run `rayraft retry`. To skip the command anyway, pass although_answered=True"
         )
     _repair(cluster, stuck, Repair(stuck.index, skipped=stuck.place))
     return stuck
 
 
 def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
-    """Have the new class ``cls`` apply the command at which all nodes are stuck. Returns the new version.
+    """Upgrade to ``cls`` and apply the command that all nodes are stuck at. Return the new class version.
 
-    `Cluster.upgrade` would come too late: it is a command after the one that is stuck. Raises the same as
-    `skip_command`, and UpgradeFailed if a node cannot load the class or migrate its state: then nothing is changed.
+    A regular upgrade cannot help, because it is a command queued behind the stuck one. Raises the same errors as
+    `skip_command`. Raises UpgradeFailed, with nothing changed, if a node cannot load the class or migrate its state.
     """
     marked_methods(cls)
     stuck, members = _wait_until_all_stuck(cluster, without_absent)
@@ -118,28 +122,29 @@ def upgrade_stuck(cluster: GroupActors, cls: type, *, without_absent: bool) -> i
     version = int(max(versions.values())) + 1
     if newest_of(cluster.reports()).version < version:
         raise UpgradeFailed(
-            f"{cluster.name!r} is past {stuck.command}, but still runs its old class: upgrade again to see why"
+            f"{cluster.name!r} is past {stuck.command} but still runs its old class: upgrade again to see why"
         )
     return version
 
 
 def may_retry(nodes: Mapping[NodeId, ReplicaStatus], commit: int) -> dict[NodeId, Stuck]:
-    """Return the stuck nodes that have all that was committed, up to ``commit``.
+    """Return the stuck nodes that have committed the log up to ``commit``.
 
-    Another one may lack the repair that skips its command. It would apply that, and stale reads would show it.
+    Any other node may be missing the repair entry that skips its command. It would apply the command, and stale reads
+    would expose the result.
     """
     return {node: status.stuck for node, status in nodes.items() if status.stuck and status.commit >= commit}
 
 
 @sets_deadline
 def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
-    """Have the stuck nodes try their commands again, after a library or a machine was repaired. Returns the command.
+    """Make the stuck nodes retry their command after a library or machine was fixed. Return the command.
 
-    If it still ends the processes, the nodes are stuck again after a few more attempts. Raises the same as
-    `skip_command`, and RayraftError if the command was skipped meanwhile.
+    If the command still crashes the nodes, they become stuck again after a few attempts. Raises the same errors as
+    `skip_command`, and RayraftError if the command was skipped in the meantime.
     """
     commit = max((status.commit for status in running(cluster.reports()).values()), default=0)
-    for _ in poll(CHECK_SECONDS):  # under load a follower is always a moment behind
+    for _ in poll(CHECK_SECONDS):  # under load, a follower always lags slightly
         reports = cluster.reports()
         everyone, found = _stuck_nodes(reports), may_retry(running(reports), commit)
         if found == everyone:
@@ -148,28 +153,28 @@ def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
         raise _nothing_stuck(cluster)
     if not found:
         raise NoQuorum(
-            f"nothing was tried again: node {', '.join(map(str, everyone))} of {cluster.name!r} is stuck, but lacks "
-            "entries that the others have, perhaps the decision to skip its command. Check that it reaches them: "
-            "then it takes over their state by itself"
+            f"nothing was retried: node {', '.join(map(str, everyone))} of {cluster.name!r} is stuck but is missing "
+            "log entries, possibly including the decision to skip its command. Check that it can reach the other "
+            "nodes; it then adopts their state automatically"
         )
     orders = {node: encode_order(TryAgain(stuck.index)) for node, stuck in found.items()}
     gather({node: cluster.actor(node).order.remote(order) for node, order in orders.items()}, ORDER_SECONDS)
     stuck = max(found.values(), key=lambda stuck: stuck.index)
     if _was_skipped(_wait_until_past(cluster, stuck), stuck):
         raise RayraftError(
-            f"{stuck.command} (entry {stuck.index}) was not applied: another operator has skipped it. If it is still "
-            "wanted, call it again"
+            f"{stuck.command} (entry {stuck.index}) was not applied because another operator skipped it. If you "
+            "still need the command, call it again"
         )
     return stuck
 
 
-# --- the steps --------------------------------------------------------------------------------------------------------
+# --- helpers ----------------------------------------------------------------------------------------------------------
 
 
 def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[Stuck, dict[NodeId, Stuck]]:
-    """Return the `stuck_command`, and where each member that answers is stuck.
+    """Wait until all members are stuck. Return the `stuck_command` and where each reachable member is stuck.
 
-    Until all of them are, a node may start that can apply the command.
+    Until then, a node that is still starting may be able to apply the command.
     """
     for _ in poll():
         cluster.look_again()
@@ -182,46 +187,46 @@ def _wait_until_all_stuck(cluster: GroupActors, without_absent: bool) -> tuple[S
         waiting = [node for node in members if node in up and up[node].stuck is None]
         if not waiting and (not absent or without_absent):
             return stuck, {node: own for node, own in _stuck_nodes(reports).items() if node in members}
-        text = f"nothing was decided about {stuck.command} (entry {stuck.index})"
+        text = f"no action was taken on {stuck.command} (entry {stuck.index})"
     if waiting:
         names = ", ".join(map(str, waiting))
         raise RayraftError(
-            f"{text}: node {names} may be able to apply it; the others then take over its state by themselves"
+            f"{text}: node {names} may be able to apply it, in which case the others adopt its state automatically"
         )
     raise RayraftError(
-        f"{text}, because a node that does not answer may have applied it ({listed(absent)}). Bring it back or remove "
-        "it; without_absent=True goes on without it, and undoes what it has answered"
+        f"{text}, because an unreachable node may have applied it ({listed(absent)}). Bring that node back or remove "
+        "it. To proceed without it and undo anything it acknowledged, pass without_absent=True"
     )
 
 
 def _repair(cluster: GroupActors, stuck: Stuck, repair: Repair) -> None:
-    """Have the leader log ``repair``, and wait until it has helped. It may be repeated: equal repairs count once.
+    """Make the leader append ``repair`` and wait for it to take effect. Duplicate repairs count once.
 
-    Raises RayraftError if the group has moved past the command without it.
+    Raises RayraftError if the group has moved past the command without this repair.
     """
     unanswered = False
     for _ in poll():
         status = _ask_leader(cluster, RepairEntry(repair))
         if status is Status.OK:
             break
-        unanswered |= status in (None, Status.NOT_LEADER)  # this attempt may have been logged
-        # A leader also refuses while it replays its log, before it is stuck again.
+        unanswered |= status in (None, Status.NOT_LEADER)  # this attempt may have been appended
+        # A leader also rejects the request while it replays its log, before it becomes stuck again.
         if status is Status.REFUSED and _is_past(reports := cluster.reports(), stuck):
             if _was_honoured(reports, repair):
                 break
             raise _overtaken(stuck, repair, reports, unanswered)
     else:
         raise NoQuorum(
-            f"no leader of {cluster.name!r} confirmed the order in time, and it may still take effect: is a majority "
-            "of its nodes up?"
+            f"no leader of {cluster.name!r} confirmed the repair in time, but it may still take effect: check that a "
+            "majority of the nodes is up"
         )
     _wait_until_past(cluster, stuck)
-    # So that a node which restarts does not apply the command again. Do not wait for a node that takes too long.
+    # Take a snapshot so that a restarting node does not reapply the command. Do not wait for slow nodes.
     cluster.take_snapshot(seconds_left() / len(cluster.nodes))
 
 
 def _ask_leader(cluster: GroupActors, order: Order) -> Status | None:
-    """Return the status of the leader's answer to ``order``: BUSY if there is no leader, None if it does not answer."""
+    """Send an admin request to the leader and return its status: BUSY if there is no leader, None if no reply."""
     leading = newest_leader(cluster.reports())
     if leading is None:
         return Status.BUSY
@@ -243,26 +248,28 @@ def _was_skipped(reports: Reports, stuck: Stuck) -> bool:
 
 
 def _overtaken(stuck: Stuck, repair: Repair, reports: Reports, unanswered: bool) -> RayraftError:
-    """Return the error for a repair that the leader refuses, because it is past the command."""
+    """Return the error for a repair that the leader rejected because it is already past the command."""
     command = f"{stuck.command} (entry {stuck.index})"
     if unanswered:
         return RayraftError(
-            f"the group is past {command}, but the leader's answer was lost, so it is unknown whether this order took "
-            "effect: check the state of the object"
+            f"the group is past {command}, but the leader's reply was lost, so it is unknown whether this repair "
+            "took effect: check the object's state"
         )
     outcome = "skipped" if _was_skipped(reports, stuck) else "applied"
     if repair.upgrade:
-        return UpgradeFailed(f"the class was not upgraded, because {command} was {outcome} meanwhile: upgrade again")
+        return UpgradeFailed(
+            f"the class was not upgraded because {command} was {outcome} in the meantime: upgrade again"
+        )
     return RayraftError(
-        f"{command} was not skipped: it was applied meanwhile, after a retry, an upgrade or by a node that came back. "
+        f"{command} was not skipped: it was applied in the meantime by a retry, an upgrade or a node that came back. "
         "If its effect is unwanted, undo it with another command"
     )
 
 
 def _wait_until_past(cluster: GroupActors, before: Stuck) -> Reports:
-    """Wait until a leader serves: it has then applied its whole log. Returns the reports that show it.
+    """Wait until a leader is serving, which means it has applied its whole log. Return the reports showing that.
 
-    Raises RayraftError if the nodes are stuck again, at another command.
+    Raises RayraftError if the nodes become stuck at another command.
     """
     for _ in poll():
         reports = cluster.reports()
@@ -270,12 +277,12 @@ def _wait_until_past(cluster: GroupActors, before: Stuck) -> Reports:
             return reports
         now = stuck_command(reports)
         if now is not None and now.index >= before.index and (now.index, now.place) != (before.index, before.place):
-            raise RayraftError(f"{before.command} is repaired, but now the nodes are stuck at another command: {now}")
-    raise NoQuorum(f"{cluster.name!r} does not serve yet. {now or 'Its nodes are starting'}")
+            raise RayraftError(f"{before.command} was repaired, but the nodes are now stuck at another command: {now}")
+    raise NoQuorum(f"{cluster.name!r} is not available yet. {now or 'Its nodes are starting'}")
 
 
 def _nothing_stuck(cluster: GroupActors) -> RayraftError:
     return RayraftError(
-        f"no command of {cluster.name!r} is stuck: `rayraft status {cluster.name}` (cluster.status()) shows the state "
-        "of its nodes"
+        f"{cluster.name!r} is not stuck at any command: see `rayraft status {cluster.name}` or cluster.status() for "
+        "the state of its nodes"
     )

@@ -1,4 +1,4 @@
-"""Changes to all nodes of a group while it serves: their number, and their processes."""
+"""Online scaling and rolling restarts."""
 
 from __future__ import annotations
 
@@ -32,29 +32,32 @@ from rayraft.replica.administration import PreferLeaders
 
 PATIENCE_SECONDS = 5.0
 RECOVERY_SECONDS = 20.0
-PREFER_SECONDS = 60.0  # to find the leader, and to have it prefer the same nodes as before
+PREFER_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
 Progress: TypeAlias = Callable[[str], None]
-replace_supervisor: Any = None  # set by `rayraft.ray.supervisor`, which builds on this module
+replace_supervisor: Any = None  # set by `rayraft.ray.supervisor`, which imports this module
 
 
 def ignore(_: str) -> None:
-    """Ignore progress."""
+    """Discard a progress message."""
 
 
 def _healthy(reports: Reports) -> dict[NodeId, ReplicaStatus]:
-    """Return the status of each node that answers, and takes part with a correct state."""
+    """Return the status of each node that is reachable, running and not diverged."""
     return running({node: report for node, report in answered(reports).items() if report.state is NodeState.RUNNING})
 
 
-# --- the size ---------------------------------------------------------------------------------------------------------
+# --- scaling ----------------------------------------------------------------------------------------------------------
 
 
 def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configuration:
-    """Change the number of voters. Invariants:
+    """Change the number of voters.
 
-    1. The voters change in one joint step, and only to voters a majority of whom answers and has caught up.
-    2. If it fails, it removes the learners that it has added. Learners that it could not remove, because its own
-       process was killed, become voters when it is repeated.
+    Invariants:
+
+    1. The voters change in a single joint configuration change, and only if a majority of the new voters is reachable
+       and caught up.
+    2. On failure, the learners added by this call are removed. If the calling process is killed first, a retry promotes
+       those learners to voters.
     """
     if nodes not in SIZES:
         raise bad_size(nodes)
@@ -66,8 +69,8 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
     sick, coming = [node for node in stay if node not in healthy], nodes - len(stay)
     if nodes - len(sick) < majority(nodes):
         raise MembershipRefused(
-            f"of {nodes} voters only {nodes - len(sick)} would answer, which is no majority: first bring nodes "
-            f"{', '.join(map(str, sick))} back, or replace them"
+            f"only {nodes - len(sick)} of {nodes} voters would be reachable, which is not a majority: first bring "
+            f"back or replace nodes {', '.join(map(str, sick))}"
         )
     learners = [node for node in configuration.learners if node in healthy][:coming]
     still_learners = [node for node in configuration.learners if node not in learners]
@@ -93,17 +96,17 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
 
 
 def _require_voters(cluster: GroupActors, before: Configuration) -> None:
-    """Raise MembershipRefused if somebody else has changed the voters: their change must not be undone."""
+    """Raise MembershipRefused if another client has changed the voters, so that its change is not undone."""
     now = cluster.configuration()
     if set(now.voters) != set(before.voters):
         raise MembershipRefused(
-            f"somebody else has changed the voters meanwhile, to {', '.join(map(str, now.voters))}: if that is not "
+            f"another client changed the voters to {', '.join(map(str, now.voters))} in the meantime: if that is not "
             "what you want, try again"
         )
 
 
 def _end_leftovers(cluster: GroupActors) -> None:
-    """End actors that are left from an interrupted operator: a lower id than the highest never joins any more."""
+    """Terminate actors left over from an interrupted operation. A node with an ID below the highest can never join."""
     configuration = cluster.configuration()
     cluster.look_again()
     for node in set(cluster.nodes) - set(configuration.members()):
@@ -114,7 +117,7 @@ def _end_leftovers(cluster: GroupActors) -> None:
 def _describe_change(configuration: Configuration, wanted: list[NodeId]) -> str:
     come = [str(node) for node in wanted if node not in configuration.voters]
     go = [str(node) for node in configuration.voters if node not in wanted]
-    parts = [f"nodes {', '.join(come)} catch up"] * bool(come) + [f"nodes {', '.join(go)} leave"] * bool(go)
+    parts = [f"promoting nodes {', '.join(come)}"] * bool(come) + [f"removing nodes {', '.join(go)}"] * bool(go)
     return " and ".join(parts)
 
 
@@ -130,7 +133,10 @@ def _who_stays(
     leader: NodeId,
     zones: Mapping[NodeId, str] = MappingProxyType({}),
 ) -> list[NodeId]:
-    """Return the voters that stay: sick ones leave first, the leader last, and before it those in crowded places."""
+    """Return the voters to keep.
+
+    Unhealthy nodes are removed first, then nodes on crowded machines and in crowded zones. The leader is removed last.
+    """
     stay, healthy = list(configuration.voters), _healthy(reports)
     homes = {node: str(report.home) for node, report in answered(reports).items()}
     while len(stay) > nodes:
@@ -143,7 +149,7 @@ def _who_stays(
     return stay
 
 
-# --- the processes ----------------------------------------------------------------------------------------------------
+# --- rolling restart --------------------------------------------------------------------------------------------------
 
 
 def restart_nodes(
@@ -153,15 +159,15 @@ def restart_nodes(
     renewed: set[Any],
     environment: NewEnvironment | None = None,
 ) -> None:
-    """Restart the nodes' processes, one after the other. A host restarts with all its nodes, those of other groups too.
+    """Restart the node processes one at a time. A host restarts with all its nodes, including other groups' nodes.
 
-    ``renewed`` has the hosts that were restarted already, and gets the others. With an ``environment`` each actor is
-    replaced by one in that environment. Invariants:
+    ``restarted_hosts`` holds the hosts that were already restarted and is updated in place. If ``environment`` is
+    given, each actor is replaced by one in that environment. Invariants:
 
-    1. A voter is restarted only while a majority without it is up and has caught up.
-    2. The leader is restarted last, after it has handed over.
-    3. No node is restarted if the version installed here could not run beside the others.
-    4. No node is restarted unless the new environment works on all their machines.
+    1. A voter is restarted only while a majority excluding it is up and caught up.
+    2. The leader is restarted last, after transferring leadership.
+    3. No node is restarted if the version installed here is incompatible with the running nodes.
+    4. No node is restarted unless the new environment works on every node's machine.
     """
     cluster.reports()  # raises WrongVersion
     if environment is not None:
@@ -204,13 +210,13 @@ def restart_supervisor(cluster: GroupActors, environment: NewEnvironment | None)
 
 
 def _next(todo: list[NodeId], leader: NodeId, reports: Reports) -> NodeId:
-    """Choose the next node. Sick ones go first: the restart may help them, and does not weaken the group."""
+    """Choose the next node. Unhealthy nodes go first: a restart may fix them and does not weaken the group."""
     return min(todo, key=lambda node: (node == leader, node in _healthy(reports), node))
 
 
 @contextmanager
 def _nobody_preferred(cluster: GroupActors) -> Iterator[None]:
-    """Prefer no leader for a while: a preferred one would lead again before it could be restarted."""
+    """Temporarily clear the preferred leaders, which would otherwise regain leadership before being restarted."""
     preferred = cluster.configuration().preferred
     if preferred:
         members.order(cluster, PreferLeaders([]))
@@ -225,14 +231,14 @@ def _nobody_preferred(cluster: GroupActors) -> Iterator[None]:
 
 
 def _prefer_again(cluster: GroupActors, preferred: tuple[NodeId, ...]) -> None:
-    """Restore the preferred leaders, without those that are no longer members."""
+    """Restore the preferred leaders, except those that have left the group."""
     if preferred:
         there = cluster.configuration().members()
         members.order(cluster, PreferLeaders([node for node in preferred if node in there]))
 
 
 def _wait_until_safe(cluster: GroupActors, configuration: Configuration, node: NodeId) -> None:
-    """Raise NoQuorum unless a majority without ``node`` has caught up, now or after a short wait."""
+    """Wait briefly for a majority excluding ``node`` to catch up. Raise NoQuorum if it does not."""
     for _ in poll(PATIENCE_SECONDS):
         reports = cluster.reports()
         commit = max((status.commit for status in running(reports).values()), default=0)
@@ -245,18 +251,18 @@ def _wait_until_safe(cluster: GroupActors, configuration: Configuration, node: N
             return
     if voters == (node,):
         raise NoQuorum(
-            f"node {node} of {cluster.name!r} is not restarted, because nobody else serves meanwhile: "
-            "allow_downtime=True restarts it all the same"
+            f"node {node} of {cluster.name!r} was not restarted because it is the only voter, so the group would be "
+            "unavailable: to restart it anyway, pass allow_downtime=True"
         )
     raise NoQuorum(
-        f"node {node} of {cluster.name!r} is not restarted: of {len(voters)} voters only {len(up)} others are up and "
-        "have caught up, which is no majority. First bring the others back; allow_downtime=True restarts it all the "
-        "same"
+        f"node {node} of {cluster.name!r} was not restarted: without it, only {len(up)} of {len(voters)} voters are "
+        "up and caught up, which is not a majority. Bring the others back first, or pass allow_downtime=True to "
+        "restart it anyway"
     )
 
 
 def _sharing_a_process(cluster: GroupActors, node: NodeId) -> Iterator[tuple[GroupActors, NodeId]]:
-    """Yield the nodes that restart with ``node``, each with its group: itself, and the others of its host."""
+    """Yield (group, node) for each node that restarts with ``node``: the node itself and the others on its host."""
     yield cluster, node
     if isinstance(cluster.actor(node), HostedNode):
         groups = list_groups()
@@ -265,28 +271,27 @@ def _sharing_a_process(cluster: GroupActors, node: NodeId) -> Iterator[tuple[Gro
 
 
 def _hand_over(cluster: GroupActors, node: NodeId, on_progress: Progress) -> None:
-    """Have another node lead if ``node`` does, and another one can."""
+    """If ``node`` is the leader, transfer leadership to another eligible node, if there is one."""
     if cluster.leader(seconds_left()) != node:
         return
     healthy, configuration = _healthy(cluster.reports()), cluster.configuration()
     if heirs := (healthy.keys() & configuration.voters) - {node, *configuration.witnesses}:
         heir = max(heirs, key=lambda other: (healthy[other].applied, -other))
-        on_progress(f"node {node} hands over to node {heir}")
+        on_progress(f"transferring leadership from node {node} to node {heir}")
         members.transfer(cluster, heir)
 
 
 def _restart(cluster: GroupActors, node: NodeId, before: NodeReport | Exception | None) -> None:
-    """End the process of a node, and wait until its new one has caught up.
+    """Kill a node's process and wait until the new process has caught up.
 
-    Ray starts that under the same name, on the same machine. Does not wait for a node that somebody else removes
-    meanwhile.
+    Ray restarts the actor under the same name on the same machine. Stops waiting if another client removes the node.
     """
     ray.kill(cluster.actor(node), no_restart=False)
     _wait_until_back(cluster, node, before.pid if isinstance(before, NodeReport) else 0)
 
 
 def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -> None:
-    """Replace the actor of a node with one in ``environment``. If the node fails there, put it back."""
+    """Replace a node's actor with one in ``environment``. Roll back if the node fails there."""
     sharing = list(_sharing_a_process(cluster, node))
     specs = sorted((members.spec_of(*each) for each in sharing), key=lambda spec: number_of(spec.group))
     gather({number: group.actor(each).stop.remote() for number, (group, each) in enumerate(sharing)}, PATIENCE_SECONDS)
@@ -303,21 +308,21 @@ def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -
 
 
 def _wait_until_back(cluster: GroupActors, node: NodeId, old: int) -> None:
-    """Wait until a process of the node other than ``old`` has caught up. Raises NoQuorum."""
+    """Wait until the node runs under a PID other than ``old_pid`` and has caught up. Raises NoQuorum."""
     actor = cluster.actor(node)
     goal, failing_since = 0, FOREVER
     for _ in poll():
         report = result_of(actor.report.remote(), 5.0)
-        if isinstance(report, ActorDiedError):  # the actor has ended for good
+        if isinstance(report, ActorDiedError):  # the actor is permanently dead
             actor = _next_actor(cluster, node)
             if actor is None:
                 return
         if isinstance(report, NodeReport) and report.pid != old:
             failing = report.state is NodeState.FAILED
             failing_since = min(failing_since, time.monotonic()) if failing else FOREVER
-            if time.monotonic() - failing_since > RECOVERY_SECONDS:  # until then it may recover by itself
+            if time.monotonic() - failing_since > RECOVERY_SECONDS:  # until then the node may recover on its own
                 raise NoQuorum(
-                    f"node {node} of {cluster.name!r} cannot start, so no further node is restarted: {report.error}"
+                    f"node {node} of {cluster.name!r} cannot start, so no more nodes will be restarted: {report.error}"
                 )
             if not goal and _healthy({node: report}):
                 _, leader = cluster.leader_report(seconds_left())
@@ -326,21 +331,21 @@ def _wait_until_back(cluster: GroupActors, node: NodeId, old: int) -> None:
                 return
     found = report if isinstance(report, Exception) else report.error or report.state.value
     raise NoQuorum(
-        f"node {node} of {cluster.name!r} did not start again in time, so no further node is restarted: {found}"
+        f"node {node} of {cluster.name!r} did not restart in time, so no more nodes will be restarted: {found}"
     )
 
 
 def _next_actor(cluster: GroupActors, node: NodeId) -> Any | None:
-    """Return the new actor of a node whose actor somebody has ended; None if the node was removed.
+    """Return the new actor of a node whose actor was terminated, or None if the node was removed.
 
-    Raises NoQuorum, NoSuchGroup.
+    Raises NoQuorum or NoSuchGroup.
     """
     found = find_nodes(cluster.name).get(node)
     if found is not None:
         cluster.admit(node, found)
     elif node in cluster.configuration().members():
         raise NoQuorum(
-            f"the actor of node {node} of {cluster.name!r} was ended while it was restarted, so no further node is "
-            "restarted: try again when the supervisor has started the node again, or replace the node"
+            f"the actor of node {node} of {cluster.name!r} was terminated during its restart, so no more nodes will "
+            "be restarted: retry once the supervisor has restarted the node, or replace the node"
         )
     return found

@@ -1,4 +1,4 @@
-"""The arguments of `start`, checked before any machine is asked and any node is started."""
+"""Validates the arguments of `start` before any machine is contacted or any node is started."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from rayraft.storage.identity import IDENTITY_FILE, FoundingClass
 
 @dataclass(frozen=True, slots=True)
 class StartOptions:
-    """The checked arguments of `start`."""
+    """The validated arguments of `start`."""
 
-    template: NodeSpec  # of every node, but for its id, machine and directory
+    template: NodeSpec  # shared by all nodes, except for the ID, machine and directory
     cls: type
     founding: FoundingClass  # describes ``cls``
     nodes: int
@@ -41,7 +41,7 @@ class StartOptions:
     start_timeout_s: float = 120.0
     upgrade: bool | None = None
     create: bool = True  # whether the group may be bootstrapped
-    plant: Callable[[Cluster], None] | None = None  # gives new nodes their state (`restore`)
+    plant: Callable[[Cluster], None] | None = None  # seeds new nodes with their initial state (`restore`)
 
     @property
     def name(self) -> str:
@@ -55,7 +55,7 @@ class StartOptions:
         return replace(self, template=replace(self.template, **changes))
 
     def for_shard(self, number: int) -> StartOptions:
-        """Return the options of one group of this object."""
+        """Return the options for one shard of this object."""
         data_dir = f"{self.data_dir}/{SHARD_DIRECTORY}{number}"
         return self.with_template(group=shard_name(self.name, number), data_dir=data_dir)
 
@@ -72,31 +72,31 @@ def check_arguments(
     settings: Settings | None,
     timeout_s: float,
 ) -> StartOptions:
-    """Check all that can be checked without asking a machine. Raises BadConfiguration."""
+    """Validate everything that can be checked without contacting a machine. Raises BadConfiguration."""
     settings = settings or Settings()
     if not isinstance(settings, Settings):
-        raise BadConfiguration(f"settings must be made by rayraft.Settings(...), not {settings!r}")
+        raise BadConfiguration(f"settings must be a rayraft.Settings instance, not {settings!r}")
     marked_methods(cls := plain_class(cls))
     check_group_name(name)
     directory = _directory(data_dir)
     if not isinstance(nodes, int) or nodes not in range(1, MAX_NODES + 1):
         raise bad_size(nodes)
     check_timeout(timeout_s)
-    if os.path.exists(directory / IDENTITY_FILE):  # False, too, if only the user that Ray runs as can look there
+    if os.path.exists(directory / IDENTITY_FILE):  # also False if only Ray's user can read the directory
         raise BadConfiguration(
-            f"{directory} is the directory of one node, and data_dir must be the one that contains those of all nodes: "
-            f"pass data_dir={str(directory.parent)!r}"
+            f"{directory} is the directory of a single node, but data_dir must be the parent of all node "
+            f"directories: pass data_dir={str(directory.parent)!r}"
         )
     if not 0 <= witnesses <= nodes // 2:
         raise BadConfiguration(
-            f"witnesses must be 0 to {nodes // 2} of {nodes} nodes, not {witnesses!r}: a majority has to store the data"
+            f"witnesses must be 0 to {nodes // 2} for {nodes} nodes, not {witnesses!r}: a majority must store the data"
         )
     template = NodeSpec(
         group=name,
         node_id=1,
         directory="",
         config=settings.replica_config(1),
-        # With the text of the user's modules: the group keeps it, and applies its log by that.
+        # Include the source of the user's modules: the group stores it and uses it to apply its log.
         machine=attach_sources(pickled_founding(cls, args, kwargs or {}), cls, tuple(args), dict(kwargs or {})),
         fsync=settings.fsync,
         niceness=settings.niceness,
@@ -109,10 +109,11 @@ def check_arguments(
 
 
 def _directory(data_dir: object) -> Path:
-    if not isinstance(data_dir, (str, Path)) or re.match(r"\w+:/", str(data_dir)):  # a Path has only one slash there
+    if not isinstance(data_dir, (str, Path)) or re.match(r"\w+:/", str(data_dir)):  # Path collapses "://" to ":/"
         raise BadConfiguration(
-            f"data_dir must be a directory on the disks of the machines where the nodes run, not {data_dir!r}: pass a "
-            "path, as in data_dir='/var/lib/rayraft/kv'. Other storage is for the files of handle.cluster.backup(...)"
+            f"data_dir must be a directory on the disks of the machines that run the nodes, not {data_dir!r}: pass a "
+            "path, such as data_dir='/var/lib/rayraft/kv'. Use other storage for the files written by "
+            "handle.cluster.backup(...)"
         )
     return Path(data_dir).expanduser().resolve()
 
@@ -121,17 +122,17 @@ def pickled_founding(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) 
     """Return the pickled (class, args, kwargs) for the nodes. Raises BadConfiguration."""
     if not isinstance(args, Sequence) or isinstance(args, (str, bytes)) or not isinstance(kwargs, Mapping):
         raise BadConfiguration(
-            f"args must be a list or tuple and kwargs a dictionary, not {args!r} and {kwargs!r}: one argument is "
-            "args=(value,)"
+            f"args must be a list or tuple and kwargs a dictionary, not {args!r} and {kwargs!r}: for a single "
+            "argument, use args=(value,)"
         )
     try:
         data = dumps_visiting((cls, tuple(args), dict(kwargs)))
     except Exception as error:
         parts = {"args": args, "kwargs": kwargs}
         at_fault = (name for name in parts if not pickles(parts[name]))
-        what = next(at_fault, "") or stays_behind(cls) or f"{cls.__name__}, or what it uses,"
+        what = next(at_fault, "") or stays_behind(cls) or f"{cls.__name__} or something it references"
         raise BadConfiguration(
-            f"{what} cannot be pickled, so it cannot be sent to the nodes ({error}): create what cannot be pickled in "
+            f"{what} cannot be pickled, so it cannot be sent to the nodes ({error}): create unpicklable objects in "
             "__init__, which runs on the nodes"
         ) from error
     return data

@@ -1,6 +1,6 @@
-"""Where the nodes of a group that does not run have to start, by what its machines have stored.
+"""Plans where a stopped group's nodes start, based on the data found on each machine.
 
-This decides whether `start` founds the group or resumes it.
+The plan also determines whether `start` bootstraps the group or resumes it.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ from rayraft.ray.survey import Disk, DiskKind, Survey, alive_machines
 from rayraft.ray.surveying import survey
 from rayraft.storage.identity import Identity, founded_at
 
-RELEASE_SECONDS = 5.0  # for the processes of a Ray cluster that has just ended to release their disks
-OUTSIDE_SECONDS = 30.0  # for machines outside the placement to report their disks
+RELEASE_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
+OUTSIDE_SECONDS = 30.0  # timeout for machines outside the placement to report their disks
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,12 +49,12 @@ class StartPlan:
     """Which nodes to start, and where."""
 
     options: StartOptions
-    is_new: bool  # the group is to be founded: no disk shows that it was
+    is_new: bool  # whether to bootstrap: no disk shows that the group existed
     specs: list[NodeSpec]
-    absent: dict[NodeId, str]  # the nodes that do not start now, and why
-    unfinished: dict[NodeId, str]  # the directories of nodes that never became members, and are not started
+    absent: dict[NodeId, str]  # the nodes that cannot start now, each with the reason
+    unfinished: dict[NodeId, str]  # directories of nodes that never became members and are not started
     aside: Mapping[NodeId, str]  # see `Answer`
-    cluster_id: str = ""  # of a group that resumes
+    cluster_id: str = ""  # set only for a group that resumes
 
     @property
     def places(self) -> dict[NodeId, Place]:
@@ -62,7 +62,7 @@ class StartPlan:
 
 
 def survey_when_ready(options: StartOptions) -> Survey:
-    """Do as `survey_disks`, after waiting for the machines that the group lacks if there is hope for them."""
+    """Call `survey_disks`, first waiting for any missing machines that may still join."""
     surveys: list[Survey] = []
 
     def check() -> Shortfall:
@@ -74,9 +74,9 @@ def survey_when_ready(options: StartOptions) -> Survey:
 
 
 def survey_disks(options: StartOptions) -> Survey:
-    """Ask the machines what they have stored of the group. Those outside the placement only if a disk is missing.
+    """Survey the machines for the group's data. Machines outside the placement are included if a disk is missing.
 
-    Raises DirectoryInUse if another Ray cluster runs it, and NoQuorum.
+    Raises DirectoryInUse if the group is running in another Ray cluster, and NoQuorum.
     """
     session, name, rules = session_name(), options.name, options.template.placement
     for _ in poll(RELEASE_SECONDS, pause=0.5):
@@ -93,14 +93,14 @@ def survey_disks(options: StartOptions) -> Survey:
             return found
     directory, address = held[0]
     raise DirectoryInUse(
-        f"{name!r} runs already, in another Ray cluster, at {address}, which uses {directory}: "
-        f'use it from here with ray.init(address="{address}") and then rayraft.connect({name!r}), or end it there '
-        f"with `rayraft shutdown {name} --address {address}`, and start it again"
+        f"{name!r} is already running in another Ray cluster at {address}, which uses {directory}: connect to it "
+        f'with ray.init(address="{address}") and rayraft.connect({name!r}), or stop it '
+        f"with `rayraft shutdown {name} --address {address}` and start it again"
     )
 
 
 def _is_complete(options: StartOptions, found: Survey) -> bool:
-    """Return whether every node that the disks name has been found, and has a machine."""
+    """Return whether every node listed on the disks has been found and has a machine."""
     if not found.best_of(DiskKind.MEMBER):
         return False
     nodes = _nodes_to_resume(found)
@@ -109,10 +109,10 @@ def _is_complete(options: StartOptions, found: Survey) -> bool:
 
 
 def _shortfall(options: StartOptions, found: Survey) -> Shortfall:
-    """Return which machines the group lacks to bootstrap, or to resume with a majority."""
+    """Return the machines that the group still needs in order to bootstrap, or to resume with a majority."""
     rules, record = options.template.placement, find_record(options.name, options.data_dir)
     if found.shards and not is_shard(options.name):
-        return Shortfall()  # each shard waits for its own
+        return Shortfall()  # each shard waits for its own machines
     if not found.best_of(DiskKind.MEMBER):
         lack = Shortfall.of(options.nodes, found.machines, rules)
         if _earlier_data(options, found) or not options.create:
@@ -134,9 +134,9 @@ def _down(places: Iterable[Place], found: Survey) -> list[Place]:
 
 
 def plan_start(options: StartOptions, found: Survey) -> StartPlan:
-    """Decide by the disks whether to found or resume the group, and where its nodes start.
+    """Decide from the disks whether to bootstrap or resume the group, and where its nodes start.
 
-    Raises WrongDirectory, BadConfiguration, NotEnoughMachines, LostDisk, NoSuchGroup, and NoQuorum.
+    Raises WrongDirectory, BadConfiguration, NotEnoughMachines, LostDisk, NoSuchGroup or NoQuorum.
     """
     if is_shard(options.name) and found.in_whole:
         raise is_whole(whole_of(options.name))
@@ -149,37 +149,38 @@ def plan_start(options: StartOptions, found: Survey) -> StartPlan:
 
 def is_whole(name: str) -> BadConfiguration:
     return BadConfiguration(
-        f"{name!r} is one group: start it without shards=. To spread it, write a backup, and restore that with "
-        "shards=, under another name and data_dir"
+        f"{name!r} is not sharded: start it without shards=. To shard it, take a backup and restore it with shards= "
+        "under another name and data_dir"
     )
 
 
 def in_use(directories: str) -> WrongDirectory:
     return WrongDirectory(
         f"a backup can only be restored to empty directories, and these are in use: {directories}. Choose another "
-        "data_dir; or empty them on every machine, if they are left from a restore that was interrupted"
+        "data_dir, or empty them on every machine if they are left over from an interrupted restore"
     )
 
 
 def _check_owner(options: StartOptions, found: Survey) -> None:
-    """Raise WrongDirectory if a directory belongs to a group of another name."""
+    """Raise WrongDirectory if a directory belongs to a group with a different name."""
     for disk in found.all_of(DiskKind.UNFINISHED, DiskKind.FOUNDING, DiskKind.MEMBER):
         identity = disk.identity
         if identity is not None and identity.group != options.name:
             owner, name = whole_of(identity.group), whole_of(options.name)
             raise WrongDirectory(
                 f"{disk.directory} belongs to node {identity.node_id} of the group {identity.group!r}, not to "
-                f"{options.name!r}, and a group keeps its name: start it with name={owner!r}, or choose another "
-                f"data_dir for a new group. To copy it under another name, while {owner!r} runs: "
+                f"{options.name!r}, and a group cannot be renamed: start it with name={owner!r}, or choose another "
+                f"data_dir for a new group. To clone it under another name while {owner!r} is running, call "
                 f'rayraft.connect({owner!r}).cluster.backup("FILE"), then rayraft.restore("FILE", name={name!r}, '
-                "data_dir=...), with an empty directory"
+                "data_dir=...) with an empty directory"
             )
 
 
 def _founding_class(options: StartOptions, found: Survey) -> bytes:
-    """Check the class that `start` was given, unless the group may have been upgraded to another one. Return it.
+    """Return the pickled initial class, after validating the class passed to `start`.
 
-    If only some nodes have kept the founding class, and it is another one, return that. Raises BadConfiguration.
+    Validation is skipped if the group may have been upgraded. If the initial class differs and only some nodes have
+    stored it, return the stored class. Raises BadConfiguration.
     """
     disks = found.all_of(DiskKind.MEMBER)
     founded = [disk.identity.founding for disk in disks if disk.identity and disk.identity.founding]
@@ -192,29 +193,31 @@ def _founding_class(options: StartOptions, found: Survey) -> bytes:
             founding: bytes | None = ray.get(task.remote(disk.directory), timeout=seconds_left())
             if founding is not None:
                 return founding
-    raise NoQuorum(f"the class of {options.name!r} was kept by a node that is away by now: start it again")
+    raise NoQuorum(
+        f"the class of {options.name!r} is stored on a node that has become unreachable: start the group again"
+    )
 
 
 def _earlier_data(options: StartOptions, found: Survey) -> str:
-    """Return what shows that the group existed, although none of its disks was found; empty if nothing does."""
+    """Return evidence that the group existed although none of its disks was found, or an empty string."""
     return "" if options.plant is not None else earlier_data(options.name, options.data_dir, found)
 
 
 def _plan_founding(options: StartOptions, found: Survey) -> StartPlan:
-    """Place the nodes of a group that is to be founded. An earlier attempt may have been interrupted."""
+    """Place the nodes of a group to be bootstrapped. An earlier attempt may have been interrupted."""
     if evidence := _earlier_data(options, found):
-        raise LostDisk(f"{options.name!r} existed before, so it is not started empty: {evidence}")
+        raise LostDisk(f"{options.name!r} existed before, so it will not be started empty: {evidence}")
     if not options.create:
         raise NoSuchGroup(
-            f"no machine has data of {options.name!r} in {options.data_dir} (asked: "
+            f"no machine has data for {options.name!r} in {options.data_dir} (checked: "
             f"{', '.join(machine.name for machine in found.machines) or 'none'}), and create=False forbids a new "
             "group: check data_dir and its volumes, or bootstrap the group once with create=True"
         )
     if is_in_job(options.data_dir):
         raise BadConfiguration(
-            f"data_dir is {options.data_dir}, in the working_dir of a Ray job: Ray creates a new folder for every "
-            "version of the code, so the next job would start without data. Choose a permanent directory, with its "
-            f'absolute path, as in data_dir="/var/lib/rayraft/{options.name}"'
+            f"data_dir is {options.data_dir}, inside the working_dir of a Ray job. Ray creates a new directory for "
+            "every version of the code, so the next job would start without data. Use the absolute path of a "
+            f'permanent directory, such as data_dir="/var/lib/rayraft/{options.name}"'
         )
     if options.nodes % 2 == 0:
         raise bad_size(options.nodes)
@@ -222,18 +225,18 @@ def _plan_founding(options: StartOptions, found: Survey) -> StartPlan:
     for identity in begun.values():
         if len(identity.voters) != options.nodes:
             raise BadConfiguration(
-                f"founding {options.name!r} with {len(identity.voters)} nodes was interrupted: start it with "
-                f"nodes={len(identity.voters)}, or remove {options.data_dir} on its machines, which contains no "
-                "data yet"
+                f"bootstrapping {options.name!r} with {len(identity.voters)} nodes was interrupted: start it with "
+                f"nodes={len(identity.voters)}, or delete {options.data_dir} on its machines (it contains no data "
+                "yet)"
             )
     founders = range(1, options.nodes + 1)
     leftovers = {
-        disk.node: f"its directory {disk.directory} is a leftover, move it out of the data_dir"
+        disk.node: f"its directory {disk.directory} is a leftover, so move it out of data_dir"
         for disk in found.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)
         if disk.node in founders
     }
     if leftovers:
-        raise NoQuorum(f"{options.name!r} cannot be founded: {listed(leftovers)}")
+        raise NoQuorum(f"cannot bootstrap {options.name!r}: {listed(leftovers)}")
     places = settle(options.template, sorted(begun), found, {})
     if homeless := sorted(begun.keys() - places.keys()):
         raise _no_machine_for(options, homeless, found)
@@ -244,7 +247,7 @@ def _plan_founding(options: StartOptions, found: Survey) -> StartPlan:
 
 
 def _plan_resuming(options: StartOptions, found: Survey) -> StartPlan:
-    """Place the nodes of a group that was founded before: each one where its disk is."""
+    """Place each node of an existing group on the machine that has its disk."""
     if options.plant is not None:
         raise in_use(options.data_dir)
     template = replace(options.template, machine=_founding_class(options, found))
@@ -254,15 +257,15 @@ def _plan_resuming(options: StartOptions, found: Survey) -> StartPlan:
     homeless = [node for node in nodes if node not in present and any(disk.node == node for disk in found.best)]
     if homeless and len(present) < majority(min(options.nodes, len(nodes))):
         raise _no_machine_for(options, homeless, found)
-    absent = {node: "no disk of it was found, and no machine is free" for node in nodes if node not in places}
-    absent |= dict.fromkeys(homeless, "no free machine that placement allows has its disk")
+    absent = {node: "its disk was not found, and no machine is free" for node in nodes if node not in places}
+    absent |= dict.fromkeys(homeless, "no free machine allowed by the placement has its disk")
     specs = []
     for node, place in places.items():
         spec = _spec(template, node, place, found)
         if not any(machine.is_at(place) for machine in found.machines):
-            absent[node] = f"its machine {place} is away"
+            absent[node] = f"its machine {place} is down"
         elif (tenant := _tenant(found, spec)) != node:
-            absent[node] = f"its disk is gone: {spec.directory} contains that of node {tenant}"
+            absent[node] = f"its disk is missing: {spec.directory} contains the data of node {tenant}"
             continue
         specs.append(spec)
     cluster_id = next(iter(_identities(found).values())).cluster_id
@@ -270,17 +273,17 @@ def _plan_resuming(options: StartOptions, found: Survey) -> StartPlan:
 
 
 def _nodes_to_resume(found: Survey) -> list[NodeId]:
-    """Return the nodes that may be members. Only their logs know which are."""
+    """Return the nodes that may be members. The actual membership is recorded only in their logs."""
     identities, seen = _identities(found), {(disk.node, disk.place) for disk in found.best}
     founders = {voter for identity in identities.values() for voter in identity.voters}
     out = {disk.node for disk in found.best_of(DiskKind.UNFINISHED, DiskKind.REMOVED)}
-    # These live on a machine where no directory of theirs was found. There may be a leftover on another one.
+    # No directory was found for these nodes on their recorded machines. Another machine may have a leftover.
     unseen = {node for node, place in found.recorded().items() if (node, place) not in seen}
     return sorted((founders | identities.keys()) - out | unseen)
 
 
 def _spec(template: NodeSpec, node: NodeId, place: Place, found: Survey) -> NodeSpec:
-    """Return the spec of a node. Its directory may have the name of another node, or of another machine."""
+    """Return a node's spec. Its directory may be named after another node or another machine."""
     spec = spec_like(template, node, place)
     directories = (disk.directory for disk in found.best if (disk.node, disk.place) == (node, place))
     return replace(spec, directory=next(directories, spec.directory))
@@ -292,32 +295,32 @@ def _no_machine_for(options: StartOptions, nodes: Collection[NodeId], found: Sur
     return NotEnoughMachines(
         f"{options.name!r} has no machine for node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}: the data is "
         f"visible on {', '.join(seen_by)}, and placement allows {', '.join(allowed) or 'no machine that is up'}. Add "
-        f"machines that mount {options.data_dir} and give them a longer start_timeout_s, change placement, or pass "
+        f"machines that mount {options.data_dir} and increase start_timeout_s, change placement, or pass "
         "allow_colocated=True to let nodes share a machine"
     )
 
 
 def _tenant(found: Survey, spec: NodeSpec) -> NodeId:
-    """Return the node whose disk is in the directory of ``spec``; the node of ``spec`` if there is none."""
+    """Return the node whose data is in ``spec``'s directory, or ``spec``'s own node if the directory has none."""
     there = [disk for disk in found.disks if disk.place == spec.home and disk.identity is not None]
     return next((disk.node for disk in there if spec.directory in (disk.directory, *disk.also)), spec.node_id)
 
 
 def _unfinished(found: Survey, nodes: Collection[NodeId]) -> dict[NodeId, str]:
-    """Return the directories of nodes whose joining was interrupted, except for ``nodes``, which start."""
+    """Return the directories of nodes that never finished joining, excluding ``nodes``, which are started."""
     return {disk.node: disk.directory for disk in found.best_of(DiskKind.UNFINISHED) if disk.node not in nodes}
 
 
 def _identities(found: Survey) -> dict[NodeId, Identity]:
-    """Return the identities of the nodes that may start. Raises WrongDirectory unless they are of one group."""
+    """Return the identities of the nodes that may start. Raises WrongDirectory if they belong to different groups."""
     disks = found.best_of(DiskKind.FOUNDING, DiskKind.MEMBER)
     identities = {disk.node: disk.identity for disk in disks if disk.identity is not None}
     clusters = {disk.identity.cluster_id for disk in disks if disk.identity is not None}
     if len(clusters) > 1:
         raise WrongDirectory(
-            f"the data directories belong to different groups of the same name "
-            f"({'; '.join(_directories_of(cluster, disks) for cluster in sorted(clusters))}): keep those of the group "
-            "that you want, and move the others out of the data_dir"
+            "the data directories belong to different groups with the same name "
+            f"({'; '.join(_directories_of(cluster, disks) for cluster in sorted(clusters))}): keep the directories "
+            "of the group you want, and move the others out of data_dir"
         )
     return identities
 
@@ -335,16 +338,16 @@ def _directories_of(cluster_id: str, disks: Iterable[Disk]) -> str:
 def settle(
     template: NodeSpec, nodes: Sequence[NodeId], found: Survey, recorded: Mapping[NodeId, Place]
 ) -> dict[NodeId, Place]:
-    """Return the places of nodes that were started before: each one where its disk is.
+    """Assign each previously started node to a machine that has its disk.
 
-    A directory that several machines see is on a file system that they share. A node stays where it was ``recorded``,
-    unless the placement excludes that machine and another one can take it. A node whose disk has moved gets a machine
-    only as the placement allows, or else waits for its old one. A node without a disk stays where it was recorded,
-    whether that machine is up or away. If it was never recorded it gets a free machine, if there is one, where it will
-    report that its disk is lost.
+    A directory visible from several machines is on a shared file system. A node stays on its ``recorded`` machine,
+    unless the placement excludes that machine and another one can take the node. A node whose disk has moved gets a new
+    machine only if the placement allows it, and otherwise waits for its old one. A node without a disk stays on its
+    recorded machine, whether that is up or down. A node that was never recorded gets a free machine, if there is one,
+    where it reports its disk as lost.
 
-    Raises WrongDirectory if a node has two disks, or copies of one disk, unless it is recorded on which machine the
-    node lives: an old copy lacks what its node has promised since.
+    Raises WrongDirectory if a node has two different disks, or has several copies of one disk and no recorded machine
+    to decide between them. An old copy lacks the votes and entries that the node has acknowledged since.
     """
     usable = found.best_of(DiskKind.UNREADABLE, DiskKind.FOUNDING, DiskKind.MEMBER)
     homes: dict[NodeId, Place] = {}
@@ -383,9 +386,9 @@ def _differ(group: str, node: NodeId, disks: Iterable[Disk], home: Place | None)
     several = f"a directory on several machines ({', '.join(machines)})"
     has = several if len(machines) > 1 else f"several directories on machine {machines[0]}"
     directories = ", ".join(dict.fromkeys(disk.directory for disk in disks))
-    remembered = f"the group's disks remember that it lives on {home}; " if home is not None else ""
+    remembered = f"the group's disks record its machine as {home}; " if home is not None else ""
     return WrongDirectory(
-        f"node {node} of {group!r} has {has}, which differ: only one is right, the others are copies or leftovers "
-        f"({directories}). Move those out of the data_dir: {remembered}the log of the right one was written last "
-        "(compare the times of the files in it)"
+        f"node {node} of {group!r} has {has} with different contents ({directories}): only one is current, and the "
+        f"others are copies or leftovers. Move those out of data_dir: {remembered}the current one has the most "
+        "recently written log (compare the file modification times)"
     )

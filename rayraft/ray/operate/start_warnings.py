@@ -1,4 +1,4 @@
-"""What `start` warns about on the machines that it has chosen: disks that will not last, or that others can write."""
+"""Warnings that `start` logs about the chosen machines: ephemeral disks and directories that other users can write."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rayraft.ray.placement import Place
 from rayraft.ray.session import is_own_ray
 from rayraft.ray.survey import Survey
 
-SCALED_DOWN = "the autoscaler deletes a worker's disk with the worker, which it removes once the group is shut down"
+SCALED_DOWN = "the autoscaler removes an idle worker once the group is shut down, and deletes the worker's disk with it"
 
 
 def warn_about_machines(options: StartOptions, found: Survey, used: Iterable[Place]) -> None:
@@ -21,11 +21,12 @@ def warn_about_machines(options: StartOptions, found: Survey, used: Iterable[Pla
     workers = {machine.place for machine in found.machines if not machine.is_head} & grounds.keys() - reasons.keys()
     if (local := [place for place in workers if grounds[place].instance_disk]) and autoscaler_status().version:
         reasons |= dict.fromkeys(local, SCALED_DOWN)
-    known = {IN_CONTAINER} if is_own_ray() else set()  # who starts a Ray for one program is trying something
+    # A Ray instance started just for this script implies an experiment.
+    known = {IN_CONTAINER} if is_own_ray() else set()
     for reason in sorted({*reasons.values()} - known):
         warn_once(
             reason,
-            f"{options.name!r} keeps its data in {options.data_dir}, which is not permanent "
+            f"{options.name!r} stores its data in {options.data_dir}, which is not permanent "
             f"({_where(reason, reasons)}): {reason}. Choose another data_dir for data that you want to keep",
         )
     _warn_about_writers(options, grounds)

@@ -1,4 +1,4 @@
-"""Upgrades the class while the group serves. Every node tries it first, then one command of the log does it."""
+"""Online class upgrades. Every node performs a dry run first, then a single log command applies the upgrade."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ from rayraft.ray.operate.notices import warn_once
 
 log = logging.getLogger("rayraft")
 ASK_SECONDS = 10.0
-COMMAND_SECONDS = 1.0  # at least, for the command of an upgrade that every node has tried
+COMMAND_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
 
 
 @own_deadline(ASK_SECONDS)
 def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) -> list[str]:
-    """Return the names of the parts of ``cls`` that differ from what ``node`` runs.
+    """Return the names of the parts of ``cls`` that differ from the code running on ``node``.
 
-    ``founding`` is what `start` would send. Returns nothing if they cannot be compared: the nodes may run an older
-    rayraft.
+    ``founding`` is the pickled initial class that `start` would send. Returns an empty list if the comparison fails,
+    for example because the nodes run an older rayraft.
     """
     attached = sources_attached(founding)
     sources = unpack_sources(attached.sources) if attached is not None else {}
     answer = _ask(cluster, node, "code", list(sources))
     if isinstance(answer, Exception):
-        log.debug("what %r runs could not be compared with %s: %s", cluster.name, full_name(cls), answer)
+        log.debug("could not compare the code of %r with %s: %s", cluster.name, full_name(cls), answer)
         return []
     parts = edited(answer.parts, code_of(cls, answer.modules, sources).parts)
     gone = sorted(module for module in answer.modules - sources.keys() if not is_there(module))
@@ -46,7 +46,7 @@ def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) 
 
 
 def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
-    """Upgrade the group, as `Cluster.upgrade` does. Returns the version of the class: 1 after the first upgrade."""
+    """Implement `Cluster.upgrade`. Return the new class version, which is 1 after the first upgrade."""
     marked_methods(cls)
     if warning := faults_warning(cls):
         warn_once(warning, warning)
@@ -65,13 +65,15 @@ def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent
         version: int = client.command(encode_call(UPGRADE, (replaces, packed), {}), remaining).result(remaining)
     finally:
         client.close()
-    # So that a node which restarts does not need the old class. Do not wait for a node that takes too long.
+    # Take a snapshot so that a restarting node does not need the old class. Do not wait for slow nodes.
     cluster.take_snapshot(seconds_left() / len(cluster.nodes))
     return version
 
 
 def _ask(cluster: GroupActors, node: NodeId, method: str, *arguments: Any) -> Any:
-    """Return the answer of ``node``, or an exception; also if it runs an older rayraft without that method."""
+    """Call ``method`` on ``node`` and return the result or the exception: AttributeError if an older rayraft
+    lacks it.
+    """
     found = getattr(cluster.actor(node), method, None)
     if found is None:
         return AttributeError(f"node {node} runs an older version of rayraft")
@@ -79,43 +81,44 @@ def _ask(cluster: GroupActors, node: NodeId, method: str, *arguments: Any) -> An
 
 
 def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
-    """Return the packed class, with values for attributes that the state of ``node`` lacks.
+    """Return the packed class, with values for the attributes missing from the state on ``node``.
 
-    They are chosen once, here, so that all nodes get the same. Raises UpgradeFailed.
+    The values are chosen once, here, so that all nodes get the same ones. Raises UpgradeFailed.
     """
     packed = pack_class(cls)
     found = _ask(cluster, node, "new_attributes", packed)
-    if type(found) is AttributeError:  # the node runs an older rayraft, which adds nothing
+    if type(found) is AttributeError:  # the node runs an older rayraft, which does not add attributes
         return packed
-    if isinstance(found, Exception):  # the rehearsal might succeed, and the attributes would be missing
+    if isinstance(found, Exception):  # otherwise the dry run could pass with the attributes missing
         raise refusal(node, full_name(cls), found) from None
     if found.others:
         names = ", ".join(found.others)
         raise UpgradeFailed(
-            f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: the stored object "
-            f"has no {names}, which the new __init__ sets. Add this to the class, with values that fit the stored "
-            f"data:\n\n{hook_for(cls, [*found.others, *found.plain])}\n"
+            f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: the stored "
+            f"object has no {names}, which the new __init__ sets. Add this to the class, with values that suit the "
+            f"stored data:\n\n{hook_for(cls, [*found.others, *found.plain])}\n"
         )
     if not found.plain:
         return packed
     shown = ", ".join(f"{name} = {value}" for name, value in found.plain.items())
-    log.warning("%r: the stored object gets the new attributes of %s: %s", cluster.name, cls.__name__, shown)
+    log.warning("%r: adding the new attributes of %s to the stored object: %s", cluster.name, cls.__name__, shown)
     return with_values(packed, found.values)
 
 
 def _check_moved(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:
-    """Raise UpgradeFailed if there are stored objects of a class that this program does not have."""
+    """Raise UpgradeFailed if the state contains instances of a class that this driver does not define."""
     found = _ask(cluster, node, "left_behind", packed)
     missing = [] if isinstance(found, Exception) else [name for name in found if not is_here(name)]
     if missing:
         raise UpgradeFailed(
-            f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: it has objects of "
-            f"{', '.join(missing)}, which this program does not have. {how_to_find(missing[0])}, and call start again"
+            f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: it contains "
+            f"instances of {', '.join(missing)}, which this driver does not define. {how_to_find(missing[0])}, and "
+            "call start again"
         )
 
 
 def _rehearse(cluster: GroupActors, name: str, packed: bytes, without_absent: bool) -> int:
-    """Have every member load the class and migrate a copy of its state. Returns the leader's version of the class."""
+    """Make every member load the class and migrate a copy of its state. Return the leader's class version."""
     report, status = cluster.leader_report(seconds_left())
     leader, members = report.node_id, full_members(status.configuration)
     calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members if node in cluster.nodes}
@@ -127,15 +130,15 @@ def _rehearse(cluster: GroupActors, name: str, packed: bytes, without_absent: bo
     if leader in wrong or (wrong and not without_absent):
         absent = listed({node: cause_of(why) if isinstance(why, RayraftError) else why for node, why in wrong.items()})
         raise UpgradeFailed(
-            f"nothing was changed, because some nodes could not be asked whether they can load {name}: "
-            f"{absent}. Bring them back or remove them first; without_absent=True goes on without them, and any that "
-            "cannot load the class will stop when it has to apply the upgrade"
+            f"nothing was changed because some nodes could not confirm that they can load {name}: {absent}. Bring "
+            "them back or remove them first, or pass without_absent=True to proceed without them. A node that "
+            "cannot load the class stops when it reaches the upgrade"
         )
     return int(answers[leader])
 
 
 def full_members(configuration: Configuration) -> list[NodeId]:
-    """Return the members that keep the object: all but the witnesses."""
+    """Return the members that hold a replica, that is, all but the witnesses."""
     return [node for node in configuration.members() if node not in configuration.witnesses]
 
 

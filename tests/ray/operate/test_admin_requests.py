@@ -182,7 +182,7 @@ def test_of_two_that_replace_a_node_one_succeeds_and_the_other_leaves_nothing(gr
     """The new node of the other operator must not stay as a learner for ever."""
     begun(group, 4, 5)
     group.meanwhile = [lambda: group.become(voters=(1, 2, 5), learners=(4,))]
-    with pytest.raises(MembershipRefused, match=r"somebody else has replaced node 3 .*voters: 1, 2, 5.*node 4"):
+    with pytest.raises(MembershipRefused, match=r"already replaced node 3 .*voters: 1, 2, 5.*node 4"):
         members.replace(group, NewNode(replaces=3, ordered=True))
     assert (group.now.voters, group.now.learners) == ((1, 2, 5), ())
     assert group.ended == [4]
@@ -212,7 +212,7 @@ def test_with_a_directory_that_was_named_the_loser_is_told_what_to_do(
     group: ScriptedGroup, joins: list[NodeId]
 ) -> None:
     group.meanwhile = [lambda: group.become(voters=(1, 2, 3, 5), highest_id=5)]
-    with pytest.raises(MembershipRefused, match=r"node 4 was not added, because somebody else.*another directory"):
+    with pytest.raises(MembershipRefused, match=r"node 4 was not added because another client.*different directory"):
         members.add(group, NewNode(directory="/disk"))
     assert group.ended == joins == [4]
 
@@ -259,7 +259,7 @@ def test_learners_are_not_taken_back_from_a_group_that_is_gone(
 def test_a_scale_leaves_what_another_one_did_meanwhile(group: ScriptedGroup, joins: list[NodeId]) -> None:
     """It must neither remove the voters that another operator added, nor bring back those that were removed."""
     group.meanwhile = [list, lambda: group.become(voters=(1, 2, 3, 8, 9), highest_id=9)]
-    with pytest.raises(MembershipRefused, match="somebody else has changed the voters meanwhile, to 1, 2, 3, 8, 9"):
+    with pytest.raises(MembershipRefused, match="another client changed the voters to 1, 2, 3, 8, 9"):
         scale(group, 5)
     assert group.now == Configuration(voters=(1, 2, 3, 8, 9), highest_id=10)
 
@@ -269,7 +269,7 @@ def test_a_scale_leaves_what_another_one_did_meanwhile(group: ScriptedGroup, joi
 
 def test_a_voter_can_not_be_a_learner_too(group: ScriptedGroup) -> None:
     """Otherwise node 3 would silently be demoted."""
-    with pytest.raises(MembershipRefused, match=r"\[3\] cannot be voters and learners at once"):
+    with pytest.raises(MembershipRefused, match=r"\[3\] cannot be both voters and learners"):
         members.set_members(group, [1, 2, 3], [3])
     assert group.now == THREE
 
@@ -281,7 +281,7 @@ def test_a_machine_that_nobody_knows_is_named_with_those_there_are(
     monkeypatch.setattr(members, "alive_machines", lambda label: machines)
     monkeypatch.setattr(members, "wait_for_machines", lambda *_: None)
     monkeypatch.setattr(members, "_homes", lambda *_: {})
-    with pytest.raises(NotEnoughMachines, match=r"called 'nowhere' is up \(up: 10\.0\.0\.1, 10\.0\.0\.2"):
+    with pytest.raises(NotEnoughMachines, match=r"named 'nowhere' is up \(up: 10\.0\.0\.1, 10\.0\.0\.2"):
         members._find_place(group, pattern(), group.now, NewNode(machine="nowhere"))
 
 
@@ -336,7 +336,7 @@ def test_a_backup_to_a_directory_is_refused_before_anybody_is_asked(tmp_path: Pa
     for path in (tmp_path, ""):
         with pytest.raises(BadConfiguration, match="is a directory: pass the path"):
             take_backup(cast("Any", None), path, timeout_s=9.0)
-    with pytest.raises(DiskFailed, match="there is no directory"):
+    with pytest.raises(DiskFailed, match=r"the directory .* does not exist"):
         take_backup(cast("Any", None), tmp_path / "nowhere" / "file", timeout_s=9.0)
 
 
@@ -375,7 +375,7 @@ def test_an_order_that_takes_long_is_not_given_twice_to_one_leader(
 
 def test_an_order_that_is_not_done_in_time_says_why(group: ScriptedGroup) -> None:
     group.hanging = {1}
-    with pytest.raises(MembershipRefused, match="not finished in time; the leader, node 1, answered: no answer"):
+    with pytest.raises(MembershipRefused, match="not complete in time; the leader, node 1, replied: no answer"):
         Cluster.prefer_leader(group, 3, timeout_s=-1.0)
 
 
@@ -429,7 +429,7 @@ def test_a_node_that_is_removed_while_it_restarts_is_not_waited_for(
 
 
 def test_a_node_whose_actor_is_gone_is_not_waited_for(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(NoQuorum, match="the actor of node 3 of 'scripted' was ended while it was restarted"):
+    with pytest.raises(NoQuorum, match="the actor of node 3 of 'scripted' was terminated during its restart"):
         restart(group, monkeypatch, {1: group.actors[1]})
 
 

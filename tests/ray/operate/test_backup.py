@@ -162,7 +162,7 @@ def test_the_command_line(start_group: Start, tmp_path: Path) -> None:
     assert (facts["group"], facts["class"]) == ("shell", "tests.ray.support.Ledger")
     code, output = invoke("backup-info", file)
     assert code == 0
-    assert "whole" in output
+    assert "is intact" in output
     assert str(facts["index"]) in output
     start_group.names.append("twin")  # type: ignore[attr-defined]
     code, output = invoke("restore", file, "--name", "twin", "--data-dir", tmp_path / "twin", "--nodes", 1)

@@ -66,7 +66,7 @@ def test_the_end_of_a_leader_is_told(start_group: Callable[..., rayraft.Handle])
         return result.output
 
     wait_until(lambda: f"has lost its connection to node {leader}, which led" in told())
-    wait_until(lambda: "does not answer" not in told(), what="the killed node")
+    wait_until(lambda: "is unreachable: its events" not in told(), what="the killed node")
     lines = told().splitlines()
     assert len([line for line in lines if "leads, in term" in line]) >= 2
     assert CliRunner().invoke(app, ["events", "eventful", "--hours", "0"]).output.strip() == ""

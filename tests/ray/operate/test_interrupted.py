@@ -101,7 +101,7 @@ def test_a_replacement_that_was_interrupted_is_taken_up_by_the_next_operator(sta
     assert rayraft.connect("taken").cluster.replace_node(3) == new
     assert members(handle) == {1, 2, new}
     assert sorted(find_nodes("taken")) == [1, 2, new]
-    with pytest.raises(rayraft.MembershipRefused, match="no member"):
+    with pytest.raises(rayraft.MembershipRefused, match="not a member"):
         handle.cluster.replace_node(3)
 
 

@@ -133,7 +133,7 @@ def test_two_full_copies_and_a_witness(start_group: Start) -> None:
 def test_what_can_not_be_done_is_refused_and_leaves_nothing_behind(ledger: rayraft.Handle, tmp_path: Path) -> None:
     cluster, bank = ledger.cluster, Recorded(ledger)
     bank.deposit("ann", 1)
-    with pytest.raises(rayraft.MembershipRefused, match="no member"):
+    with pytest.raises(rayraft.MembershipRefused, match="not a member"):
         cluster.remove_node(9)
     with pytest.raises(rayraft.MembershipRefused, match="start them with"):
         cluster.set_members([1, 2, 7])
@@ -229,12 +229,12 @@ def test_nodes_with_a_directory_elsewhere_are_found_by_a_cold_start(start_group:
     for places in (root / "node-1" / "places", root / "node-4" / "places"):  # its machine is unknown
         places.unlink()
     without = start_group(Ledger, "far", timeout_s=60)
-    assert "no directory of it under data_dir" in without.cluster.found.lost.pop(5)
+    assert "it has no directory under data_dir" in without.cluster.found.lost.pop(5)
     assert without.cluster.found.lost == {}
     assert without.balance_of("ann") == 7
     without.cluster.shutdown()
     (root / "node-4").unlink()
-    with pytest.raises(rayraft.RayraftError, match=r"node 5: no directory of it under data_dir"):
+    with pytest.raises(rayraft.RayraftError, match=r"node 5: it has no directory under data_dir"):
         start_group(Ledger, "far")
 
 

@@ -121,9 +121,9 @@ def test_a_node_goes_only_while_a_majority_without_it_is_up_and_has_caught_up(mo
     wait_until_safe(Group(), 4)
     wait_until_safe(Group(n3=NodeState.FAILED), 5)
     wait_until_safe(Group(n3=NodeState.FAILED, n4=NodeState.FAILED), 9)  # no voter
-    with pytest.raises(NoQuorum, match="of 5 voters only 2 others are up"):
+    with pytest.raises(NoQuorum, match="only 2 of 5 voters are up"):
         wait_until_safe(Group(n3=NodeState.FAILED), 4)
-    with pytest.raises(NoQuorum, match="nobody else serves"):
+    with pytest.raises(NoQuorum, match="it is the only voter"):
         rolling._wait_until_safe(cast("Any", Group()), Configuration((4,)), 4)
     monkeypatch.setattr(rolling, "CLOSE_BEHIND", 1000)  # a planted bug: every node that is up counts
     wait_until_safe(Group(n3=NodeState.FAILED), 4)
@@ -232,9 +232,9 @@ def test_who_did_not_save_its_state_is_named_and_why(monkeypatch: pytest.MonkeyP
     assert failed == {
         2: "no answer within 30.0 s",
         3: "the disk is full",
-        4: "it has saved its state, and will cut its log once a majority has the same one",
+        4: "the snapshot is written; the log will be compacted once a majority confirms the same state",
         5: "it went away",
-        7: "it is still saving its state",
+        7: "the snapshot is still being written",
     }
 
 
@@ -274,7 +274,7 @@ def test_a_group_whose_disks_have_gone_since_they_were_seen_is_not_founded_again
     """An empty group would take its place, and say that it was resumed."""
     blank = replace(report(1, "a", NodeState.BLANK), directory="/data/node-1")
     monkeypatch.setattr(launching, "_first_reports", lambda *_: {1: blank})
-    with pytest.raises(LostDisk, match=r"'g' was founded before.*node 1: its directory /data/node-1 is empty"):
+    with pytest.raises(LostDisk, match=r"'g' existed before.*node 1: its directory /data/node-1 is empty"):
         launching.finish(launched(is_new=False))
 
 
@@ -293,7 +293,7 @@ def test_a_disk_that_may_have_been_renamed_is_named() -> None:
     reports[3] = replace(report(3, "a", NodeState.BLANK), directory="/data/node-3")
     lost = launching._check_disks("g", 3, reports, {}, {3: "/data/third"})
     assert lost == {
-        3: "its directory /data/node-3 is missing or empty (if /data/third is its disk, renamed but not a copy, rename "
+        3: "its directory /data/node-3 is missing or empty (if /data/third is its renamed disk and not a copy, rename "
         "it back to node-3)"
     }
 
@@ -306,6 +306,6 @@ def test_between_two_sets_of_voters_a_group_starts_exactly_when_both_can_elect()
 
 def test_silence_is_not_told_by_the_rest_of_a_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(actors.ray, "wait", lambda references, **_: ([], references))
-    assert str(actors.result_of(object(), 5.0)) == "no answer within 5 s"
+    assert str(actors.result_of(object(), 5.0)) == "no response within 5 s"
     with deadlines.deadline(0.0):
-        assert str(actors.result_of(object(), 5.0)) == "no answer before the timeout"
+        assert str(actors.result_of(object(), 5.0)) == "no response before the timeout"

@@ -96,7 +96,7 @@ def test_a_command_at_which_all_are_stuck_is_skipped() -> None:
 
 
 def test_nothing_is_skipped_where_nothing_is_stuck_or_one_may_go_on() -> None:
-    with pytest.raises(RayraftError, match="no command of 'pictures' is stuck"):
+    with pytest.raises(RayraftError, match="'pictures' is not stuck at any command"):
         skipped(ScriptedGroup({1: None, 2: None}))
     group = ScriptedGroup({1: BROKEN, 2: BROKEN, 3: None})
     with pytest.raises(RayraftError, match="node 3 may be able to apply it"):
@@ -115,7 +115,7 @@ def test_who_is_away_may_have_applied_it() -> None:
 def test_what_was_applied_once_is_skipped_only_on_purpose() -> None:
     survivor = Stuck(5, (0, 0), "a", 3, reached=8)
     group = ScriptedGroup({1: BROKEN, 2: survivor})
-    with pytest.raises(RayraftError, match=r"applied once by node 2.*although_answered"):
+    with pytest.raises(RayraftError, match=r"previously applied by node 2.*although_answered"):
         skipped(group)
     assert not group.orders
     assert skipped(group, although_answered=True) == BROKEN
@@ -124,7 +124,7 @@ def test_what_was_applied_once_is_skipped_only_on_purpose() -> None:
 def test_a_command_that_was_applied_meanwhile_is_not_reported_as_skipped() -> None:
     group = ScriptedGroup({1: BROKEN})
     group.answers = [reply(Status.REFUSED)]
-    with pytest.raises(RayraftError, match="was not skipped: it was applied meanwhile"):
+    with pytest.raises(RayraftError, match="was not skipped: it was applied in the meantime"):
         skipped(group)
 
 
@@ -141,7 +141,7 @@ def test_after_a_lost_answer_the_nodes_say_whether_it_was_skipped() -> None:
 def test_a_command_that_was_skipped_meanwhile_is_not_reported_as_retried() -> None:
     group: Any = ScriptedGroup({1: BROKEN})
     group.honoured = [Repair(7, skipped=(0, 1))]
-    with pytest.raises(RayraftError, match="was not applied: another operator has skipped it"):
+    with pytest.raises(RayraftError, match="was not applied because another operator skipped it"):
         retry_command(group, timeout_s=0.0)
 
 
@@ -159,7 +159,7 @@ def test_a_node_that_may_lack_a_repair_does_not_try_again() -> None:
 
     group = ScriptedGroup({1: None, 2: None, 3: BROKEN})
     group.behind = (3,)
-    with pytest.raises(NoQuorum, match=r"nothing was tried again: node 3 .* lacks entries"):
+    with pytest.raises(NoQuorum, match=r"nothing was retried: node 3 .* missing log entries"):
         retry_command(group, timeout_s=0.0)
     assert not group.orders
 

@@ -71,7 +71,7 @@ def test_a_group_says_which_command_ends_it_and_goes_on(
     handle.cluster.shutdown()
     handle = start_group(Pictures, "pictures", nodes=nodes)
     assert "shrink('broken.png')" in handle.cluster.found.stuck
-    assert "does not serve" in caplog.text
+    assert "is running but unavailable" in caplog.text
     handle.cluster.shutdown()
     handle = start_group(Mended, "pictures", nodes=nodes, timeout_s=60)
     assert "now runs the edited code" in caplog.text

@@ -108,7 +108,7 @@ def test_processes_are_replaced_under_load_the_leader_last(start_group: Start) -
     assert [node for node in before if after[node] == before[node]] == [], "a process was not replaced"
     assert sorted(text.split()[2] for text in said if text.startswith("restarting")) == ["1", "2", "3"], said
     for text, following in pairwise(said):  # on a busy machine leadership may also move by itself
-        if "hands over" in text:
+        if "transferring leadership" in text:
             assert following.startswith(f"restarting node {text.split()[1]} "), said
     wait_until(lambda: handle.cluster.leader() == leader, what="the preferred leader leads again")
     check_after(marker, handle)
@@ -158,10 +158,10 @@ def test_what_would_lose_the_quorum_is_refused_and_an_interrupted_scale_goes_on(
     other = next(node for node in alive if node != cluster.leader())
     before = pids(handle)
     ray.kill(cluster.actor(other), no_restart=True)
-    with pytest.raises(rayraft.NoQuorum, match="is not restarted: of 3 voters only 1 others"):
+    with pytest.raises(rayraft.NoQuorum, match="was not restarted: without it, only 1 of 3 voters"):
         cluster.restart_nodes()
     assert {node: pid for node, pid in pids(handle).items() if pid != before[node]} == {}
-    with pytest.raises(rayraft.UpgradeFailed, match=rf"could not be asked.*node {other}"):
+    with pytest.raises(rayraft.UpgradeFailed, match=rf"could not confirm.*node {other}"):
         cluster.upgrade(Register)
     assert cluster.upgrade(Register, without_absent=True) == 1
     assert other not in cluster.scale(1).voters
@@ -185,7 +185,7 @@ def test_an_upgraded_group_resumes_with_the_class_in_its_log(
     assert handle.cluster.add_node() == 4
     handle.cluster.shutdown()
     again = start_group(Ledger, "resumes", timeout_s=60)
-    assert "goes on with its class Register (version 1), not with Ledger" in caplog.text
+    assert "keeps running its class Register (version 1), not with Ledger" in caplog.text
     assert again.by_version() == (1, 1)
     assert_equal_states(again)
     assert again.cluster.upgrade(Ledger) == 2
@@ -288,8 +288,8 @@ def test_the_commands_for_operators(start_group: Start) -> None:
     handle.mark("one")
     for arguments, said in (
         (["scale", "commands", "3"], "commands has 3 voters"),
-        (["upgrade", "commands", f"{__name__}:Register"], "commands runs Register, version 1"),
-        (["restart", "commands"], "every node of commands runs in a new process"),
+        (["upgrade", "commands", f"{__name__}:Register"], "commands now runs Register (class version 1)"),
+        (["restart", "commands"], "restarted every node of commands"),
     ):
         done = CliRunner().invoke(app, arguments)
         assert (done.exit_code, said in done.output) == (0, True), done.output

@@ -75,7 +75,7 @@ def test_the_same_script_in_a_second_terminal_says_where_the_group_runs(start_gr
     command = [sys.executable, "-c", SECOND_TERMINAL, str(tmp_path / "terminals")]
     said = subprocess.run(command, capture_output=True, text=True, timeout=240).stdout
     address = ray.get_runtime_context().gcs_address
-    assert f"ray.init(address=\"{address}\") and then rayraft.connect('terminals')" in said
+    assert f"ray.init(address=\"{address}\") and rayraft.connect('terminals')" in said
 
 
 def test_all_that_a_node_writes_is_for_its_owner_alone(start_group: Start, tmp_path: Path) -> None:

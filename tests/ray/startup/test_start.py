@@ -202,9 +202,8 @@ def test_edited_code_is_taken_over_once_and_nothing_is_done_anew_by_it(
 ) -> None:
     start_group(purse(), "edited", nodes=1).add()
     beside = start_group(purse(edited=True), "edited", nodes=1)
-    assert (
-        "'edited' goes on with the code of Purse that it has (version 0), which differs from yours (edited: add)"
-        in (caplog.text)
+    assert "'edited' keeps running its stored code for Purse (version 0), which differs from yours (edited: add)" in (
+        caplog.text
     )
     assert beside.add() == 2
     beside.cluster.shutdown()
@@ -212,7 +211,7 @@ def test_edited_code_is_taken_over_once_and_nothing_is_done_anew_by_it(
     with pytest.raises(rayraft.BadConfiguration, match=r"founded with the class .*Purse .*not with Other"):
         start_group(Other, "edited", nodes=1)
     start_group(purse(edited=True), "edited", nodes=1, upgrade=False).cluster.shutdown()
-    assert "goes on with the code" in caplog.text
+    assert "keeps running its stored code" in caplog.text
     caplog.clear()
     again = start_group(purse(edited=True), "edited", nodes=1)
     assert "'edited' now runs the edited code of Purse (version 1; edited: add)" in caplog.text
@@ -232,8 +231,8 @@ def test_who_starts_a_group_that_runs_finds_it_or_is_refused(start_group: Start,
     assert found.balance_of("ann") == 3
     assert dir(found) == dir(ledger)
     others: list[tuple[type, dict[str, Any], str]] = [
-        (Other, {}, "runs already"),
-        (Ledger, {"nodes": 3}, "runs already"),
+        (Other, {}, "is already running"),
+        (Ledger, {"nodes": 3}, "is already running"),
         (Ledger, {"data_dir": tmp_path / "elsewhere"}, "another data directory"),
     ]
     for machine, options, words in others:
@@ -340,7 +339,7 @@ def test_a_directory_is_for_its_own_group_alone(start_group: Start, tmp_path: Pa
         start_group(Ledger, "yours", nodes=1, data_dir=tmp_path / "mine")
     with pytest.raises(rayraft.NoSuchGroup):
         rayraft.connect("yours")
-    with pytest.raises(rayraft.BadConfiguration, match="directory of one node"):
+    with pytest.raises(rayraft.BadConfiguration, match="directory of a single node"):
         start_group(Ledger, "mine", nodes=1, data_dir=tmp_path / "mine" / "node-1")
     with pytest.raises(rayraft.BadConfiguration, match=r"nodes=1, .*scale\(3\)"):
         start_group(Ledger, "mine", nodes=3)
