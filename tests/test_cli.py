@@ -54,7 +54,37 @@ def test_version() -> None:
 
 def test_recover_says_that_all_disks_have_to_be_named_at_once() -> None:
     text = " ".join(invoke("recover", "--help").stdout.split())
-    assert "All disks that are left have to be named in one call" in text
+    assert "Pass all surviving disks in a single invocation" in text
+
+
+ALIASES = [
+    ("simulate", "spread", "--sharded", "--spread"),
+    ("simulate", "story", "--trace", "--story"),
+    ("skip ledger", "although_answered", "--allow-acknowledged", "--although-answered"),
+    ("skip ledger", "without_absent", "--ignore-unreachable", "--without-absent"),
+    ("upgrade ledger shop:Shop", "without_absent", "--ignore-unreachable", "--without-absent"),
+    ("call ledger put_many", "in_parts", "--chunked", "--in-parts"),
+]
+
+
+@pytest.mark.parametrize(("line", "parameter", "new", "old"), ALIASES)
+def test_both_spellings_of_an_option_work(line: str, parameter: str, new: str, old: str) -> None:
+    name, *arguments = line.split()
+    command = all_commands().commands[name]
+    for options in ([], [new], [old]):
+        assert command.make_context(name, [*arguments, *options]).params[parameter] is bool(options)
+    assert next(each.opts for each in command.params if each.name == parameter) == [new, old]
+    help_text = invoke(name, "--help").output
+    assert new in help_text
+    assert old not in help_text
+
+
+def test_errors_name_the_new_spelling_of_an_option(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: Any, **__: Any) -> None:
+        raise NoQuorum("pass without_absent=True or although_answered=True")
+
+    monkeypatch.setattr(cli.repair, "ray_session", fail)
+    assert invoke("skip", "kv").stderr == "error: pass --ignore-unreachable or --allow-acknowledged\n"
 
 
 def test_help_names_every_command() -> None:
@@ -98,7 +128,7 @@ def test_every_command_takes_an_address(command: str) -> None:
         (["bench", "--workload", "A,E"], "no workload 'E': there are A, B, C, D, F, W, put"),
         (["bench", "--no-such-option"], "No such option"),
         (["status"], "Missing argument"),
-        (["reshard", "kv#1", "3"], "'kv#1' is one group of an object that is spread over several: name 'kv'"),
+        (["reshard", "kv#1", "3"], "'kv#1' is a single shard of a sharded object: use 'kv' instead"),
         (["nonsense"], "No such command"),
     ],
 )
@@ -249,12 +279,12 @@ def test_a_snapshot_says_who_did_not_save(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(FakeCluster, "failed", {2: "no answer", 4: "it is still saving its state"})
     result = invoke("snapshot", "ledger")
     assert result.exit_code == 0
-    assert "node 2 did not save it: no answer" in result.output
-    assert "nodes 1, 3 of ledger have saved their state" in result.output
+    assert "node 2 did not take a snapshot: no answer" in result.output
+    assert "ledger: took a snapshot on nodes 1, 3" in result.output
     monkeypatch.setattr(FakeCluster, "failed", dict.fromkeys(FakeCluster.nodes, "no answer"))
     result = invoke("snapshot", "ledger")
     assert result.exit_code == 1
-    assert "have saved" not in result.output
+    assert "took a snapshot" not in result.output
 
 
 @pytest.mark.usefixtures("ledger")
@@ -263,7 +293,7 @@ def test_status_shows_members_without_an_actor(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(FakeCluster, "status", lambda self: found)
     rows = json.loads(invoke("status", "ledger", "--json").output)["nodes"]
     assert [(row["node"], row["state"]) for row in rows] == [(1, "running"), (2, "no actor"), (3, "no actor")]
-    assert "node 2: a member without an actor" in invoke("status", "ledger").output
+    assert "node 2: this member has no actor" in invoke("status", "ledger").output
 
 
 @pytest.mark.usefixtures("ledger")
@@ -313,7 +343,7 @@ def test_a_module_that_can_not_be_imported_is_one_line(
     monkeypatch.setattr(sys, "path", list(sys.path))
     result = invoke("upgrade", "ledger", name)
     assert result.exit_code == 2
-    assert f"error: '{name}' gives no class ({reason}" in result.stderr
+    assert f"error: cannot import '{name}' ({reason}" in result.stderr
     assert len(result.stderr.splitlines()) == 1
 
 

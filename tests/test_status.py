@@ -117,4 +117,4 @@ def test_a_diverged_node_is_told_by_one_line(shown: Callable[..., list[str]]) ->
         found[node] = report(node, NodeState.RUNNING, None, replace(replica("follower", 9, 9), divergence=over))
     [_, line] = shown(found)
     assert "differed" in line
-    assert line.endswith("All are equal again")
+    assert line.endswith("All replicas match again")

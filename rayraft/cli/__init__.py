@@ -1,4 +1,4 @@
-"""The command line `rayraft`. Each module adds its commands to the application when it is imported."""
+"""The `rayraft` command-line interface. Importing a command module registers its commands."""
 
 import importlib  # noqa: I001
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 import typer
 from typer.core import TyperGroup
 
-# In the order of --help.
+# The import order determines the order of the commands in --help.
 from rayraft.cli import status, top, ui, events, data, coordination, jobs, flows, operations  # noqa: F401
 from rayraft.cli import backup, repair, monitoring, common  # noqa: F401
 from rayraft.cli.common import app
@@ -15,7 +15,7 @@ __all__ = ["all_commands", "app"]
 
 
 class Commands(TyperGroup):
-    """Loads the lab only for its own commands."""
+    """The top-level command group, which imports the lab commands lazily."""
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name not in self.commands:
@@ -30,7 +30,7 @@ class Commands(TyperGroup):
 
 
 def all_commands() -> TyperGroup:
-    """Return the command `rayraft` with all that are below it."""
+    """Return the `rayraft` command with all its subcommands loaded."""
     group = typer.main.get_group(app)
     group.list_commands(typer.Context(group))
     return group

@@ -1,4 +1,4 @@
-"""Backups: `backup`, `backup-info` and `restore`."""
+"""The `backup`, `backup-info` and `restore` commands."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from rayraft.ray.spread.cluster import ShardedCluster, groups_of
 from rayraft.spread.handle import ShardedHandle
 from rayraft.storage.backup import BackupHeader, verify_backup
 
-File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup, a file on this machine.")]
+File = Annotated[Path, typer.Argument(metavar="FILE", help="Path of the backup on this machine.")]
 
 
 @command(BACK_UP)
@@ -41,16 +41,14 @@ def backup(
     name: Group,
     file: File,
     address: Address = None,
-    timeout: Annotated[
-        float, typer.Option(metavar="SECONDS", help="Give up after this many seconds.", min=1.0)
-    ] = 3600.0,
+    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="Timeout for the whole backup.", min=1.0)] = 3600.0,
     as_json: AsJson = False,
 ) -> None:
-    """Write the state of a running group to a file.
+    """Back up a running group to a file.
 
-    The group goes on serving. The file holds every command that was acknowledged before. An older file of that name is
-    replaced only when the new one is complete. Prints what the file holds, as `rayraft backup-info` does. An object
-    that is spread over groups gets a directory, with a file for each.
+    The group keeps serving. The backup contains every command acknowledged before it started. An existing file is
+    replaced only once the new one is complete. Prints the same summary as `rayraft backup-info`. A sharded object is
+    backed up to a directory with one file per shard.
     """
     with ray_session(address, local=False):
         if groups_of(name) == [name]:
@@ -62,11 +60,11 @@ def backup(
         _show(into, header, as_json)
 
 
-@command(BACK_UP, "backup-info", "0 when the backup is complete, 1 when it is damaged or cannot be read.")
+@command(BACK_UP, "backup-info", "0 if the backup is intact, 1 if it is corrupt or unreadable.")
 def backup_info(file: File, as_json: AsJson = False) -> None:
-    """Check a backup and show what it holds.
+    """Verify a backup and show its metadata.
 
-    Reads the whole file and compares its checksums. Runs no code from it, and needs no Ray cluster.
+    Reads the whole file and verifies its checksums. Does not run any code from the file or need a Ray cluster.
     """
     headers = verify_complete(file) if file.is_dir() else {file: verify_backup(file)}
     for each, header in headers.items():
@@ -81,8 +79,8 @@ def restore(
         Path,
         typer.Option(
             metavar="DIR",
-            help="Directory for the data of its nodes, the same path on every machine. node-1, node-2, … in it must be "
-            "missing or empty.",
+            help="Data directory for the nodes, with the same path on every machine. Its subdirectories node-1, "
+            "node-2, etc. must be missing or empty.",
         ),
     ],
     machine: Annotated[
@@ -90,16 +88,16 @@ def restore(
         typer.Option(
             "--class",
             metavar="MODULE:CLASS",
-            help="Class of the object, such as shop.state:Shop. Default: the one in the backup. Name it when that "
-            "cannot be loaded here.",
+            help="Class of the object, such as shop.state:Shop. Default: the class in the backup. Use this option if "
+            "that class cannot be loaded here.",
         ),
     ] = None,
     shards: Annotated[
         int | None,
         typer.Option(
             metavar="N",
-            help="Spread the object over so many groups. 1: one group, which can be spread later. Default: as many as "
-            "in the backup.",
+            help="Number of shards. With 1, the object is a single shard that can be resharded later. Default: same "
+            "as in the backup.",
             min=1,
         ),
     ] = None,
@@ -108,16 +106,16 @@ def restore(
         bool,
         flag(
             "--allow-colocated",
-            help="Let nodes share a machine when there are fewer machines than nodes. One failure can then stop the "
-            "group.",
+            help="Let nodes share a machine if there are fewer machines than nodes. A single machine failure can "
+            "then take the group down.",
         ),
     ] = False,
     address: Address = None,
 ) -> None:
     """Start a new group from a backup.
 
-    Restore only files that you trust: the class is in the file, and loading it runs code. Modules that it imports are
-    looked for in this directory, too. The group goes on running in the Ray cluster when this command has ended.
+    Only restore files that you trust: the backup contains the class, and loading it runs code. The current directory is
+    added to the module search path. The group keeps running in the Ray cluster after this command exits.
     """
     import_from_here()
     with ray_session(address, local=False):
@@ -127,8 +125,8 @@ def restore(
         )
         groups = len(handle.cluster.numbers) if isinstance(handle, ShardedHandle) else 1
         handle.close()
-    size = plural(nodes, "node") if groups == 1 else f"{groups} groups of {nodes}"
-    typer.echo(f"{name} runs with {size}, restored from {file}")
+    size = plural(nodes, "node") if groups == 1 else f"{groups} shards of {plural(nodes, 'node')} each"
+    typer.echo(f"{name} is running with {size}, restored from {file}")
 
 
 def _show(file: Path, header: BackupHeader, as_json: bool) -> None:
@@ -149,4 +147,4 @@ def _show(file: Path, header: BackupHeader, as_json: bool) -> None:
     facts["bytes"] = format_size(header.snapshot_bytes)
     for fact, value in facts.items():
         out.print(f"[dim]{fact:>10}[/]  {escape(str(value))}")
-    out.print("[green]The backup is whole: every byte matches its checksum.[/]")
+    out.print("[green]The backup is intact: all checksums match.[/]")

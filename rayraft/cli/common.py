@@ -1,4 +1,4 @@
-"""The application, and what its commands share: options, help texts, output and the handling of errors."""
+"""The Typer application and shared command helpers: options, help text, output and error handling."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from typing import Annotated, Any, Final, NoReturn, TypeVar, cast
 import typer
 from rich.console import Console
 from rich.markup import escape
+from typer.core import TyperCommand
 
 import rayraft
 from rayraft.console import make_console, table
@@ -28,19 +29,27 @@ from rayraft.ray.settings import SIZES, bad_size
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-# Headings of `rayraft --help`.
+# Section headings in `rayraft --help`.
 TRY: Final = "Try it"
-OPERATE: Final = "Look at groups and change them"
+OPERATE: Final = "Inspect and manage groups"
 DATA: Final = "Read and write data"
-COORDINATE: Final = "Coordinate programs"
+COORDINATE: Final = "Locks, jobs and workflows"
 BACK_UP: Final = "Backups"
-REPAIR: Final = "Repair a group that does not serve"
-MEASURE: Final = "Measure and test rayraft itself"
+REPAIR: Final = "Repair an unavailable group"
+MEASURE: Final = "Benchmark and test rayraft"
 
-EXIT_CODES: Final = "0 when done, 1 when it failed, 2 for a wrong argument or option."
+EXIT_CODES: Final = "0 on success, 1 on failure, 2 on a usage error."
 
+# Options that are not named after their Python argument.
+OPTION_NAMES: Final = {
+    "although_answered": "--allow-acknowledged",
+    "in_parts": "--chunked",
+    "without_absent": "--ignore-unreachable",
+}
+# Accepted for compatibility, but not shown in --help.
+LEGACY_OPTIONS: Final = {"--although-answered", "--in-parts", "--spread", "--story", "--without-absent"}
 
-lab = typer.Typer(rich_markup_mode="rich")  # the commands of `rayraft.cli.lab`
+lab = typer.Typer(rich_markup_mode="rich")  # holds the commands in `rayraft.cli.lab`
 app = typer.Typer(
     name="rayraft",
     no_args_is_help=True,
@@ -52,32 +61,46 @@ err = Console(stderr=True, highlight=False, soft_wrap=True)
 out = Console(highlight=False, soft_wrap=True)
 
 
+class CommandWithAliases(TyperCommand):
+    """A command whose help omits `LEGACY_OPTIONS`. Both spellings side by side would not fit in 80 columns."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        spellings = [parameter.opts for parameter in self.params]
+        for parameter in self.params:
+            parameter.opts = [name for name in parameter.opts if name not in LEGACY_OPTIONS]
+        try:
+            super().format_help(ctx, formatter)
+        finally:
+            for parameter, names in zip(self.params, spellings, strict=True):
+                parameter.opts = names
+
+
 def command(
     panel: str | None, name: str | None = None, exit_codes: str = EXIT_CODES, group: typer.Typer = app
 ) -> Callable[[Function], Function]:
-    """Register a function as a command, which --help lists below ``panel``; its docstring is the help text."""
+    """Register a function as a command listed under ``panel`` in --help. Its docstring is the help text."""
 
     def register(function: Function) -> Function:
         help_text = help_of(function.__doc__, exit_codes)
         owner = lab if panel in (TRY, MEASURE) else group
-        owner.command(name, help=help_text, rich_help_panel=panel)(one_line_errors(function))
+        owner.command(name, cls=CommandWithAliases, help=help_text, rich_help_panel=panel)(one_line_errors(function))
         return function
 
     return register
 
 
 def subcommands(name: str, panel: str, help: str) -> typer.Typer:
-    """Register a command that has commands below it, and return it as their ``group``."""
+    """Register a command group and return it, to be passed as ``group`` to `command`."""
     group = typer.Typer(no_args_is_help=True)
     app.add_typer(group, name=name, help=help_of(help), rich_help_panel=panel)
     return group
 
 
 def help_of(docstring: str | None, exit_codes: str = EXIT_CODES) -> str:
-    """The help text of a command: each paragraph as one line, which the terminal wraps, but for indented ones."""
+    """Build a command's help text. Paragraphs are unwrapped for the terminal to reflow, unless they are indented."""
 
     def flow(paragraph: str) -> str:
-        if paragraph.startswith("  "):  # a list; \b has Typer keep its lines
+        if paragraph.startswith("  "):  # a list; \b makes Typer preserve the line breaks
             return "\b" + textwrap.dedent(paragraph)
         return " ".join(paragraph.split())
 
@@ -86,7 +109,7 @@ def help_of(docstring: str | None, exit_codes: str = EXIT_CODES) -> str:
 
 
 def flag(*names: str, help: str, panel: str | None = None) -> Any:
-    """An option without a value. Typer would show one, <bool>."""
+    """Return a Boolean option without the <bool> placeholder that Typer would show."""
     return typer.Option(*names, help=help, metavar="", rich_help_panel=panel)
 
 
@@ -100,43 +123,44 @@ Address = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="Address of the Ray cluster. Default: RAY_ADDRESS, or else the cluster on this machine.",
+        help="Address of the Ray cluster. Default: RAY_ADDRESS if set, otherwise the cluster on this machine.",
     ),
 ]
-Group = Annotated[str, typer.Argument(metavar="NAME", help="Name of the group; `rayraft list` shows all.")]
+Group = Annotated[str, typer.Argument(metavar="NAME", help="Name of the group, as shown by `rayraft list`.")]
 Nodes = Annotated[
     int,
-    typer.Option(metavar="N", help="Nodes of the group, each with a copy of the data: 1, 3, 5, 7 or 9.", callback=odd),
+    typer.Option(metavar="N", help="Number of nodes, each holding a replica: 1, 3, 5, 7 or 9.", callback=odd),
 ]
 Timeout = Annotated[
-    float, typer.Option(metavar="SECONDS", help="Give up after this many seconds. Raise it for gigabytes of data.")
+    float, typer.Option(metavar="SECONDS", help="Timeout for the whole operation. Increase it for gigabytes of data.")
 ]
-AsJson = Annotated[bool, flag("--json", help="Print JSON, for programs.")]
+AsJson = Annotated[bool, flag("--json", help="Print the output as JSON.")]
 Yes = Annotated[bool, flag("--yes", help="Do not ask for confirmation.")]
 
 
 def find_class(path: str) -> type:
-    """Return the class ``module:Class``; like `python`, look for the module in this directory, too.
+    """Import and return the class ``module:Class``. The current directory is searched too.
 
-    Raises BadConfiguration.
+    Raises BadConfiguration if the import fails or the result is not a class.
     """
     module, _, name = path.partition(":")
     import_from_here()
     try:
         found = getattr(importlib.import_module(module), name)
-    except Exception as error:  # the module may raise anything
+    except Exception as error:  # importing user code can raise anything
         raise BadConfiguration(
-            f"{path!r} gives no class ({type(error).__name__}: {error}): write it as package.module:Class. A module "
-            "that is a program too does its work below `if __name__ == '__main__':`, or has the class in another file"
+            f"cannot import {path!r} ({type(error).__name__}: {error}): use the form package.module:Class. If the "
+            "module is also a script, guard its top-level code with `if __name__ == '__main__':` or move the class "
+            "to another file"
         ) from error
     try:
         return plain_class(found)
     except BadConfiguration:
-        raise BadConfiguration(f"{path!r} is not a class: write it as package.module:Class") from None
+        raise BadConfiguration(f"{path!r} is not a class: use the form package.module:Class") from None
 
 
 def import_from_here() -> None:
-    """Find modules in this directory: `python` does, but an installed command looks beside itself."""
+    """Add the current directory to `sys.path`, as `python` does. An installed entry point does not."""
     if os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
 
@@ -161,13 +185,13 @@ def plural(count: int, noun: str) -> str:
 
 
 def fail(message: str, code: int = 1) -> NoReturn:
-    """Print an error, and end the command with this exit code."""
+    """Print an error message and exit with ``code``."""
     err.print(f"[bold red]error:[/] {escape(message)}")
     raise typer.Exit(code) from None
 
 
 def one_line_errors(function: Function) -> Function:
-    """Have a command print rayraft's own errors as one line, and exit with code 2 for a wrong option, else with 1."""
+    """Wrap a command to print rayraft errors as one line, then exit with 2 for a usage error and 1 otherwise."""
 
     @functools.wraps(function)
     def run(*args: Any, **options: Any) -> Any:
@@ -180,11 +204,11 @@ def one_line_errors(function: Function) -> Function:
 
 
 def _for_the_shell(message: str, options: Collection[str]) -> str:
-    """The message in one line. It names an argument such as ``allow_downtime=True`` as the option --allow-downtime."""
+    """Collapse a message to one line, rewriting arguments as options: ``allow_downtime=True`` to --allow-downtime."""
 
     def option(found: re.Match[str]) -> str:
         name = found[1].removesuffix("_s")
-        return f"--{name.replace('_', '-')}" if name in options else found[0]
+        return OPTION_NAMES.get(name, f"--{name.replace('_', '-')}") if name in options else found[0]
 
     return re.sub(
         r"(?:\bray\.init\(|\bhandle\.options\()?\b(\w+)=(?:True|\.\.\.)\)?", option, " ".join(message.split())
@@ -198,9 +222,9 @@ def _version(wanted: bool) -> None:
 
 
 @app.callback(
-    help="Keep a Python object alive while processes, disks and machines fail.\n\n"
-    "Several nodes, which are actors in a Ray cluster, each keep a copy of the object. Together they are a group and "
-    "have a name. A program starts a group with rayraft.start(...); the commands below work on groups that run."
+    help="Keep a Python object available through process, disk and machine failures.\n\n"
+    "A group is a named set of nodes. Each node is a Ray actor that holds a replica of the object. Start a group from "
+    "Python with rayraft.start(...), then manage it with the commands below."
 )
 def main(
     version: Annotated[
@@ -216,5 +240,5 @@ def main(
 
 
 def _exit(number: int, _: Any) -> None:
-    """End by an exception, as Ctrl-C does, so that a command removes the machines, mounts and directories it made."""
+    """Exit by raising, as Ctrl-C does, so that the command cleans up its simulated machines, mounts and directories."""
     sys.exit(128 + number)

@@ -1,4 +1,4 @@
-"""Commands for scripts and people: `lock`, `locks` and `watch`."""
+"""The `lock`, `locks` and `watch` commands."""
 
 from __future__ import annotations
 
@@ -18,31 +18,36 @@ from rayraft.ray.session import ray_session
 
 @command(
     COORDINATE,
-    exit_codes="0 when COMMAND has ended well, else that of COMMAND; 1 also when the lock was not free in time or the "
-    "group does not serve, 2 for a wrong argument.",
+    exit_codes="0 if COMMAND succeeds, otherwise its exit code; also 1 if waiting for the lock timed out or the group "
+    "is unavailable, 2 on a usage error.",
 )
 def lock(
     name: Group,
     lock_name: Annotated[str, typer.Argument(metavar="LOCK", help="Name of the lock.")],
     command_line: Annotated[
-        list[str], typer.Argument(metavar="COMMAND", help="What to run while this holds the lock. Write -- before it.")
+        list[str], typer.Argument(metavar="COMMAND", help="Command to run while holding the lock. Put -- before it.")
     ],
     wait: Annotated[
         float | None,
-        typer.Option("--wait", metavar="SECONDS", help="Give up after so long; 0: at once. Default: wait for ever."),
+        typer.Option(
+            "--wait",
+            metavar="SECONDS",
+            help="Maximum time to wait for the lock; 0 fails immediately. Default: wait forever.",
+        ),
     ] = None,
     address: Address = None,
 ) -> None:
     """Run a command while holding a lock.
 
-    NAME is a group with a rayraft.Coordinator. Waiters get the lock in order. It is held until the command and every
-    process that it started have exited. If this process is signalled or killed, they are stopped first. In the
-    command's environment, RAYRAFT_FENCE is for --fence and handle.options(fence=...).
+    NAME is a group running a rayraft.Coordinator. Waiters acquire the lock in FIFO order. The lock is held until the
+    command and all its child processes have exited. If `rayraft lock` is signaled or killed, they are stopped before
+    the lock is released. The command receives the fencing token in RAYRAFT_FENCE, for use with --fence and
+    handle.options(fence=...).
     """
     with guarded_job(command_line) as job, ray_session(address, local=False):
         held = Lock(connect(name), lock_name).acquire(timeout=wait)
         if held is None:
-            fail(f"{lock_name} was not free within {wait:g} s")
+            fail(f"could not acquire {lock_name} within {wait:g} s")
         with held:
             code = job.run(held)
     raise typer.Exit(code)
@@ -50,20 +55,20 @@ def lock(
 
 @command(COORDINATE)
 def locks(name: Group, address: Address = None, as_json: AsJson = False) -> None:
-    """List the locks, queues and the like of a coordinator.
+    """List a coordinator's locks, queues and other primitives.
 
-    Shows who has them and who waits: each process by its machine, its number and a mark. What nobody uses is not kept,
-    and so not listed.
+    Shows holders and waiters. Each process is identified by its machine, its PID and a unique suffix. Unused primitives
+    are not stored, so they are not listed.
     """
     with ray_session(address, local=False):
         handle = connect(name)
         if "overview" not in handle._group.queries:
-            raise BadConfiguration(f"{name!r} has no locks: its object is no rayraft.Coordinator")
+            raise BadConfiguration(f"{name!r} has no locks: its object is not a rayraft.Coordinator")
         found: dict[str, dict[str, Any]] = handle.overview()
     if as_json:
         print_json(found)
     elif not found:
-        typer.echo(f"nobody uses a lock, a queue or the like of {name}")
+        typer.echo(f"{name} has no locks, queues or other primitives in use")
     else:
         print_table(("kind", "name", "state"), [_cells(path, state) for path, state in found.items()])
 
@@ -76,7 +81,7 @@ def _cells(path: str, state: dict[str, Any]) -> tuple[str, str, str]:
 def _describe(state: dict[str, Any]) -> str:
     if "holding" not in state:
         text = ", ".join(f"{name} {count}" for name, count in state.items() if isinstance(count, int))
-        return f"{text}; at work: {', '.join(state['workers'])}" if state.get("workers") else text
+        return f"{text}; workers: {', '.join(state['workers'])}" if state.get("workers") else text
     amounts = [f" ({each['amount']})" if state["size"] > 1 else "" for each in state["holding"]]
     parts = [each["process"] + amount for each, amount in zip(state["holding"], amounts, strict=True)]
     text = f"held by {', '.join(parts)}" if parts else "free"
@@ -85,24 +90,24 @@ def _describe(state: dict[str, Any]) -> str:
 
 @command(
     COORDINATE,
-    exit_codes="0 when nobody reads the output any more, 1 when it failed, 2 for a wrong argument, 130 after Ctrl-C.",
+    exit_codes="0 if the output pipe is closed, 1 on failure, 2 on a usage error, 130 on Ctrl-C.",
 )
 def watch(
     name: Group,
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only keys that begin with this.")] = "",
-    key: Annotated[str | None, typer.Option(metavar="KEY", help="Only this key.")] = None,
+    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only watch keys with this prefix.")] = "",
+    key: Annotated[str | None, typer.Option(metavar="KEY", help="Only watch this key.")] = None,
     after: Annotated[
         str | None,
-        typer.Option(metavar="POSITION", help="Go on after this position, which --json shows with each change."),
+        typer.Option(metavar="POSITION", help="Resume after this position. --json shows the position of each change."),
     ] = None,
-    old: Annotated[bool, flag("--old", help="Show the value that a deleted key had.")] = False,
+    old: Annotated[bool, flag("--old", help="Show the previous value of deleted keys.")] = False,
     as_json: AsJson = False,
     address: Address = None,
 ) -> None:
-    """Print the changes of an object: first what is there, then each change, until Ctrl-C.
+    """Print an object's current contents, then stream its changes until Ctrl-C.
 
-    Each line has the kind of the change, the key and its value. The kinds are put, delete, and reset: this watch has
-    missed changes, and what is there now follows.
+    Each line shows the kind of change, the key and the value. The kinds are put, delete and reset. A reset means that
+    the watch missed changes, and is followed by the current contents.
     """
     with ray_session(address, local=False):
         for change in follow(connect(name), prefix, key=key, after=after, old=old):

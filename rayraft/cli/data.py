@@ -1,4 +1,4 @@
-"""Commands that read and write an object: `get`, `put`, `delete` and `scan` for a KeyValue, and `call` for any."""
+"""Data commands: `get`, `put`, `delete` and `scan` for a KeyValue, and `call` for any object."""
 
 from __future__ import annotations
 
@@ -24,10 +24,13 @@ from rayraft.spread.handle import ShardedHandle
 PAGE_SIZE: Final = 256
 
 Key = Annotated[str, typer.Argument(metavar="KEY", help="The key.")]
-CallTimeout = Annotated[float, typer.Option(metavar="SECONDS", help="Timeout of each request.")]
+CallTimeout = Annotated[float, typer.Option(metavar="SECONDS", help="Timeout for each request.")]
 Fence = Annotated[
     str | None,
-    typer.Option(metavar="TOKEN", help="Fail if a later holder of this lock has written: pass $RAYRAFT_FENCE."),
+    typer.Option(
+        metavar="TOKEN",
+        help="Fencing token, usually $RAYRAFT_FENCE. The call fails if a later lock holder has written.",
+    ),
 ]
 
 
@@ -59,7 +62,7 @@ def _require_key_value(handle: Handle) -> None:
 
 
 def _invoke(handle: Handle, method: str, /, *args: Any, **kwargs: Any) -> Any:
-    """Call a method, and report an exception of the object in one line."""
+    """Call a method and report any exception it raises as a one-line error."""
     try:
         return getattr(handle, method)(*args, **kwargs)
     except RayraftError:
@@ -68,11 +71,11 @@ def _invoke(handle: Handle, method: str, /, *args: Any, **kwargs: Any) -> Any:
         fail(f"{method} raised {type(error).__name__}: {error}")
 
 
-@command(DATA, exit_codes="0 when the key exists, 1 when it does not or the request failed, 2 for a wrong argument.")
+@command(DATA, exit_codes="0 if the key exists, 1 if it does not or the request failed, 2 on a usage error.")
 def get(
     name: Group,
     key: Key,
-    no_newline: Annotated[bool, flag("--no-newline", "-n", help="Print no newline after the value.")] = False,
+    no_newline: Annotated[bool, flag("--no-newline", "-n", help="Do not print a trailing newline.")] = False,
     as_json: AsJson = False,
     timeout: CallTimeout = DEFAULT_TIMEOUT_S,
     address: Address = None,
@@ -83,7 +86,7 @@ def get(
     """
     with _connected(name, address, timeout) as handle:
         _require_key_value(handle)
-        found = _invoke(handle, "get_many", [key])  # unlike `get`, it tells a missing key from None
+        found = _invoke(handle, "get_many", [key])  # unlike `get`, distinguishes a missing key from None
     if key not in found:
         fail(f"{name!r} has no key {key!r}")
     typer.echo(format_json({"key": key, "value": found[key]}) if as_json else format_raw(found[key]), nl=not no_newline)
@@ -94,12 +97,14 @@ def put(
     name: Group,
     key: Key,
     value: Annotated[
-        str | None, typer.Argument(metavar="VALUE", help="The value. Default: all of standard input.")
+        str | None, typer.Argument(metavar="VALUE", help="The value. Default: read from standard input.")
     ] = None,
     value_type: Annotated[
-        ValueType, typer.Option("--type", metavar="TYPE", help="How to read VALUE: text, json or bytes.")
+        ValueType, typer.Option("--type", metavar="TYPE", help="How to parse VALUE: text, json or bytes.")
     ] = ValueType.TEXT,
-    ttl: Annotated[float | None, typer.Option(metavar="SECONDS", help="Delete the key after this time.")] = None,
+    ttl: Annotated[
+        float | None, typer.Option(metavar="SECONDS", help="Expire the key after this many seconds.")
+    ] = None,
     fence: Fence = None,
     as_json: AsJson = False,
     timeout: CallTimeout = DEFAULT_TIMEOUT_S,
@@ -107,8 +112,8 @@ def put(
 ) -> None:
     """Set a key in a KeyValue.
 
-    The value is stored as a string. Use --type json for a number, list or dict. Write -- before a key or value that
-    starts with a dash.
+    The value is stored as a string by default. Use --type json for a number, list or dict. Put -- before a key or value
+    that starts with a dash.
     """
     if ttl is not None and not 0 < ttl < float("inf"):
         raise BadConfiguration(f"--ttl must be a positive number of seconds, not {ttl:g}")
@@ -163,12 +168,14 @@ def _delete_prefix(handle: Handle, prefix: str) -> int:
 @command(DATA)
 def scan(
     name: Group,
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only keys with this prefix. Default: all.")] = "",
-    start: Annotated[str | None, typer.Option(metavar="KEY", help="Only keys after this one.")] = None,
+    prefix: Annotated[
+        str, typer.Argument(metavar="PREFIX", help="Only list keys with this prefix. Default: all keys.")
+    ] = "",
+    start: Annotated[str | None, typer.Option(metavar="KEY", help="Start after this key.")] = None,
     limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="Stop after N keys. Default: no limit.")] = None,
-    keys_only: Annotated[bool, flag("--keys-only", help="Print no values.")] = False,
+    keys_only: Annotated[bool, flag("--keys-only", help="Print keys without values.")] = False,
     page_size: Annotated[
-        int, typer.Option(metavar="N", min=1, help="Keys per request. Lower it for values of megabytes.")
+        int, typer.Option(metavar="N", min=1, help="Keys per request. Lower it for multi-megabyte values.")
     ] = PAGE_SIZE,
     as_json: AsJson = False,
     timeout: CallTimeout = DEFAULT_TIMEOUT_S,
@@ -176,8 +183,8 @@ def scan(
 ) -> None:
     """List the keys and values of a KeyValue in key order.
 
-    Each line has a key, a tab and its value; with --json, one object. Keys are read page by page, so the output is not
-    a snapshot. If --limit cuts it short, standard error says how to continue.
+    Each line holds a tab-separated key and value, or one object with --json. Keys are read page by page, so the output
+    is not a consistent snapshot. If --limit truncates the output, a hint on standard error shows how to continue.
     """
     with _connected(name, address, timeout) as handle:
         _require_key_value(handle)
@@ -187,7 +194,7 @@ def scan(
             printed, start = printed + len(page), page[-1][0]
         if printed == limit and _invoke(handle, "scan", prefix, 1, start):
             resume = shlex.quote(f"--start={start}")
-            typer.echo(f"stopped after {plural(printed, 'key')}, and there are more: continue with {resume}", err=True)
+            typer.echo(f"stopped after {plural(printed, 'key')}, but there are more: continue with {resume}", err=True)
 
 
 def _pages(
@@ -205,7 +212,7 @@ def _line(key: str, value: Any, *, keys_only: bool, as_json: bool) -> str:
     return format_json(fields) if as_json else "\t".join(map(format_cell, fields.values()))
 
 
-@command(DATA, exit_codes="0 when done, 1 when the method raised or the request failed, 2 for a wrong argument.")
+@command(DATA, exit_codes="0 on success, 1 if the method raised or the request failed, 2 on a usage error.")
 def call(
     name: Group,
     method: Annotated[str, typer.Argument(metavar="METHOD", help="A command or query of the object.")],
@@ -214,17 +221,22 @@ def call(
         list[str] | None, typer.Option("--kwarg", "-k", metavar="NAME=ARG", help="A keyword argument. Repeatable.")
     ] = None,
     in_parts: Annotated[
-        bool, flag("--in-parts", help="Allow a command whose keys span shards. It is then not atomic.")
+        bool,
+        flag(
+            "--chunked",
+            "--in-parts",
+            help="Split a command whose keys span shards into one call per shard. The command is then not atomic.",
+        ),
     ] = False,
     fence: Fence = None,
     as_json: AsJson = False,
     timeout: CallTimeout = DEFAULT_TIMEOUT_S,
     address: Address = None,
 ) -> None:
-    """Call a method of any object and print its result.
+    """Call a method on any object and print the result.
 
-    An argument that is valid JSON is passed as that value, any other as a string: 7 is a number, '"7"' and seven are
-    strings. Write -- before an argument that starts with a dash. A result of None prints nothing, or null with --json.
+    Arguments are parsed as JSON if possible, and otherwise passed as strings: 7 is a number, while '"7"' and seven are
+    strings. Put -- before an argument that starts with a dash. A result of None prints nothing, or null with --json.
     """
     args, kwargs = map(parse_argument, arguments or ()), _parse_keywords(keywords or [])
     with _connected(name, address, timeout, fence) as handle:
@@ -246,6 +258,6 @@ def _parse_keywords(keywords: list[str]) -> dict[str, Any]:
         if not (equals and name.isidentifier()):
             raise BadConfiguration(f"--kwarg must be NAME=ARG, such as limit=10, not {keyword!r}")
         if name in kwargs:
-            raise BadConfiguration(f"--kwarg {name} is given twice: give each name once")
+            raise BadConfiguration(f"--kwarg {name} was given twice: pass each name only once")
         kwargs[name] = parse_argument(text)
     return kwargs

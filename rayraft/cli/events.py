@@ -1,4 +1,4 @@
-"""The command `events`."""
+"""The `events` command."""
 
 from __future__ import annotations
 
@@ -16,17 +16,19 @@ from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import groups_of
 
 
-@command(OPERATE, exit_codes="0 when at least one node has answered, 1 when not, 2 for a wrong argument.")
+@command(OPERATE, exit_codes="0 if at least one node responded, 1 if none did, 2 on a usage error.")
 def events(
     name: Group,
-    hours: Annotated[float, typer.Option(metavar="HOURS", min=0, help="Only those of the last so many hours.")] = 168.0,
+    hours: Annotated[
+        float, typer.Option(metavar="HOURS", min=0, help="Only show events from the last HOURS hours.")
+    ] = 168.0,
     as_json: AsJson = False,
     address: Address = None,
 ) -> None:
-    """Show what has happened to a group in the last week: leaders, members, snapshots, failures.
+    """Show a group's recent events: elections, membership changes, snapshots and failures.
 
-    Each node keeps its own events on its disk, and the times are those of its clock. They are put together here, also
-    those of all groups of a spread object.
+    Each node stores its own events on disk, timestamped by its own clock. This command merges the events of all nodes,
+    across all shards of a sharded object. By default it covers the last week.
     """
     found: list[tuple[Happened, str]] = []
     silent: list[tuple[str, int]] = []
@@ -49,6 +51,6 @@ def events(
             typer.echo(f"{format_time(event.time)}  {who}{' '.join(event.what.split())}")
     for group, node in silent:
         who = f"node {node} of {group}" if several else f"node {node}"
-        err.print(f"[yellow]{escape(who)} does not answer: its events are missing[/]")
+        err.print(f"[yellow]{escape(who)} is unreachable: its events are missing[/]")
     if len(silent) == sum(len(cluster.nodes) for cluster in clusters.values()):
         raise typer.Exit(1)

@@ -35,29 +35,29 @@ flows = subcommands(
     COORDINATE,
     "List, retry, cancel and delete workflow runs (rayraft.Flow).",
 )
-COLUMNS = ("run", "state", "for", "steps done", "now at", "worker or error")
-LIMIT = 1000  # runs that `flows list` shows by default
-Prefix = Annotated[str, typer.Argument(metavar="PREFIX", help="Only runs whose names start with this.")]
-CONNECT_SECONDS = 5.0  # for the events of a group that may not serve
-Run = Annotated[str, typer.Argument(metavar="RUN", help="Name of the run, as `rayraft flows list` shows it.")]
+COLUMNS = ("run", "state", "duration", "steps done", "current step", "worker or error")
+LIMIT = 1000  # default number of runs shown by `flows list`
+Prefix = Annotated[str, typer.Argument(metavar="PREFIX", help="Only list runs whose names have this prefix.")]
+CONNECT_SECONDS = 5.0  # short, because `events` must also work on an unavailable group
+Run = Annotated[str, typer.Argument(metavar="RUN", help="Name of the run, as shown by `rayraft flows list`.")]
 
 
 class RunRow(NamedTuple):
-    """A run in words, for a table, an event or the page of `ui`."""
+    """A run summarized for display in a table, an event or the web UI."""
 
     run: str
     state: str
     since: float
     until: float | None
     steps: int
-    at: str  # the steps under way, or else the last one that was done
-    who: str  # the last line of the error, or else the process that works on it
+    at: str  # the steps in flight, or else the last completed step
+    who: str  # the last line of the error, or else the worker process
 
     @classmethod
     def of(cls, run: str, facts: dict[str, Any]) -> RunRow:
         state = facts["state"]
         if state == "resting" and facts["until"] is None and not facts["error"]:
-            state = "waits for a message"
+            state = "waiting for a message"
         if state == "cancelled" and facts.get("cleaning_up"):
             state = "cancelling"
         elif state == "cancelled" and facts.get("cancelled_by") == TIMED_OUT:
@@ -74,43 +74,40 @@ class RunRow(NamedTuple):
         return cls(run, state, facts["since"], facts["until"], facts["steps"], at, who)
 
     def cells(self) -> tuple[object, ...]:
-        state = self.state if self.until is None else f"rests until {format_time(self.until)}"
+        state = self.state if self.until is None else f"waiting until {format_time(self.until)}"
         lasts = format_duration(max(0.0, time.time() - self.since))
         return self.run, state, lasts, "all" if self.state == "done" else self.steps, self.at, self.who
 
 
 def events_of_runs(name: str) -> list[Happened]:
-    """Return which runs of a group have failed, and why; none if it has no runs or does not serve."""
+    """Return an event for each failed run, or an empty list if the group has no runs or is unavailable."""
     try:
         with connect(name, timeout_s=CONNECT_SECONDS) as handle:
             found = dict(Flows(handle).list(state=FAILED)) if "runs" in handle._group.queries else {}
     except RayraftError:
         return []
     failed = [RunRow.of(run, facts) for run, facts in found.items()]
-    return [
-        Happened(row.since, [], f"the run {row.run} has failed {row.at}".strip() + f": {row.who}", True)
-        for row in failed
-    ]
+    return [Happened(row.since, [], f"run {row.run} failed {row.at}".strip() + f": {row.who}", True) for row in failed]
 
 
 def _connect(name: str) -> Handle:
     handle = connect(name)
     if "runs" not in handle._group.queries:
         raise BadConfiguration(
-            f"{name!r} has no runs: its object is no rayraft.Coordinator, or one of an earlier version, which `rayraft "
-            f"upgrade {name} rayraft:Coordinator` replaces"
+            f"{name!r} does not support workflows: its object is not a rayraft.Coordinator, or is an older version "
+            f"of it. Upgrade an older one with `rayraft upgrade {name} rayraft:Coordinator`"
         )
     return handle
 
 
 def _known(handle: Handle, run: str) -> Flow:
     if not handle.runs(run, exact=True):
-        raise BadConfiguration(f"there is no run {run!r}: `rayraft flows list {handle.name}` shows all")
+        raise BadConfiguration(f"there is no run {run!r}: see `rayraft flows list {handle.name}`")
     return Flow(handle, run)
 
 
 def overview(handle: Handle, prefix: str, limit: int) -> dict[str, dict[str, Any]]:
-    """Return the newest runs. If there are more than ``limit``, failed ones take the place of older ones."""
+    """Return up to ``limit`` of the newest runs. If there are more, failed runs take priority over older ones."""
     newest: dict[str, dict[str, Any]] = handle.runs(prefix, limit)
     if len(newest) < limit:
         return newest
@@ -120,7 +117,7 @@ def overview(handle: Handle, prefix: str, limit: int) -> dict[str, dict[str, Any
 
 
 def omitted(counts: dict[str, int], shown: dict[str, dict[str, Any]]) -> str:
-    """Say how many runs in which states a list leaves out; empty if it is complete."""
+    """Describe how many runs in each state a listing omits. Return an empty string if it is complete."""
     rest = Counter(counts) - Counter(facts["state"] for facts in shown.values())
     parts = ", ".join(f"{count:,} {state}" for state, count in rest.items())
     return f"{rest.total():,} more runs are not shown ({parts})" if rest else ""
@@ -132,17 +129,22 @@ def list_runs(
     prefix: Prefix = "",
     state: Annotated[
         list[str] | None,
-        typer.Option(metavar="STATE", help=f"Only runs in this state: {', '.join(STATES)}. Repeatable."),
+        typer.Option(metavar="STATE", help=f"Only list runs in this state: {', '.join(STATES)}. Repeatable."),
     ] = None,
-    after: Annotated[str | None, typer.Option(metavar="RUN", help="The next page: names that sort after this.")] = None,
-    limit: Annotated[int, typer.Option(metavar="N", min=0, help="At most so many runs; 0 shows all.")] = LIMIT,
+    after: Annotated[
+        str | None, typer.Option(metavar="RUN", help="For paging: only list names that sort after RUN.")
+    ] = None,
+    limit: Annotated[
+        int, typer.Option(metavar="N", min=0, help="Maximum number of runs to list; 0 lists all.")
+    ] = LIMIT,
     address: Address = None,
     as_json: AsJson = False,
 ) -> None:
-    """List runs with their state, their current step, and their worker or error.
+    """List runs with their state, current step, and worker or error.
 
-    By default these are the newest runs, and failed ones. With --state or --after they are sorted by name, for paging.
-    A note on standard error says what a list leaves out. A run that is left resumes when a program asks for its result.
+    By default, lists the newest runs plus failed ones. With --state or --after, runs are sorted by name for paging. A
+    note on standard error reports any omitted runs. A run in the state "left" resumes when a client requests its
+    result.
     """
     with ray_session(address, local=False):
         runs = Flows(handle := _connect(name))
@@ -157,7 +159,7 @@ def list_runs(
     if as_json:
         print_json(found)
     elif not found:
-        filters = (f" that begin with {prefix}" if prefix else "") + (" that match" if state or after else "")
+        filters = (f" that start with {prefix}" if prefix else "") + (" that match" if state or after else "")
         typer.echo(f"{name} has no runs{filters.replace(' that match', ' and match') if prefix else filters}")
     else:
         print_table(COLUMNS, [RunRow.of(run, facts).cells() for run, facts in found.items()])
@@ -167,14 +169,14 @@ def list_runs(
 
 @command(None, group=flows)
 def steps(name: Group, run: Run, address: Address = None, as_json: AsJson = False) -> None:
-    """List what a run has done: each step with its arguments and when it ended.
+    """List a run's completed steps with their arguments and completion times.
 
-    The numbers are those for `rayraft flows retry --step`. What a run has done is forgotten when it has ended well.
+    Pass a step's number to `rayraft flows retry --step`. A run's history is discarded once the run succeeds.
     """
     with ray_session(address, local=False):
         handle = _connect(name)
         _known(handle, run)
-        ahead = handle.runs(run, exact=True)[run]["ahead"]  # of the group's clock is the time of day
+        ahead = handle.runs(run, exact=True)[run]["ahead"]  # offset from log time to wall-clock time
         found: list[Any] = []
         while more := handle.run(run, len(found))[-1]:
             found += more
@@ -188,9 +190,9 @@ def steps(name: Group, run: Run, address: Address = None, as_json: AsJson = Fals
         return
     for each in rows:
         at = format_time(each["at"])
-        typer.echo(f"{each['number']:>5}  {at}  {each['step']}" + ("" if each["well"] else "  has raised an exception"))
+        typer.echo(f"{each['number']:>5}  {at}  {each['step']}" + ("" if each["well"] else "  raised an exception"))
     if not rows:
-        typer.echo(f"{run} has no steps that are done")
+        typer.echo(f"{run} has no completed steps")
 
 
 @command(None, group=flows)
@@ -199,47 +201,53 @@ def retry(
     run: Run,
     step: Annotated[
         int | None,
-        typer.Option(metavar="NUMBER", min=1, help="Do this step and all after it again; see `rayraft flows steps`."),
+        typer.Option(metavar="NUMBER", min=1, help="Rerun this step and all later ones; see `rayraft flows steps`."),
     ] = None,
     address: Address = None,
 ) -> None:
-    """Resume a run that has failed or was cancelled.
+    """Resume a failed or cancelled run.
 
-    The failed steps are repeated, and no completed one.
+    Failed steps are rerun. Completed steps are not.
     """
     with ray_session(address, local=False):
         handle = _connect(name)
         if not _known(handle, run).retry(step):
-            raise BadConfiguration(f"{run} has not failed and was not cancelled: nothing was changed")
+            raise BadConfiguration(f"{run} is neither failed nor cancelled: nothing was changed")
         goes_by_itself = handle.runs(run, exact=True)[run]["kept"]
-    typer.echo(f"{run} goes on" if goes_by_itself else f"{run} goes on when a program asks for its result")
+    typer.echo(f"{run} resumed" if goes_by_itself else f"{run} will resume when a client requests its result")
 
 
 @command(None, group=flows)
 def cancel(
     name: Group,
-    runs: Annotated[list[str], typer.Argument(metavar="RUN", help="Which ones.")],
-    terminate: Annotated[bool, typer.Option("--terminate", help="Skip their cleanup, or end it.")] = False,
+    runs: Annotated[list[str], typer.Argument(metavar="RUN", help="Names of the runs to cancel.")],
+    terminate: Annotated[bool, typer.Option("--terminate", help="Skip or interrupt the runs' cleanup.")] = False,
     address: Address = None,
 ) -> None:
-    """Cancel runs and their children. Each gets CancelledError at its next step or wait, and may clean up."""
+    """Cancel runs and their children.
+
+    Each run gets a CancelledError at its next step or wait, and can then clean up.
+    """
     with ray_session(address, local=False):
         handle = _connect(name)
         known = [_known(handle, run) for run in runs]
         over = [run.name for run in known if not (run.terminate() if terminate else run.cancel())]
     typer.echo(f"{len(runs) - len(over)} cancelled")
     if over:
-        raise BadConfiguration(f"{', '.join(over)}: over already")
+        raise BadConfiguration(f"{', '.join(over)}: already finished")
 
 
 @command(None, group=flows)
 def send(
     name: Group,
     run: Run,
-    message: Annotated[str, typer.Argument(metavar="MESSAGE", help="A text.")],
+    message: Annotated[str, typer.Argument(metavar="MESSAGE", help="The message, sent as a string.")],
     address: Address = None,
 ) -> None:
-    """Send a run a message, which its function gets from `rayraft.receive`."""
+    """Send a message to a run.
+
+    The workflow function receives the message from `rayraft.receive`.
+    """
     with ray_session(address, local=False):
         _known(_connect(name), run).send(message)
 
@@ -247,16 +255,24 @@ def send(
 @command(None, group=flows)
 def forget(
     name: Group,
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help='Runs whose names start with this; "" for all.')],
+    prefix: Annotated[
+        str, typer.Argument(metavar="PREFIX", help='Delete runs whose names have this prefix; "" matches all.')
+    ],
     state: Annotated[
         list[str] | None, typer.Option(metavar="STATE", help=f"{', '.join(FINISHED)}. Repeatable. Default: done.")
     ] = None,
     older_than: Annotated[
-        float, typer.Option(metavar="DAYS", min=0, help="Only runs that finished at least so many days ago.")
+        float, typer.Option(metavar="DAYS", min=0, help="Only delete runs that finished at least DAYS days ago.")
     ] = 0.0,
     address: Address = None,
 ) -> None:
-    """Delete finished runs with their results. Starting one of their names again executes it again."""
+    """Delete finished runs and their results.
+
+    Starting a run with a deleted name executes it again.
+    """
     with ray_session(address, local=False):
         count = Flows(_connect(name)).forget(prefix, state=state or DONE, older_than=older_than * 86400)
-    typer.echo(f"{count:,} deleted" + ("" if count or state else ": without --state, only runs that are done count"))
+    typer.echo(
+        f"{count:,} deleted"
+        + ("" if count or state else ": without --state, only runs in the state 'done' are deleted")
+    )

@@ -1,4 +1,4 @@
-"""What the reports of a group's nodes say together: the facts that `status`, `top` and `ui` show."""
+"""Combines node reports into the group status shown by `status`, `top` and `ui`."""
 
 from __future__ import annotations
 
@@ -23,23 +23,42 @@ from rayraft.replica.status import ReplicaStatus
 
 Reports: TypeAlias = Mapping[int, NodeReport | Exception]
 
-# The fields of a node, as JSON names them, in three tables that are each narrow enough for 80 characters.
+# A node's fields by JSON key, split into three tables that each fit in 80 columns.
 IN_GROUP = ("node", "state", "member", "role", "term", "lag", "machine")
 OF_LOG = ("node", "first", "last", "commit", "applied", "snapshot")
 OF_PROCESS = ("node", "host", "pid", "nice", "memory", "disk", "directory")
+# Column headers for the fields whose JSON key is not self-explanatory.
+HEADERS = {
+    "lag": "lag (entries)",
+    "first": "first index",
+    "last": "last index",
+    "commit": "commit index",
+    "applied": "applied index",
+    "snapshot": "snapshot index",
+    "commands": "writes",
+}
+# Display names for the phases of a command's latency.
+PHASE_LABELS = {
+    "turn": "event loop",
+    "write": "log write",
+    "sync": "fsync",
+    "followers": "quorum wait",
+    "apply": "apply",
+    "link": "network",
+}
 
 
 class Traffic(NamedTuple):
-    """What a node has done between two reports. The times are those of requests, which only a leader knows."""
+    """A node's throughput and latency between two reports. Only the leader measures request latency."""
 
-    commands: float  # a second
+    commands: float  # write requests per second; one request may batch many commands
     reads: float
-    median: float  # seconds; NaN without requests
+    median: float  # in seconds; NaN if there were no requests
     p99: float
 
 
 class GroupStatus:
-    """A group at one time. ``at`` is in seconds, of any clock."""
+    """A group's status at one point in time. ``at`` is in seconds, on any clock."""
 
     def __init__(self, reports: Reports, at: float = 0.0) -> None:
         self.at = at
@@ -47,27 +66,27 @@ class GroupStatus:
         self._replicas = _replicas(reports)
         self.rows = {row["node"]: row for row in status_rows(reports)}
         self.running = [node for node, row in self.rows.items() if row["state"] == NodeState.RUNNING.value]
-        # A leader that is cut off believes for a while that it serves: the newest term counts.
+        # A partitioned leader can briefly still report that it is serving, so the highest term wins.
         serving = [(replica.term, node) for node, replica in self._replicas.items() if replica.serves]
         self.leader = max(serving)[1] if serving else None
 
     @property
     def steps(self) -> LeaderSteps | None:
-        """Where the leader's time for recent requests went."""
+        """The leader's latency breakdown for recent requests."""
         return None if self.leader is None else self._replicas[self.leader].steps
 
     @property
     def voters(self) -> dict[int, Place]:
-        """The machine of each voter, as far as it is known."""
+        """The machine of each voter, where known."""
         newest, places = newest_log(self._answers), places_of(self._answers.values())
         return {node: places.get(node, NOWHERE) for node in newest.configuration.voters} if newest else {}
 
     def total_size(self, field: str) -> str:
-        """Return the ``memory`` or the ``disk`` of all nodes together."""
+        """Return the formatted sum of ``memory`` or ``disk`` over all nodes."""
         return format_size(sum(row[field] or 0 for row in self.rows.values()))
 
     def traffic(self, before: GroupStatus, node: int | None) -> Traffic | None:
-        """Return what a node has done since ``before``; None if its process is not the one that was there."""
+        """Return a node's traffic since ``before``, or None if its process is down or has restarted since."""
         if node not in before._replicas or node not in self._replicas:
             return None
         old, new = before._replicas[node].counters, self._replicas[node].counters
@@ -79,11 +98,11 @@ class GroupStatus:
         return Traffic((new.requests - old.requests) / span, (new.reads - old.reads) / span, median, p99)
 
     def error(self, node: int) -> str | None:
-        """Return what is wrong with a node. That states have differed is said of the group, by `troubles`."""
+        """Return a node's error, if any. Divergence is excluded: `problems` reports it once for the whole group."""
         return None if _only_diverged(self._answers.get(node)) else self.rows[node]["error"]
 
     def troubles(self) -> list[tuple[list[int], str]]:
-        """Return each problem with the nodes that have it; nodes that run and report the same one share a line."""
+        """Return each problem with the nodes it affects. Running nodes with the same error share one entry."""
         found: dict[tuple[str, int], list[int]] = {}
         for node in self.rows:
             if error := self.error(node):
@@ -91,7 +110,7 @@ class GroupStatus:
         return [*self._divergence(), *((nodes, error) for (error, _), nodes in found.items())]
 
     def _divergence(self) -> list[tuple[list[int], str]]:
-        """Describe the last time that states differed. One node may know the command, another that it is over."""
+        """Describe the latest divergence. One node may know its cause while another knows that it is resolved."""
         known = [replica.divergence for replica in self._replicas.values() if replica.divergence is not None]
         if not known:
             return []
@@ -100,27 +119,37 @@ class GroupStatus:
         culprit = next((divergence.culprit for divergence in same if divergence.culprit), "")
         rebuilding = any(replica.diverged for replica in self._replicas.values())
         over = not rebuilding and any(divergence.over for divergence in same)
-        now = ". It is being rebuilt from another's" if rebuilding else ". All are equal again" if over else ""
+        now = (
+            ". The replica is being rebuilt from another node"
+            if rebuilding
+            else ". All replicas match again"
+            if over
+            else ""
+        )
         return [(list(newest.nodes), f"{replace(newest, culprit=culprit, over=over)}{now}")]
 
-    # --- in a terminal ------------------------------------------------------------------------------------------------
+    # --- terminal output ----------------------------------------------------------------------------------------------
 
     def trouble_lines(self, prefix: str = "") -> list[str]:
-        """Return a line for each problem, with rich's markup."""
+        """Return one line of Rich markup per problem."""
         return [
             f"{escape(prefix)}[red]node{'s' * (len(nodes) != 1)} {', '.join(map(str, nodes))}:[/] {escape(problem)}"
             for nodes, problem in self.troubles()
         ]
 
     def add_to(self, found: Table, group: str, *cells: object) -> None:
-        """Add the group to a table of groups, in the colour of its health: name, nodes that run, leader, ``cells``."""
+        """Add a row for this group, colored by health: name, running nodes, leader, then ``cells``."""
         style = "red" if self.leader is None else "yellow" if len(self.running) < len(self.rows) else ""
         cells = group, f"{len(self.running)} of {len(self.rows)}", self.leader or "none", *cells
         found.add_row(*(escape(str(cell)) for cell in cells), style=style)
 
 
+def column_headers(columns: Sequence[str]) -> list[str]:
+    return [HEADERS.get(column, column) for column in columns]
+
+
 def add_node(found: Table, columns: Sequence[str], row: Mapping[str, Any]) -> None:
-    """Add a node to a table, in the colour of its role."""
+    """Add a row for a node, colored by role."""
     style = {"leader": "bold green", "follower": ""}.get(row["role"] or "", "yellow")
     found.add_row(*(_cell(column, row[column]) for column in columns), style=style)
 
@@ -132,9 +161,10 @@ def _cell(column: str, figure: Any) -> str:
 
 
 def status_rows(reports: Reports) -> list[dict[str, Any]]:
-    """Return the fields of each node.
+    """Return the status fields of each node.
 
-    ``lag`` counts the entries that the node has not applied and some node knows to be committed.
+    ``lag`` is the number of committed log entries that the node has not applied yet, measured against the highest
+    commit index that any node reports.
     """
     running = _replicas(reports).values()
     committed = max((replica.commit for replica in running), default=0)
@@ -157,7 +187,7 @@ def _status_row(node: int, report: NodeReport | Exception | None, committed: int
         return {
             **row,
             "state": "no actor",
-            "error": "a member without an actor: wait for the supervisor to start one, or use cluster.replace_node",
+            "error": "this member has no actor: wait for the supervisor to start one, or use cluster.replace_node",
         }
     if isinstance(report, Exception):
         return {**row, "state": "no answer", "error": why_silent(report)}
@@ -187,7 +217,7 @@ def _status_row(node: int, report: NodeReport | Exception | None, committed: int
 
 
 def _membership(node: int, configuration: Configuration) -> str:
-    """Return the node's part in the group, by its own log."""
+    """Return the node's membership type according to its own log."""
     if node in configuration.witnesses:
         return "witness"
     if node in configuration.voters:
@@ -207,7 +237,7 @@ def _error(report: NodeReport) -> str | None:
 
 
 def _only_diverged(report: NodeReport | None) -> bool:
-    """Whether the node reports that states differ, and no other problem."""
+    """Return whether divergence is the only problem that the node reports."""
     if report is None or report.replica is None or report.replica.divergence is None:
         return False
     return isinstance(report.error, StateDiverged) or not (report.error or report.replica.snapshot_error)

@@ -1,8 +1,8 @@
-"""Runs the job of `rayraft lock` so that the lock outlasts all its processes.
+"""Runs the job of `rayraft lock` so that the lock outlives all of the job's processes.
 
-The lock is held in the name of the guard process (`job_guard`), over the connections of this one. A group frees a lock
-only when its connections have closed and the named process has ended. So either process may be killed: the other keeps
-the lock, and stops the job.
+The lock is held on behalf of the guard process (`job_guard`), over this process's connections. A group releases a lock
+only after its connections have closed and the owning process has exited. If either process is killed, the other
+therefore keeps the lock and stops the job.
 """
 
 from __future__ import annotations
@@ -29,36 +29,36 @@ GUARD = [sys.executable, "-I", "-S", job_guard.__file__]
 
 def _inherited_descriptors() -> Iterator[int]:
     for descriptor in map(int, os.listdir("/dev/fd") if os.path.isdir("/dev/fd") else ()):
-        with contextlib.suppress(OSError):  # that of the listing
+        with contextlib.suppress(OSError):  # the descriptor used by listdir is already closed
             if descriptor > 2 and os.get_inheritable(descriptor):
                 yield descriptor
 
 
-INHERITED = [*_inherited_descriptors()]  # from the shell, for the job; listed before Ray opens its own
+INHERITED = [*_inherited_descriptors()]  # passed from the shell to the job; listed before Ray opens its own
 
 
 @contextlib.contextmanager
 def guarded_job(command_line: list[str]) -> Iterator[GuardedJob]:
-    """Start the guard of a job. Locks that are acquired inside the block belong to it."""
+    """Start a job's guard process. Locks acquired inside the block are owned by the guard."""
     channel, theirs = socket.socketpair()
     with theirs:
         guard = subprocess.Popen(
             [*GUARD, str(theirs.fileno()), *command_line],
             pass_fds=[theirs.fileno(), *{*INHERITED} & {*_inherited_descriptors()}],
         )
-    with guard, channel, acting_for(guard.pid):  # the channel closes first, which ends a guard that is still idle
+    with guard, channel, acting_for(guard.pid):  # the channel closes first, which makes an idle guard exit
         yield GuardedJob(guard, channel)
 
 
 class GuardedJob:
-    """A job whose guard waits for the order to start it."""
+    """A job whose guard process is waiting for the request to start it."""
 
     def __init__(self, guard: subprocess.Popen[bytes], channel: socket.socket) -> None:
         self._guard, self._channel = guard, channel
-        self._signal = 0  # the last one that has told this process to end
+        self._signal = 0  # the last termination signal received
 
     def run(self, held: Held) -> int:
-        """Run the job, and return an exit code once none of its processes is left. No signal cuts this short."""
+        """Run the job and return its exit code once all its processes have exited, even if a signal arrives."""
         unrelated = Descendants().refresh()
         job_guard.adopt_orphans()
         try:
@@ -103,13 +103,13 @@ class GuardedJob:
         held.lost.wait()
         if self._guard.returncode is None:
             self._order(KILL)
-            err.print("[bold red]error:[/] the lock is lost: ending the command")
+            err.print("[bold red]error:[/] the lock was lost: stopping the command")
 
 
 def _stop_orphans(orphans: Descendants) -> None:
-    """Stop the processes that this one has inherited from a killed guard."""
+    """Stop the orphaned processes adopted from a killed guard."""
     kill_at = time.monotonic() + GRACE_SECONDS
-    while orphans.refresh() or orphans.refresh():  # one scan can miss the child of a process that exits during it
+    while orphans.refresh() or orphans.refresh():  # a single scan can miss the child of a process that exits mid-scan
         if time.monotonic() < kill_at:
             orphans.terminate()
         else:

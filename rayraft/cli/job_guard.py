@@ -1,7 +1,7 @@
-"""The guard of `rayraft lock`: a process that runs the job, and exits only after all its descendants have.
+"""The guard process of `rayraft lock`: it runs the job and exits only after all its descendants have exited.
 
-It runs as a script and imports only the standard library, so it starts at once and is unlikely to be killed for memory.
-Its arguments are the descriptor of a socket to `rayraft lock`, and the job's command line. Its exit code is the job's.
+The guard runs as a script and imports only the standard library, so it starts quickly and is unlikely to be OOM-killed.
+Its arguments are the descriptor of a socket to `rayraft lock` and the job's command line. It exits with the job's code.
 """
 
 from __future__ import annotations
@@ -18,20 +18,21 @@ import time
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple, NoReturn
 
-GRACE_SECONDS: Final = 5.0  # from SIGTERM to SIGKILL; a lost lock is granted again after 9 s at the earliest
+GRACE_SECONDS: Final = 5.0  # from SIGTERM to SIGKILL; a lost lock is regranted after 9 s at the earliest
 POLL_SECONDS: Final = 0.25
-NOTICE_SECONDS: Final = 1.0  # after the command's exit, until it says which processes it waits for
+NOTICE_SECONDS: Final = 1.0  # delay after the command exits before the remaining processes are listed
 NEVER: Final = float("inf")
-# Orders, one byte each, which follow the line with the fence. The end of the stream counts as KILL.
-INTERRUPT: Final = b"i"  # the terminal has sent SIGINT to the job: TERMINATE after the command exits, or the grace
+# One-byte requests, sent after the line with the fencing token. End of stream counts as KILL.
+# The terminal sent SIGINT to the job: TERMINATE once the command exits or the grace period ends.
+INTERRUPT: Final = b"i"
 TERMINATE: Final = b"t"  # send SIGTERM
-KILL: Final = b"k"  # send SIGTERM, and SIGKILL after the grace period
-FINISHED: Final = b"f"  # the guard's only reply: no descendant is left
+KILL: Final = b"k"  # send SIGTERM, then SIGKILL after the grace period
+FINISHED: Final = b"f"  # the guard's only reply: all descendants have exited
 _SET_PARENT_DEATH_SIGNAL, _SET_CHILD_SUBREAPER = 1, 36
 
 
 class ListedProcess(NamedTuple):
-    """A process, distinguished from later ones with the same id."""
+    """A process, identified by PID and start time to guard against PID reuse."""
 
     pid: int
     started: str
@@ -43,12 +44,12 @@ def _prctl(option: int, value: int) -> bool:
 
 
 def adopt_orphans(enable: bool = True) -> bool:
-    """Make this process the parent of its orphaned descendants. Return whether the system supports that."""
+    """Make this process the subreaper of its orphaned descendants. Return whether the system supports it."""
     return _prctl(_SET_CHILD_SUBREAPER, enable)
 
 
 def _process_table() -> Iterator[tuple[ListedProcess, int]]:
-    """Yield each running process with the id of its parent."""
+    """Yield each running process with its parent's PID."""
     if os.path.exists("/proc/self/stat"):
         for pid in filter(str.isdecimal, os.listdir("/proc")):
             with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
@@ -65,10 +66,10 @@ def _process_table() -> Iterator[tuple[ListedProcess, int]]:
 
 
 class Descendants:
-    """Tracks and signals the descendants of this process. One that was seen stays tracked when it is orphaned."""
+    """Tracks and signals this process's descendants. Once seen, a process stays tracked even if it is orphaned."""
 
     def __init__(self, spared: Collection[ListedProcess] = ()) -> None:
-        """``spared`` processes and their descendants are left out."""
+        """Processes in ``excluded`` and their descendants are ignored."""
         self.running: set[ListedProcess] = set()
         self._spared = spared
         self._terminated: set[ListedProcess] = set()
@@ -88,7 +89,7 @@ class Descendants:
         return self.running
 
     def terminate(self) -> None:
-        """Send SIGTERM to those that have not had it yet, and resume them if they are stopped."""
+        """Send SIGTERM once to each descendant, and resume any that are stopped."""
         new = self.refresh() - self._terminated
         self._terminated |= new
         _send(new, signal.SIGTERM)
@@ -99,8 +100,9 @@ class Descendants:
 
 
 def _send(processes: Collection[ListedProcess], number: int) -> None:
-    for process in sorted(processes):  # parents usually come first, so that a script does not go on to its next line
-        with contextlib.suppress(ProcessLookupError, PermissionError):  # that of another user is waited for
+    for process in sorted(processes):  # parents usually come first, so a script does not advance to its next line
+        # Another user's process cannot be signaled, only waited for.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(process.pid, number)
 
 
@@ -108,28 +110,28 @@ class JobGuard:
     """Runs one job.
 
     1. The job stays in the process group of `rayraft lock`, so it keeps the terminal. The guard leaves that group, so
-       it survives a signal to all of it.
-    2. Where orphans are adopted, having no child proves that no descendant is left. Elsewhere the guard polls the
-       process table, and waits for the end of a pipe that descendants inherit.
+       it survives a signal sent to the whole group.
+    2. Where subreapers are supported, having no children proves that no descendants remain. Elsewhere the guard polls
+       the process table and waits for EOF on a pipe that all descendants inherit.
     """
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
         self._adopts = adopt_orphans()
         self._descendants = Descendants()
-        self._code: int | None = None  # of the command, once it has exited
+        self._code: int | None = None  # the command's exit code, once it has exited
         self._terminate_at = self._kill_at = self._notice_at = NEVER
         self._terminated = False
 
     def run(self, command_line: list[str], fence: str) -> int:
-        """Run the job until no process of it is left, and return the command's exit code as a shell does."""
+        """Run the job until all its processes have exited, and return the command's exit code as a shell would."""
         wakeups, wake = os.pipe()
         os.set_blocking(wake, False)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-        # Where it polls, the exit of each `ps` would wake it for the next one.
+        # When polling, a SIGCHLD handler would let each exiting `ps` trigger the next poll.
         signal.signal(signal.SIGCHLD, (lambda *_: None) if self._adopts else signal.SIG_DFL)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
-            if signal.getsignal(number) is not signal.SIG_IGN:  # the job inherits what is ignored, as under nohup
+            if signal.getsignal(number) is not signal.SIG_IGN:  # the job inherits ignored signals, as under nohup
                 signal.signal(number, lambda *_: self._obey(TERMINATE))
         witness, inherited = os.pipe()
         os.set_inheritable(inherited, not self._adopts)
@@ -138,7 +140,7 @@ class JobGuard:
         os.close(inherited)
         with contextlib.suppress(OSError):
             os.setpgid(0, 0)
-        signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # it may print from the background
+        signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # the guard may print from the background
         watched = {self._channel.fileno(), wakeups, witness}
         while self._reap(command) or (not self._adopts and (self._descendants.refresh() or witness in watched)):
             self._act(command_line[0])
@@ -161,7 +163,7 @@ class JobGuard:
             self._kill_at = min(self._kill_at, now + GRACE_SECONDS)
 
     def _reap(self, command: int) -> bool:
-        """Reap the children that have exited. Return whether any is left."""
+        """Reap exited children. Return whether any children remain."""
         try:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == command and self._code is None:
@@ -179,13 +181,13 @@ class JobGuard:
             self._descendants.kill()
         elif self._code is not None and self._terminate_at != NEVER:
             self._descendants.terminate()
-        elif now >= self._terminate_at and not self._terminated:  # only once: the command may start its clean-up
+        elif now >= self._terminate_at and not self._terminated:  # only once: the command may spawn cleanup processes
             self._terminated = True
             self._descendants.terminate()
         if now >= self._notice_at:
             self._notice_at = NEVER
             pids = ", ".join(str(process.pid) for process in sorted(self._descendants.refresh())) or "unknown"
-            _say(f"{program} has exited; holding the lock until the processes it started have too (pid {pids})")
+            _say(f"{program} has exited; holding the lock until its child processes exit (pid {pids})")
 
 
 def _execute(command_line: list[str], fence: str) -> NoReturn:
@@ -201,7 +203,7 @@ def _execute(command_line: list[str], fence: str) -> NoReturn:
 
 
 def _say(message: str) -> None:
-    with contextlib.suppress(OSError):  # the terminal may be gone
+    with contextlib.suppress(OSError):  # the terminal may be closed
         os.write(2, os.fsencode(f"rayraft lock: {message}\n"))
 
 
@@ -209,7 +211,7 @@ def main() -> int:
     channel = socket.socket(fileno=int(sys.argv[1]))
     channel.set_inheritable(False)
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # no traceback for Ctrl-C while the lock is awaited
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # no traceback on Ctrl-C while waiting for the lock
     with channel.makefile("rb", buffering=0) as stream:
         line = stream.readline()
     code = JobGuard(channel).run(sys.argv[2:], bytes.fromhex(line.decode()).decode()) if line.endswith(b"\n") else 1

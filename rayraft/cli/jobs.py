@@ -1,4 +1,4 @@
-"""Commands for jobs and parts of batch jobs that have failed: `jobs failed`, `jobs retry` and `jobs cancel`."""
+"""Commands for failed jobs and failed parts of batch jobs: `jobs failed`, `jobs retry` and `jobs cancel`."""
 
 from __future__ import annotations
 
@@ -16,13 +16,11 @@ from rayraft.ray.connecting import connect
 from rayraft.ray.session import ray_session
 
 KINDS = ("queue", "progress", "flow")
-ALL = 1 << 60  # as a limit: a list must not leave a failure out
-COLUMNS = ("place", "id", "failures", "again", "last error", "worker")
-jobs = subcommands(
-    "jobs", COORDINATE, "Look at jobs and parts of batch jobs that have failed, try them again or drop them."
-)
+ALL = 1 << 60  # effectively no limit: the listing must include every failure
+COLUMNS = ("queue or batch job", "id", "failures", "next retry", "last error", "worker")
+jobs = subcommands("jobs", COORDINATE, "List, retry and drop failed jobs and failed parts of batch jobs.")
 Place = Annotated[
-    str, typer.Argument(metavar="PLACE", help="A queue or a batch job, as in queue/jobs or progress/embed.")
+    str, typer.Argument(metavar="PLACE", help="A queue or batch job, such as queue/jobs or progress/embed.")
 ]
 
 
@@ -30,34 +28,36 @@ def _connect(name: str) -> Handle:
     handle = connect(name)
     if "failed" not in handle._group.queries:
         raise BadConfiguration(
-            f"{name!r} has no jobs that can fail: its object is no rayraft.Coordinator, or one of an earlier version, "
-            f"which `rayraft upgrade {name} rayraft:Coordinator` replaces"
+            f"{name!r} does not track failed jobs: its object is not a rayraft.Coordinator, or is an older version "
+            f"of it. Upgrade an older one with `rayraft upgrade {name} rayraft:Coordinator`"
         )
     return handle
 
 
 def _check(place: str) -> str:
     if place.partition("/")[0] not in KINDS or not place.partition("/")[2]:
-        raise BadConfiguration(f"{place!r} must be queue/NAME or progress/NAME, as `rayraft jobs failed` shows it")
+        raise BadConfiguration(f"{place!r} must be queue/NAME or progress/NAME, as shown by `rayraft jobs failed`")
     return place
 
 
 def format_id(id: Hashable) -> str:
-    """Return an id as people type it."""
+    """Format a job ID the way a user would type it."""
     return id if isinstance(id, str) else repr(id)
 
 
 @command(None, group=jobs)
 def failed(
     name: Group,
-    place: Annotated[str, typer.Argument(metavar="PLACE", help="Only this queue or batch job, as queue/jobs.")] = "",
+    place: Annotated[
+        str, typer.Argument(metavar="PLACE", help="Only list this queue or batch job, such as queue/jobs.")
+    ] = "",
     address: Address = None,
     as_json: AsJson = False,
 ) -> None:
-    """List the jobs and parts that have failed.
+    """List failed jobs and parts.
 
-    Those that rest are tried again by themselves; the others were set aside for good. `rayraft jobs retry` tries them
-    now, `rayraft jobs cancel` drops them. With --json the errors are whole.
+    Jobs that are backing off are retried automatically; the rest are dead-lettered. Use `rayraft jobs retry` to retry
+    them now or `rayraft jobs cancel` to drop them. With --json, errors are shown in full.
     """
     with ray_session(address, local=False):
         found: dict[str, list[list[Any]]] = _connect(name).failed(_check(place) if place else "", ALL)
@@ -65,7 +65,7 @@ def failed(
     if as_json:
         print_json({path: [each._asdict() for each in all_of] for path, all_of in failures.items()})
     elif not failures:
-        typer.echo(f"no job of {place or name} has failed and was not done since")
+        typer.echo(f"{place or name} has no failed jobs")
     else:
         print_table(COLUMNS, [_cells(path, each) for path, all_of in failures.items() for each in all_of])
 
@@ -80,48 +80,52 @@ def _cells(place: str, failure: Failure) -> tuple[object, ...]:
 def retry(
     name: Group,
     place: Place,
-    ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="Which ones. Default: all.")] = None,
+    ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="IDs to retry. Default: all.")] = None,
     address: Address = None,
 ) -> None:
-    """Try jobs or parts again that have failed.
+    """Retry failed jobs or parts.
 
-    They begin at once, and count as if they had never failed. A part of a batch job that is done is done anew.
+    They become available immediately, with their failure counts reset. A completed part of a batch job is processed
+    again.
     """
     with ray_session(address, local=False):
         handle = _connect(name)
         if ids:
             _each(handle, _check(place), ids, "retry")
-        typer.echo(f"{len(ids) if ids else handle.retry(_check(place))} of {place} begin again")
+        typer.echo(f"{place}: {len(ids) if ids else handle.retry(_check(place))} requeued")
 
 
 @command(None, group=jobs)
 def cancel(
     name: Group,
     place: Place,
-    ids: Annotated[list[str], typer.Argument(metavar="ID", help="Which ones.")],
+    ids: Annotated[list[str], typer.Argument(metavar="ID", help="IDs to drop.")],
     address: Address = None,
 ) -> None:
-    """Drop jobs or parts, also those that have not failed.
+    """Drop jobs or parts, whether or not they have failed.
 
-    Nobody does them any more. A worker that has one is told that it has lost it.
+    Dropped jobs are never processed. A worker holding one is notified that it has lost the job.
     """
     with ray_session(address, local=False):
         _each(_connect(name), _check(place), ids, "drop")
-        typer.echo(f"{len(ids)} of {place} dropped")
+        typer.echo(f"{place}: {len(ids)} dropped")
 
 
 def settle(handle: Handle, place: str, order: Literal["retry", "drop"], id: str | None) -> str:
-    """Do what a button says, and return in words what was done. ``id`` is shown by `repr`; None: retry all."""
+    """Retry or drop a job for the web UI and describe the result. ``id`` is the ID's `repr`, or None to retry all."""
     if id is None and order == "retry":
-        return f"{handle.retry(_check(place))} of {place} begin again"
+        return f"{place}: {handle.retry(_check(place))} requeued"
     known = {repr(each[0]): each[0] for each in handle.failed(_check(place), ALL).get(place, ())}
     if id not in known or not getattr(handle, order)(place, [known[id]]):
-        raise BadConfiguration(f"{place} has nothing called {id} any more that has failed")
-    return f"{place} {format_id(known[id])} {'begins again' if order == 'retry' else 'is dropped'}"
+        raise BadConfiguration(f"{place} no longer has a failed job with ID {id}")
+    return f"{place} {format_id(known[id])} {'requeued' if order == 'retry' else 'dropped'}"
 
 
 def _each(handle: Handle, place: str, ids: list[str], method: str) -> None:
-    """Call a command for each id. It may be a text, a number, or whatever else `failed` shows. Say which ones fail."""
+    """Call ``method`` for each ID, which may be a string, a number or any ID that `failed` lists.
+
+    Raises BadConfiguration naming the IDs that did not match.
+    """
     known = {format_id(each[0]): each[0] for each in handle.failed(place, ALL).get(place, ())}
     unknown = []
     for typed in ids:
@@ -129,4 +133,4 @@ def _each(handle: Handle, place: str, ids: list[str], method: str) -> None:
         if not any(getattr(handle, method)(place, [id]) for id in meant):
             unknown.append(typed)
     if unknown:
-        raise BadConfiguration(f"{place} has nothing for this called {', '.join(unknown)}")
+        raise BadConfiguration(f"{place} has no job to {method} with ID {', '.join(unknown)}")

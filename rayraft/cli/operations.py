@@ -1,4 +1,4 @@
-"""Orders to a group that serves: `scale`, `reshard`, `restart`, `upgrade`, `snapshot`, `shutdown` and `forget`."""
+"""Admin commands for a group: `scale`, `reshard`, `restart`, `upgrade`, `snapshot`, `shutdown` and `forget`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from rayraft.ray.spread.cluster import ShardedCluster, groups_of
 
 @contextmanager
 def _progress_line() -> Iterator[Progress]:
-    """Show progress on stderr: one line that changes on a terminal, else a line for each step."""
+    """Show progress on stderr: a single updating line on a terminal, otherwise one line per update."""
     if not err.is_terminal:
         yield lambda text: err.print(escape(text))
         return
@@ -35,21 +35,21 @@ def _progress_line() -> Iterator[Progress]:
 
 
 def _of_group(progress: Progress, group: str) -> Progress:
-    """Name the group in each line, if the object has several."""
+    """Prefix each progress line with the group name if the group is a shard."""
     return (lambda text: progress(f"{group}: {text}")) if "#" in group else progress
 
 
 @command(OPERATE)
 def scale(
     name: Group,
-    nodes: Annotated[int, typer.Argument(metavar="N", help="Nodes that it shall have: 1, 3, 5, 7 or 9.", callback=odd)],
+    nodes: Annotated[int, typer.Argument(metavar="N", help="New number of nodes: 1, 3, 5, 7 or 9.", callback=odd)],
     timeout: Timeout = 600.0,
     address: Address = None,
 ) -> None:
-    """Change the number of nodes while the group serves.
+    """Change the number of nodes without downtime.
 
-    New nodes first copy the data, then they vote; nodes that are too many leave, those that do not answer first. Prints
-    the nodes that the group has then. If it is interrupted, call it again.
+    New nodes catch up as learners before they vote. When scaling down, unreachable nodes are removed first. Prints the
+    resulting voters. If the command is interrupted, run it again.
     """
     with ray_session(address, local=False), _progress_line() as progress:
         scaled = {
@@ -63,28 +63,28 @@ def scale(
 
 @command(OPERATE)
 def reshard(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of an object that is spread over groups.")],
-    shards: Annotated[int, typer.Argument(metavar="N", help="Groups that it shall have.", min=1)],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of a sharded object.")],
+    shards: Annotated[int, typer.Argument(metavar="N", help="New number of shards.", min=1)],
     timeout: Timeout = 3600.0,
     address: Address = None,
 ) -> None:
-    """Spread an object over another number of groups while it serves.
+    """Change the number of shards without downtime.
 
-    New groups are started, and those that are too many end. Keys go from group to group, some at a time, and programs
-    follow them. If it is interrupted, call it again: it goes on.
+    Starts new shards or retires surplus ones. Keys move between shards in batches, and clients follow them
+    automatically. If the command is interrupted, run it again to resume.
     """
     whole, _, part = name.partition("#")
     if part:
-        raise typer.BadParameter(f"{name!r} is one group of an object that is spread over several: name {whole!r}")
+        raise typer.BadParameter(f"{name!r} is a single shard of a sharded object: use {whole!r} instead")
     with ray_session(address, local=False), _progress_line() as progress:
         if name in list_groups():
             find_cluster(name).reshard(shards)
 
         def print_progress(table: Table) -> None:
-            progress(f"{table.to_move()} of {SLOTS} slots of keys are to move")
+            progress(f"{table.to_move()} of {SLOTS} key slots left to move")
 
         ShardedCluster(name).reshard(shards, timeout_s=timeout, on_progress=print_progress)
-    typer.echo(f"{name} is spread over {plural(shards, 'group')}")
+    typer.echo(f"{name} now has {plural(shards, 'shard')}")
 
 
 @command(OPERATE)
@@ -94,7 +94,7 @@ def restart(
         bool,
         flag(
             "--allow-downtime",
-            help="Restart a node even if the others cannot serve without it. Needed for groups of one node.",
+            help="Restart a node even if the group loses its quorum meanwhile. Required for single-node groups.",
         ),
     ] = False,
     timeout: Timeout = 600.0,
@@ -103,19 +103,19 @@ def restart(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Move the group to this runtime environment: a YAML or JSON file as for `ray job submit`.",
+            help="Switch the group to this runtime environment: a YAML or JSON file, as for `ray job submit`.",
             exists=True,
             dir_okay=False,
         ),
     ] = None,
 ) -> None:
-    """Restart every node, one at a time, while the group serves.
+    """Perform a rolling restart of all nodes.
 
-    Use it after installing another version of rayraft or of a library. The next node is restarted only when the last
-    one is back and has caught up; the leader comes last.
+    Use this after installing a new version of rayraft or a library. Each node is restarted only after the previous one
+    is back and has caught up. The leader is restarted last.
     """
     environment = None if runtime_env is None else _read_runtime_env(runtime_env)
-    # As the job's environment, because Ray uploads local directories only for a job.
+    # Pass it as the job's environment, because Ray only uploads local directories for a job.
     with ray_session(address, local=False, runtime_env=environment), _progress_line() as progress:
         cluster = find_cluster(name) if groups_of(name) == [name] else ShardedCluster(name)
         cluster.restart_nodes(
@@ -124,14 +124,14 @@ def restart(
             on_progress=progress,
             runtime_env=None if environment is None else {},
         )
-    typer.echo(f"every node of {name} runs in a new process")
+    typer.echo(f"restarted every node of {name}")
 
 
 def _read_runtime_env(path: Path) -> dict[str, Any]:
     try:
         return checked_runtime_env(yaml.safe_load(path.read_bytes()) or {})
     except (yaml.YAMLError, BadConfiguration) as error:
-        raise typer.BadParameter(f"{path} is not a runtime environment: {error}") from None
+        raise typer.BadParameter(f"{path} is not a valid runtime environment: {error}") from None
 
 
 @command(OPERATE)
@@ -140,34 +140,39 @@ def upgrade(
     machine: Annotated[
         str,
         typer.Argument(
-            metavar="MODULE:CLASS", help="The new class, such as shop.state:Shop. This directory is searched, too."
+            metavar="MODULE:CLASS",
+            help="The new class, such as shop.state:Shop. The current directory is searched too.",
         ),
     ],
     without_absent: Annotated[
         bool,
-        flag("--without-absent", help="Go on even if some nodes do not answer, and may be unable to load the class."),
+        flag(
+            "--ignore-unreachable",
+            "--without-absent",
+            help="Proceed even if some nodes are unreachable. They may be unable to load the class.",
+        ),
     ] = False,
     address: Address = None,
 ) -> None:
-    """Replace the class of the object while the group serves.
+    """Upgrade the object's class without downtime.
 
-    The new class takes over the attributes of the object, or builds it anew in its class method
-    __rayraft_migrate__(cls, old). Every node tries that on a copy first; if one cannot, nothing is changed. A group
-    that is stuck at a command applies it with the new class.
+    The new class inherits the object's attributes, or rebuilds the object in the class method __rayraft_migrate__(cls,
+    old). Every node first tries the migration on a copy of its state; if any node fails, nothing is changed. A group
+    that is stuck at a command applies that command with the new class.
     """
     with ray_session(address, local=False):
         cls = find_class(machine)
         for group in groups_of(name):
             version = find_cluster(group).upgrade(cls, without_absent=without_absent)
-    typer.echo(f"{name} runs {cls.__name__}, version {version} of its class")
+    typer.echo(f"{name} now runs {cls.__name__} (class version {version})")
 
 
-@command(OPERATE, exit_codes="0 when at least one node did it, 1 when none did, 2 for a wrong argument.")
+@command(OPERATE, exit_codes="0 if at least one node took a snapshot, 1 if none did, 2 on a usage error.")
 def snapshot(name: Group, address: Address = None) -> None:
-    """Have every node save its state and shorten its log now.
+    """Take a snapshot and compact the log on every node.
 
-    Nodes do so by themselves from time to time. Use it to free disk space, or to make the next start faster. They go
-    one after the other, the leader last. Prints which nodes have saved their state, and why others have not.
+    Nodes also do this automatically. Use this command to free disk space or speed up the next start. Nodes take their
+    snapshots one at a time, the leader last. Prints which nodes succeeded and why any others failed.
     """
     with ray_session(address, local=False):
         clusters = {group: find_cluster(group) for group in groups_of(name)}
@@ -175,19 +180,19 @@ def snapshot(name: Group, address: Address = None) -> None:
     saved = False
     for (group, cluster), failed in zip(clusters.items(), failures, strict=True):
         for node, reason in failed.items():
-            out.print(f"[yellow]node {node} did not save it:[/] {escape(' '.join(reason.split()))}")
+            out.print(f"[yellow]node {node} did not take a snapshot:[/] {escape(' '.join(reason.split()))}")
         if done := [node for node in cluster.nodes if node not in failed]:
             saved = True
-            typer.echo(f"nodes {', '.join(map(str, done))} of {group} have saved their state")
+            typer.echo(f"{group}: took a snapshot on node{'s' * (len(done) > 1)} {', '.join(map(str, done))}")
     if not saved:
         raise typer.Exit(1)
 
 
 @command(OPERATE)
 def shutdown(name: Group, address: Address = None) -> None:
-    """Stop a group. Its data stays on disk.
+    """Stop a group and keep its data on disk.
 
-    rayraft.start with the same name and data_dir starts it again, with all its data.
+    To start the group again with all its data, call rayraft.start with the same name and data_dir.
     """
     with ray_session(address, local=False):
         if groups_of(name) == [name]:
@@ -199,11 +204,11 @@ def shutdown(name: Group, address: Address = None) -> None:
 
 @command(OPERATE)
 def forget(name: Group, address: Address = None) -> None:
-    """Forget where a stopped group had its data, so that it can start empty.
+    """Forget a stopped group's data location, so that it can start empty.
 
-    rayraft.start refuses to bootstrap a group whose data was on machines that are gone. Use this if that data is lost
-    or no longer needed. It deletes no files.
+    rayraft.start refuses to bootstrap a group whose data was on machines that have left the cluster. Use this command
+    if that data is lost or no longer needed. No files are deleted.
     """
     with ray_session(address, local=False):
         was_known = forget_object(name)
-    typer.echo(f"{name} is forgotten" if was_known else f"this Ray cluster has no record of {name}")
+    typer.echo(f"forgot the data location of {name}" if was_known else f"this Ray cluster has no record of {name}")

@@ -1,4 +1,4 @@
-"""Commands for a group that does not serve: `retry`, `skip` and `recover`."""
+"""Commands that repair an unavailable group: `retry`, `skip` and `recover`."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from rayraft.storage.recovery import recover as run_recovery
 
 @command(REPAIR)
 def retry(name: Group, address: Address = None) -> None:
-    """Apply the command at which the group is stuck once more.
+    """Retry the command that a group is stuck at.
 
-    A group is stuck when a command has ended the process of every node; `rayraft status` names the command. Use this
-    after you have mended what made it crash, such as a library or a machine. To mend your class, use `rayraft upgrade`.
+    A group is stuck when a poison command has crashed every node; `rayraft status` shows the command. Use this after
+    fixing the cause of the crash, such as a library or a machine. To fix your class, use `rayraft upgrade`.
     """
     with ray_session(address, local=False):
         stuck = retry_command(find_one(name))
-    typer.echo(f"{name} serves again, and has applied {stuck.command}")
+    typer.echo(f"{name} applied {stuck.command} and is available again")
 
 
 @command(REPAIR)
@@ -37,34 +37,38 @@ def skip(
     without_absent: Annotated[
         bool,
         flag(
+            "--ignore-unreachable",
             "--without-absent",
-            help="Skip it even if some nodes do not answer. If one of them has applied the command, that is undone.",
+            help="Skip the command even if some nodes are unreachable. If one of them has applied it, its effect is "
+            "undone.",
         ),
     ] = False,
     although_answered: Annotated[
         bool,
         flag(
+            "--allow-acknowledged",
             "--although-answered",
-            help="Skip it even if a node has applied it once, so that its caller may have been told that it is done.",
+            help="Skip the command even if a node has applied it before, so it may have been acknowledged to its "
+            "caller.",
         ),
     ] = False,
     yes: Yes = False,
     address: Address = None,
 ) -> None:
-    """Leave out the command at which the group is stuck.
+    """Skip the command that a group is stuck at.
 
-    A group is stuck when a command has ended the process of every node; `rayraft status` names the command. Once
-    skipped, it has no effect on any node, for good, and its caller gets an error that says so. Asks before it does so.
+    A group is stuck when a poison command has crashed every node; `rayraft status` shows the command. Skipping is
+    permanent: the command has no effect on any node, and its caller gets an error saying so. Asks for confirmation.
     """
     with ray_session(address, local=False):
         cluster = find_one(name)
         stuck = stuck_command(cluster.reports())
         if stuck is not None and not yes:
-            typer.echo(f"{stuck.command} will have no effect, on any node, for good.")
+            typer.echo(f"{stuck.command} will be skipped permanently on every node.")
             if not typer.confirm("Skip it?"):
                 raise typer.Exit(1)
         stuck = skip_command(cluster, without_absent=without_absent, although_answered=although_answered)
-    typer.echo(f"{name} serves again, without {stuck.command}")
+    typer.echo(f"{name} skipped {stuck.command} and is available again")
 
 
 @command(REPAIR)
@@ -73,29 +77,29 @@ def recover(
         list[Path],
         typer.Argument(
             metavar="DIR",
-            help="All data directories that are left, of all machines: the group's data_dir, in which node-1, node-2, "
-            "… are, or those of single nodes.",
+            help="All surviving data directories from all machines: either the group's data_dir (containing node-1, "
+            "node-2, etc.) or individual node directories.",
         ),
     ],
     yes: Yes = False,
 ) -> None:
-    """Go on after a majority of the disks is lost for good.
+    """Recover a group that has permanently lost a majority of its disks.
 
-    This is the last resort. Commands that only the lost disks held are lost. Prints what is kept and what may be lost,
-    and asks before it changes anything. No node of the group may be running. Afterwards start the group with
-    rayraft.start, as the last line says.
+    This is a last resort: commands stored only on the lost disks are lost. Prints what will be kept and what may be
+    lost, and asks for confirmation before changing anything. All nodes of the group must be stopped. Afterward, start
+    the group with rayraft.start as shown in the output.
 
-    All disks that are left have to be named in one call. Mount those of other machines here, or copy them here and
-    carry the copies back afterwards. Called once for each machine, it makes separate groups that can never be joined.
+    Pass all surviving disks in a single invocation. Mount the disks of other machines here, or copy them here and copy
+    them back afterward. Running this command once per machine creates separate groups that can never be merged.
     """
     nodes = [node for directory in directories for node in _node_directories(directory)]
     for node in nodes:
         refuse_if_leased(node)
     plan = plan_recovery(nodes)
     for directory, reason in plan.unreadable.items():
-        out.print(f"[yellow]not usable:[/] {escape(str(directory))}: {escape(reason)}")
+        out.print(f"[yellow]unusable:[/] {escape(str(directory))}: {escape(reason)}")
     typer.echo(plan.explain())
-    if not yes and not typer.confirm("Go on?"):
+    if not yes and not typer.confirm("Continue?"):
         raise typer.Exit(1)
     run_recovery(plan)
     voters = len(plan.configuration.voters)
@@ -109,5 +113,5 @@ def _node_directories(directory: Path) -> list[Path]:
         return [directory]
     found = sorted(directory.glob("node-*"))
     if not found:
-        raise BadConfiguration(f"{directory} is not a data directory: there is no node-1, node-2, … in it")
+        raise BadConfiguration(f"{directory} is not a data directory: it does not contain node-1, node-2, etc.")
     return found

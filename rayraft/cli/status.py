@@ -1,4 +1,4 @@
-"""Commands that show groups once: `list` and `status`."""
+"""The `list` and `status` commands."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import typer
 from rich.markup import escape
 
 from rayraft.cli.common import OPERATE, Address, AsJson, Group, command, out, print_json, print_table
-from rayraft.cli.groups import IN_GROUP, OF_LOG, OF_PROCESS, GroupStatus, add_node
+from rayraft.cli.groups import IN_GROUP, OF_LOG, OF_PROCESS, GroupStatus, add_node, column_headers
 from rayraft.console import make_console, table
 from rayraft.errors import BadConfiguration
 from rayraft.ray.cluster import find_cluster
@@ -23,31 +23,31 @@ from rayraft.ray.survey import alive_machines
 
 @command(OPERATE, "list")
 def list_(address: Address = None, as_json: AsJson = False) -> None:
-    """List the groups that run, and their nodes."""
+    """List the running groups and their nodes."""
     with ray_session(address, local=False):
         groups = list_groups()
     if as_json:
         print_json(groups)
     elif not groups:
-        typer.echo("no groups run in this Ray cluster")
+        typer.echo("no groups are running in this Ray cluster")
     else:
         print_table(("group", "nodes"), [(name, ", ".join(map(str, nodes))) for name, nodes in groups.items()])
 
 
-@command(OPERATE, exit_codes="0 when the group was found, also if nodes are down; 1 when not; 2 for a wrong argument.")
+@command(OPERATE, exit_codes="0 if the group exists (even with nodes down), 1 if it does not, 2 on a usage error.")
 def status(name: Group, address: Address = None, as_json: AsJson = False) -> None:
-    """Show how each node of a group is, and what is wrong.
+    """Show the state of each node in a group, and any problems.
 
-    Prints three tables, then a line for each problem. Lines that begin with "supervisor" say what is done about it: the
-    supervisor is an actor that replaces nodes which are gone.
+    Prints tables for membership, the log and the processes, then one line per problem. Lines that start with
+    "supervisor" come from the actor that replaces lost nodes, and show what it is doing.
 
-      state   running; stuck: see `rayraft skip --help`; diverged: its copy was
-              wrong and is being rebuilt; failed: see the line below the tables
-      member  voter; learner: copies only; witness: votes, but has no data
-      role    leader: all commands go through it; follower; candidate
-      lag     commands of the group that the node has not applied yet
-      first   where the log on its disk begins; last: where it ends
-      nice    priority of its process, from -20 (served first) to 19
+      state   running; no answer (unreachable); stuck (see `rayraft skip`);
+              diverged (being rebuilt); failed (see the error below the tables)
+      member  voter; learner (does not vote); witness (votes, holds no replica)
+      role    leader, follower or candidate
+      lag     committed log entries that the node has not applied yet
+      first   first and last index of the log entries on disk
+      nice    process priority, from -20 (highest) to 19 (lowest)
     """
     with ray_session(address, local=False):
         groups = groups_of(name)
@@ -62,10 +62,10 @@ def status(name: Group, address: Address = None, as_json: AsJson = False) -> Non
 
 
 def _zone_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:
-    """Return a line for each group that would lose its majority with one zone."""
+    """Return a warning for each group that would lose its quorum if a single zone failed."""
     try:
         machines = alive_machines(MACHINE_LABEL)
-    except BadConfiguration as error:  # two machines have one name
+    except BadConfiguration as error:  # two machines have the same name
         return [str(error)]
     warnings = []
     for name, group in groups.items():
@@ -83,7 +83,7 @@ def _show_group(
     name: str, group: GroupStatus, supervision: Supervision | Exception | None, warnings: list[str], as_json: bool
 ) -> None:
     if as_json:
-        supervisor = {"error": f"no answer: {supervision}"} if isinstance(supervision, Exception) else supervision
+        supervisor = {"error": f"unreachable: {supervision}"} if isinstance(supervision, Exception) else supervision
         print_json(
             {
                 "group": name,
@@ -94,7 +94,7 @@ def _show_group(
         )
         return
     for title, columns in ((f"group {name}", IN_GROUP), ("log", OF_LOG), ("processes", OF_PROCESS)):
-        found = table(title, *columns)
+        found = table(title, *column_headers(columns))
         for row in group.rows.values():
             add_node(found, columns, row)
         make_console().print(found)
@@ -106,7 +106,7 @@ def _show_group(
 
 
 def _show_spread(name: str, groups: Mapping[str, GroupStatus], wanted: int, warnings: list[str], as_json: bool) -> None:
-    """Show a line for each group of an object that is spread over several. ``wanted`` of them are to have keys."""
+    """Show one line per shard of a sharded object. ``shards`` is the target number of shards."""
     if as_json:
         print_json(
             {
@@ -116,7 +116,7 @@ def _show_spread(name: str, groups: Mapping[str, GroupStatus], wanted: int, warn
             }
         )
         return
-    found = table(f"{name}, spread over {wanted} groups", "group", "running", "leader", "machine", "applied", "disk")
+    found = table(f"{name} ({wanted} shards)", "shard", "nodes up", "leader", "machine", "applied index", "disk")
     for part, group in groups.items():
         leader = {"machine": "-", "applied": "-"} if group.leader is None else group.rows[group.leader]
         group.add_to(found, part, leader["machine"], leader["applied"], group.total_size("disk"))
@@ -127,8 +127,8 @@ def _show_spread(name: str, groups: Mapping[str, GroupStatus], wanted: int, warn
     _print_warnings(warnings)
     for part in groups:
         if number_of(part) >= wanted:
-            typer.echo(f"{part} ends when it has no keys left, and no program is connected to it")
-    out.print(f"[dim]rayraft status '{escape(next(iter(groups)))}' shows one of them[/]")
+            typer.echo(f"{part} will shut down once it has no keys and no connected clients")
+    out.print(f"[dim]for details on a shard, run: rayraft status '{escape(next(iter(groups)))}'[/]")
 
 
 def _print_warnings(warnings: list[str]) -> None:
@@ -137,14 +137,14 @@ def _print_warnings(warnings: list[str]) -> None:
 
 
 def _supervisor_lines(found: Supervision | Exception | None, well: Collection[int]) -> list[str]:
-    """Return what the supervisor did last, and why it does not do more.
+    """Return the supervisor's latest actions and its reasons for waiting.
 
-    Its notes may be some seconds old: those about nodes that are ``well`` by now are left out.
+    The supervisor's notes can be a few seconds old, so notes about nodes that are now ``healthy`` are omitted.
     """
     if found is None:
-        return ["there is none, so lost nodes are not replaced; rayraft.start starts one"]
+        return ["not running, so lost nodes are not replaced; rayraft.start starts one"]
     if isinstance(found, Exception):
-        return [f"no answer: {found}"]
+        return [f"unreachable: {found}"]
     about = [*found.about, *[0] * len(found.notes)]
     notes = [note for note, node in zip(found.notes, about, strict=False) if node not in well]
     return [*found.steps[-3:], *notes, *([found.error] if found.error else [])]

@@ -1,4 +1,4 @@
-"""The command `top`: a group as it works, or all groups of an object, in a terminal."""
+"""The `top` command: a live terminal view of a group, or of all shards of an object."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rich.live import Live
 from rich.text import Text
 
 from rayraft.cli.common import OPERATE, Address, Group, command
-from rayraft.cli.groups import GroupStatus, add_node
+from rayraft.cli.groups import PHASE_LABELS, GroupStatus, add_node, column_headers
 from rayraft.console import format_duration, format_rate, make_console, table
 from rayraft.errors import RayraftError
 from rayraft.machine.steps import OF_LEADER
@@ -24,30 +24,30 @@ from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import groups_of
 
 COLUMNS = ("node", "state", "role", "lag", "commands", "reads", "memory", "disk", "machine")
-OF_GROUPS = ("group", "running", "leader", "commands", "reads", "median", "99 of 100", "memory", "disk")
-UNKNOWN = GroupStatus({})  # a group before its first reports
+MIN_WIDTHS = (4, 9, 8, 9, 8, 8, 8, 8, 8)  # of `COLUMNS`
+OF_GROUPS = ("shard", "nodes up", "leader", "writes", "reads", "p50", "p99", "memory", "disk")
+UNKNOWN = GroupStatus({})  # placeholder for a group that has not reported yet
 
 
-@command(OPERATE, exit_codes="0 when the group was found, 1 when not, 2 for a wrong argument, 130 after Ctrl-C.")
+@command(OPERATE, exit_codes="0 if the group exists, 1 if it does not, 2 on a usage error, 130 on Ctrl-C.")
 def top(
     name: Group,
-    interval: Annotated[
-        float, typer.Option("--interval", metavar="SECONDS", min=0.1, help="Time between two looks.")
-    ] = 1.0,
+    interval: Annotated[float, typer.Option("--interval", metavar="SECONDS", min=0.1, help="Refresh interval.")] = 1.0,
     address: Address = None,
 ) -> None:
-    """Show a group as it works, until Ctrl-C: rates, times, and how each node is.
+    """Show a group's live throughput, latency and node states until Ctrl-C.
 
-    Where the output is no terminal, it is shown once. Rates and times are those since the last look.
+    Throughput and latency cover the last refresh interval. If the output is not a terminal, prints once and exits.
 
-      commands  requests that the node has applied, a second
-      reads     packets of queries that it has answered, a second
-      lag       commands of the group that it has not applied yet
+      lag     committed log entries that the node has not applied yet
+      writes  write requests applied per second; each may batch many commands
+      reads   read requests served per second; each may batch many queries
 
-    Of an object that is spread over several groups, each line is one of these:
+    For a sharded object, each line is a shard:
 
-      commands, reads    of its leader, and of all its nodes
-      median, 99 of 100  how long half of the requests took at most, and 99 of 100
+      writes    write requests applied per second by the shard's leader
+      reads     read requests served per second by all of the shard's nodes
+      p50, p99  write latency at the leader
     """
     console = make_console()
     with ray_session(address, local=False):
@@ -75,17 +75,17 @@ def top(
 
 
 def _fetch_status(name: str) -> dict[str, GroupStatus]:
-    """Return the status of the group, or of each group of an object."""
+    """Return the status of the group, or of each shard if the object is sharded."""
     running = list_groups()
     clusters = [find_cluster(group, running) for group in groups_of(name, running)]
     return dict(side_by_side(lambda cluster: (cluster.name, GroupStatus(cluster.status(), time.monotonic())), clusters))
 
 
 def page_of_groups(name: str, before: Mapping[str, GroupStatus], now: Mapping[str, GroupStatus]) -> Lines:
-    """Return what is shown of an object that is spread over several groups: a line for each."""
+    """Render a sharded object, one line per shard."""
     found = table("", *OF_GROUPS)
     for column in found.columns:
-        column.min_width = 7  # so that they stay where they are
+        column.min_width = 7  # keeps the columns from shifting between refreshes
     commands, reads, troubles = 0.0, 0.0, []
     for part, group in now.items():
         earlier = before.get(part, UNKNOWN)
@@ -97,38 +97,38 @@ def page_of_groups(name: str, before: Mapping[str, GroupStatus], now: Mapping[st
         times = (format_duration(led.median), format_duration(led.p99)) if led else ("-", "-")
         group.add_to(found, part, *rates, *times, group.total_size("memory"), group.total_size("disk"))
         troubles += group.trouble_lines(f"{part}: ")
-    headline = f"{name}: {len(now)} groups answer {format_rate(commands)} commands and {format_rate(reads)} reads"
+    headline = f"{name}: {len(now)} shards, writes {format_rate(commands)}, reads {format_rate(reads)}"
     if leaderless := [part for part, group in now.items() if group.leader is None]:
-        headline += f"; no leader, so no service: {', '.join(leaderless)}"
+        headline += f"; unavailable (no leader): {', '.join(leaderless)}"
     return Lines(_timed(headline), found, *map(Text.from_markup, troubles))
 
 
 def page(name: str, before: GroupStatus, now: GroupStatus) -> Lines:
-    """Return what is shown of a group."""
-    found = table("", *COLUMNS)
-    for column in found.columns:
-        column.min_width = 8  # so that they stay where they are
+    """Render a single group."""
+    found = table("", *column_headers(COLUMNS))
+    for column, width in zip(found.columns, MIN_WIDTHS, strict=True):
+        column.min_width = width  # keeps the columns from shifting between refreshes
     for node, row in now.rows.items():
         traffic = now.traffic(before, node)
         commands, reads = (format_rate(traffic.commands), format_rate(traffic.reads)) if traffic else (None, None)
         add_node(found, COLUMNS, row | {"commands": commands, "reads": reads})
     head = [_timed(f"{name}: {_headline(before, now)}")]
     if now.steps:
-        steps = ", ".join(f"{step} {format_duration(getattr(now.steps, step))}" for step in OF_LEADER)
-        head.append(Text(f"its steps on average: {steps}"))
+        steps = ", ".join(f"{PHASE_LABELS[step]} {format_duration(getattr(now.steps, step))}" for step in OF_LEADER)
+        head.append(Text(f"mean latency by phase: {steps}"))
     return Lines(*head, found, *map(Text.from_markup, now.trouble_lines()))
 
 
 def _headline(before: GroupStatus, now: GroupStatus) -> str:
     if now.leader is None:
-        return "no leader, so it does not serve"
-    leads, traffic = f"node {now.leader} leads", now.traffic(before, now.leader)
+        return "unavailable (no leader)"
+    leads, traffic = f"node {now.leader} is the leader", now.traffic(before, now.leader)
     if traffic is None:
         return leads
     if math.isnan(traffic.median):
-        return f"{leads}, no commands"
+        return f"{leads}, no writes"
     median, p99 = format_duration(traffic.median), format_duration(traffic.p99)
-    return f"{leads} and answers {format_rate(traffic.commands)}; a request takes {median}, 99 of 100 at most {p99}"
+    return f"{leads}, writes {format_rate(traffic.commands)}, latency p50 {median}, p99 {p99}"
 
 
 def _timed(line: str, style: str = "") -> Text:

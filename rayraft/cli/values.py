@@ -1,4 +1,4 @@
-"""Converts between Python values and what is typed or printed in a shell."""
+"""Parses shell arguments into Python values and formats values for output."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import msgspec
 
 
 def parse_json(text: str | bytes) -> Any:
-    """Parse strict JSON, in which NaN and Infinity are not numbers. Raises ValueError."""
+    """Parse strict JSON, which does not allow NaN or Infinity. Raises ValueError."""
     return json.loads(text, parse_constant=_refuse_constant)
 
 
@@ -22,7 +22,7 @@ def _refuse_constant(name: str) -> NoReturn:
 
 
 def parse_argument(text: str) -> Any:
-    """Return the value of ``text`` if it is valid JSON, and otherwise the text itself."""
+    """Parse ``text`` as JSON if possible, and otherwise return it unchanged."""
     try:
         return parse_json(text)
     except ValueError:
@@ -30,7 +30,7 @@ def parse_argument(text: str) -> Any:
 
 
 def format_raw(value: Any) -> bytes:
-    """Format a value that is printed alone: strings and bytes as they are, anything else as its `repr`."""
+    """Format a standalone value: strings and bytes verbatim, anything else as its `repr`."""
     if isinstance(value, bytes | bytearray):
         return bytes(value)
     text = value if isinstance(value, str) else repr(value)
@@ -47,7 +47,7 @@ def format_cell(value: Any) -> str:
 
 
 def format_json(value: Any) -> str:
-    """Format any value as one line of valid JSON. What JSON cannot represent becomes its `repr`."""
+    """Format any value as one line of valid JSON. Values that JSON cannot represent fall back to `repr`."""
     return json.dumps(_jsonable(value, ()))
 
 

@@ -91,12 +91,12 @@ def test_a_stale_fence_changes_nothing(kv: Any) -> None:
 
 def check_paging(kv: Any) -> None:
     keys = [f"k{number:02}" for number in range(10)]
-    assert output(f"call kv put_many '{json.dumps(dict.fromkeys(['a', *keys, 'z'], 1))}' --in-parts") == ""
+    assert output(f"call kv put_many '{json.dumps(dict.fromkeys(['a', *keys, 'z'], 1))}' --chunked") == ""
     for size in (1, 5, 7, 100):
         assert output(f"scan kv k --keys-only --page-size {size}").split() == keys
     cut = run("scan kv k --keys-only --limit 4 --page-size 3")
     assert cut.stdout.split() == keys[:4]
-    assert cut.stderr == "stopped after 4 keys, and there are more: continue with --start=k03\n"
+    assert cut.stderr == "stopped after 4 keys, but there are more: continue with --start=k03\n"
     rest = run("scan kv k --keys-only --limit 6 --start=k03")
     assert (rest.stdout.split(), rest.stderr) == (keys[4:], "")
     assert output("delete kv k --prefix") == "10\n"
@@ -111,7 +111,7 @@ def test_scan_pages_and_says_when_it_stops_early(kv: Any) -> None:
 def test_the_commands_work_on_shards(use: Use) -> None:
     with spread(1, 3, rayraft.KeyValue) as shards:
         check_paging(use(shards.handle()))
-        assert "--in-parts" in run("""call kv put_many '{"a": 1, "b": 2, "c": 3, "d": 4}'""").stderr
+        assert "--chunked" in run("""call kv put_many '{"a": 1, "b": 2, "c": 3, "d": 4}'""").stderr
 
 
 @pytest.mark.long

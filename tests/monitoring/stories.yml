@@ -41,8 +41,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, group: kv}
             exp_annotations:
-              summary: "Group kv does not serve: it has no leader"
-              description: "A majority of its nodes is down or cut off. See which: rayraft status kv"
+              summary: "Group kv is unavailable: it has no leader"
+              description: "A majority of its nodes are down or unreachable. For details, run: rayraft status kv"
       - {eval_time: 12m, alertname: RayraftNoLeader}
 
   - name: a leader is killed for good
@@ -61,7 +61,7 @@ tests:
           - exp_labels: {severity: warning, group: kv}
             exp_annotations:
               summary: "A node of group kv is down"
-              description: "See which and why: rayraft status kv"
+              description: "For details, run: rayraft status kv"
 
   - name: a disk fills
     interval: 1m
@@ -80,8 +80,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, group: kv, node: "2"}
             exp_annotations:
-              summary: "The disk of node 2 of kv is full, and the node stops"
-              description: "Free some space, and the node goes on by itself"
+              summary: "The disk of node 2 of kv is full, so the node has stopped"
+              description: "Free up disk space; the node then resumes automatically"
 
   - name: requests become slow
     interval: 30s
@@ -98,4 +98,4 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, group: kv}
             exp_annotations:
-              summary: "One in a hundred requests of group kv takes 470ms"
+              summary: "The p99 commit latency of group kv is 470ms"

@@ -91,17 +91,17 @@ def test_each_panel_shows_a_known_load(tmp_path: Path) -> None:
                 series.append({"series": metric, "values": f"0+{count}x60"})
     expected = {
         "Leader": [1],
-        "Nodes that report": [3],
-        "New leaders": [0],
-        "Commands": [10],
-        "Reads": [5],
-        "Requests that wait": [2],
-        "A request takes, median": [0.001],
-        "A request takes, 99 of 100 at most": [0.00198],
-        "A sync takes, 99 of 100 at most": [0.00198] * 3,
-        "Followers behind the leader": [8],
+        "Nodes up": [3],
+        "Leader changes (5 min)": [0],
+        "Write requests": [10],
+        "Read requests": [5],
+        "Pending requests": [2],
+        "Commit latency (p50)": [0.001],
+        "Commit latency (p99)": [0.00198],
+        "Log sync latency (p99)": [0.00198] * 3,
+        "Replication lag (log entries)": [8],
         "Memory": [5] * 3,
-        "Room on the disk": [7] * 3,
+        "Free disk space": [7] * 3,
     }
     assert [*expected] == [panel.title for panel in PANELS]
     wrong = {}

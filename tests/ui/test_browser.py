@@ -51,14 +51,14 @@ def test_the_page_follows_a_change_of_leader(
     kv.put("a", 1)
     wait_until(lambda: told(address, "seen")["leader"])
     leader = kv.cluster.leader()
-    assert f"Node {leader} leads." in shown(f"{address}#seen", tmp_path)
+    assert f"Node {leader} is the leader." in shown(f"{address}#seen", tmp_path)
     ray.kill(node_handle("seen", leader), no_restart=True)
     other = wait_until(
         lambda: told(address, "seen")["leader"] not in (leader, None) and told(address, "seen")["leader"]
     )
     wait_until(lambda: f"node {other} leads" in str(told(address, "seen")["events"]))
     page = shown(f"{address}#seen", tmp_path)
-    assert f"Node {other} leads." in page
+    assert f"Node {other} is the leader." in page
     assert f"node {other} leads, in term" in page
 
 
@@ -80,5 +80,5 @@ def test_names_are_text_and_a_button_works(
     key = re.findall(r'name="key" content="([^"]+)"', page)[0]
     order = json.dumps({"group": "places", "place": job["place"], "order": "retry", "id": job["id"]}).encode()
     with urllib.request.urlopen(urllib.request.Request(f"{address}change", order, {"X-Rayraft-Key": key})) as answer:
-        assert answer.read() == b"queue/mail first begins again"
+        assert answer.read() == b"queue/mail first requeued"
     assert queue.qsize() == 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -58,9 +59,9 @@ def test_what_has_failed_has_buttons_and_stays_text(body: Callable[..., str]) ->
     for text in (
         "&lt;i&gt;",
         "&lt;b&gt;",
-        ">Try again</button>",
+        ">Retry</button>",
         ">Drop</button>",
-        ">Try all of queue/mail again</button>",
+        ">Retry all in queue/mail</button>",
     ):
         assert text in page
     assert "<button" not in body(group(failed=[job]), buttons=False).partition("<main")[2]
@@ -69,9 +70,9 @@ def test_what_has_failed_has_buttons_and_stays_text(body: Callable[..., str]) ->
 @pytest.mark.parametrize("answers", [1, 1000])
 def test_it_says_that_it_is_old(answers: int, body: Callable[..., str]) -> None:
     page = body(group(), answers=answers, milliseconds=6000)
-    assert "Node 1 leads." in page
-    assert ("what you see is old" in page) == (answers == 1)
-    assert ('class="old"' in page) == (answers == 1)
+    assert "Node 1 is the leader." in page
+    assert ("this data is stale" in page) == (answers == 1)
+    assert ('class="stale"' in page) == (answers == 1)
 
 
 def test_a_tab_is_green_only_if_all_nodes_are_well(body: Callable[..., str]) -> None:
@@ -84,10 +85,10 @@ def test_a_tab_is_green_only_if_all_nodes_are_well(body: Callable[..., str]) -> 
         group("wide#1", nodes=down),
     )
     for tab in (
-        '<strong>idle </strong><span class="good">serves</span>',
-        '<strong>lame </strong><span class="warn">serves, trouble with node 3</span>',
-        '<strong>lost </strong><span class="bad">does not serve</span>',
-        '<strong>wide </strong><span class="warn">serves, trouble with wide#1</span>',
+        '<strong>idle </strong><span class="good">healthy</span>',
+        '<strong>lame </strong><span class="warn">degraded (node 3)</span>',
+        '<strong>lost </strong><span class="bad">unavailable</span>',
+        '<strong>wide </strong><span class="warn">degraded (wide#1)</span>',
     ):
         assert tab in page
 
@@ -95,15 +96,26 @@ def test_a_tab_is_green_only_if_all_nodes_are_well(body: Callable[..., str]) -> 
 def test_figures_are_as_people_write_them(body: Callable[..., str]) -> None:
     idle = [[90.0, 0.0, 0.0, None, None], [91.0, 0.0, 0.0, None, None]]
     page = body(group(points=idle))
-    assert "highest 0 in 60 s" in page
+    assert "peak 0/s in 60 s" in page
     assert "Dashed lines" not in page
     busy = [[90.0, 1234.5, 1.0, 0.9999, 5000.0]]
     nodes = [group()["nodes"][0] | {"memory": 1023 << 20}]
     event = {"time": 90.0, "nodes": [1], "what": "node 1 leads, in term 1", "of_group": True}
     page = body(group(points=busy, nodes=nodes, events=[event]))
-    for figure in ("highest 1,235 in", "1,000 ms", "83.3 min", "1,023 MiB", "Dashed lines are events"):
+    for figure in ("peak 1,235/s in", "1,000 ms", "83.3 min", "1,023 MiB", "Dashed lines are events"):
         assert figure in page
     assert "e+" not in page.partition("<main")[2]
+
+
+def test_every_chart_has_axes_with_ticks_and_units(body: Callable[..., str]) -> None:
+    breakdown = [{"who": "leader", "steps": [["fsync", 0.0004], ["apply", 0.0001]]}]
+    page = body(group(points=[[90.0, 1234.5, 1.0, 0.002, 0.017]], steps=breakdown))
+    time_axis = ["now", "15 s", "30 s", "45 s", "60 s", "time ago"]
+    assert [re.findall(r"<text[^>]*>([^<]*)", plot) for plot in page.split('class="plot')[1:]] == [
+        ["0/s", "500/s", "1K/s", "1.5K/s", *time_axis],
+        ["0 ms", "5 ms", "10 ms", "15 ms", "20 ms", *time_axis],
+        ["0 ms", "0.2 ms", "0.4 ms", "0.6 ms"],
+    ]
 
 
 def test_runs_are_shown_with_their_step(body: Callable[..., str]) -> None:

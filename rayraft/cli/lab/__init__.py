@@ -1,3 +1,3 @@
-"""The commands that measure and test rayraft itself. They are imported when one is called, or for --help."""
+"""Commands that benchmark and test rayraft itself. They are imported only when invoked, or for --help."""
 
 from rayraft.cli.lab import demo, chaos, proof, bench  # noqa: F401, I001

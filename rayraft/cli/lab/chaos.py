@@ -1,4 +1,4 @@
-"""`rayraft chaos`: faults in a group on several machines, which are simulated on this one."""
+"""`rayraft chaos`: injects faults into a group that runs on several simulated machines."""
 
 from __future__ import annotations
 
@@ -16,36 +16,36 @@ from rayraft.lab.chaos.report import report
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import PLAIN, SPREAD, FaultKind
 
-GROUP: Final = "The group"
+GROUP: Final = "Group options"
 
 
 @command(
     MEASURE,
-    exit_codes="0 when all answers and recoveries were right, 1 when not or when the run failed, 2 for a wrong option.",
+    exit_codes="0 if all responses and recoveries were correct, 1 if not or if the run failed, 2 on a usage error.",
 )
 def chaos(
     minutes: Annotated[
         float,
-        typer.Option(metavar="MINUTES", help="Begin new faults for so long. The last one is waited for.", min=0.1),
+        typer.Option(metavar="MINUTES", help="How long to inject faults. The last fault runs to completion.", min=0.1),
     ] = 2.0,
     seed: Annotated[
         int | None,
         typer.Option(
             metavar="N",
-            help="Seed of the faults; the same seed, the same faults. Default: a new one, which is printed.",
+            help="Random seed; the same seed reproduces the same faults. Default: a new seed, which is printed.",
             min=0,
         ),
     ] = None,
     machines: Annotated[
         int,
-        typer.Option(metavar="N", help="Number of machines, with a node on each.", min=3, max=9, rich_help_panel=GROUP),
+        typer.Option(metavar="N", help="Number of machines, one node each.", min=3, max=9, rich_help_panel=GROUP),
     ] = 5,
     shards: Annotated[
         int | None,
         typer.Option(
             metavar="N",
-            help="Spread the object over this many groups at first, each with nodes on three machines. Then keys move "
-            "between the groups as well, while other faults strike.",
+            help="Start with this many shards, each with nodes on three machines. The object is then also resharded "
+            "while other faults are injected.",
             min=1,
             max=4,
             rich_help_panel=GROUP,
@@ -55,16 +55,16 @@ def chaos(
         str,
         typer.Option(
             metavar="LIST",
-            help="Kinds of faults, separated by commas; the beginning of a name is enough. Default: all. `--plan` "
-            "shows their names.",
+            help="Comma-separated fault kinds; a prefix of the name is enough. Default: all. Use `--plan` to see the "
+            "names.",
         ),
     ] = "",
     repeats: Annotated[
         int | None,
         typer.Option(
             metavar="N",
-            help="Measure instead of testing: each kind of fault this many times, in turn. Two clients write all the "
-            "time and record how long nobody was served. --minutes does not count then.",
+            help="Measure downtime instead of testing: inject each kind of fault N times in rotation, while two "
+            "clients write continuously and record each outage. Overrides --minutes.",
             min=1,
         ),
     ] = None,
@@ -72,8 +72,8 @@ def chaos(
         float,
         typer.Option(
             metavar="SECONDS",
-            help="How long a client waits between two calls. At 0 the machines, which share the processors of this "
-            "one, are as busy as they can be, and much of the time without service is spent waiting for a processor.",
+            help="Delay between a client's calls. At 0, the simulated machines saturate the CPUs that they share, "
+            "and much of the measured downtime is CPU contention.",
             min=0.0,
         ),
     ] = 0.0,
@@ -81,7 +81,7 @@ def chaos(
         float,
         typer.Option(
             metavar="SECONDS",
-            help="How long the followers hear nothing from a leader before they elect another one.",
+            help="How long followers wait without hearing from a leader before they start an election.",
             min=0.05,
             rich_help_panel=GROUP,
         ),
@@ -90,21 +90,21 @@ def chaos(
         bool,
         flag(
             "--links/--no-links",
-            help="Whether nodes and clients use TCP connections of their own, or only Ray's remote calls.",
+            help="Whether nodes and clients use direct TCP connections or only Ray remote calls.",
             panel=GROUP,
         ),
     ] = True,
     out_dir: Annotated[
         Path, typer.Option("--out", metavar="DIR", help="Directory for timeline.png and chaos.json.")
     ] = Path("chaos-out"),
-    plan_only: Annotated[bool, flag("--plan", help="Print the first faults of the schedule, and do nothing.")] = False,
+    plan_only: Annotated[bool, flag("--plan", help="Print the first faults in the schedule and exit.")] = False,
 ) -> None:
-    """Test a group on several machines while faults strike it.
+    """Test a multi-machine group under injected faults.
 
-    Processes are killed, networks cut, disks filled and more; `--plan` shows the kinds. The machines are simulated on
-    this one, with networks and disks of their own, which needs Linux and root. Clients write and read all the while.
-    Prints each fault, how soon the group was whole again, and in the end whether an acknowledged command was lost,
-    applied twice or answered wrongly.
+    Faults include killed processes, network partitions and full disks; `--plan` lists them. The machines are simulated
+    locally, each with its own network and disk, which requires Linux and root. Clients read and write throughout.
+    Prints each fault, the time to full recovery, and finally whether any acknowledged command was lost, was applied
+    twice or returned a wrong result.
     """
     seed = secrets.randbelow(1 << 32) if seed is None else seed
     kinds = _kinds(faults, spread=shards is not None)
@@ -114,11 +114,11 @@ def chaos(
             typer.echo(fault)
         return
     if shards is None:
-        odd(machines)  # each gets a node: refuse it before they are started
+        odd(machines)  # one node per machine, so validate the count before starting any
     if reason := why_not():
         fail(f"machines cannot be simulated here: {reason}")
     console = make_console()
-    console.print(f"[bold]rayraft chaos[/], seed {seed}: run it again with --seed {seed}", highlight=False)
+    console.print(f"[bold]rayraft chaos[/], seed {seed}: reproduce with --seed {seed}", highlight=False)
     try:
         outcome = run_chaos(plan, console)
     except BedError as error:
@@ -135,4 +135,4 @@ def _kinds(wanted: str, spread: bool) -> tuple[FaultKind, ...]:
         return kinds
     names = ", ".join(kind.value for kind in possible)
     others = "" if spread else f"; with --shards also: {', '.join(kind.value for kind in SPREAD)}"
-    raise typer.BadParameter(f"no kind of fault begins like that; there are: {names}{others}")
+    raise typer.BadParameter(f"no fault kind starts with {wanted!r}; choose from: {names}{others}")

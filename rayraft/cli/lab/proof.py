@@ -1,4 +1,4 @@
-"""`rayraft simulate` runs the simulator, `rayraft check-history` judges recorded histories."""
+"""`rayraft simulate` runs the simulator, and `rayraft check-history` checks histories for linearizability."""
 
 from __future__ import annotations
 
@@ -18,52 +18,54 @@ if TYPE_CHECKING:
     from rayraft.lab.history import Limits, Verdict
 
 
-@command(MEASURE, exit_codes="0 when every run was right, 1 when one was not, 2 for a wrong option.")
+@command(MEASURE, exit_codes="0 if every run passed, 1 if any failed, 2 on a usage error.")
 def simulate(
     seeds: Annotated[
         int,
         typer.Option(
-            metavar="N", help="How many runs; each has a seed of its own, from which all its faults follow.", min=1
+            metavar="N", help="Number of runs. Each run has its own seed, which determines all its faults.", min=1
         ),
     ] = 100,
     first: Annotated[int, typer.Option("--from", metavar="SEED", help="Seed of the first run.", min=0)] = 0,
     seed: Annotated[
-        int | None, typer.Option(metavar="SEED", help="Run only this seed, such as one that has failed.", min=0)
+        int | None, typer.Option(metavar="SEED", help="Run only this seed, for example to reproduce a failure.", min=0)
     ] = None,
-    story: Annotated[bool, flag("--story", help="With --seed: print everything that happens in the run.")] = False,
+    story: Annotated[bool, flag("--trace", "--story", help="With --seed, print every event in the run.")] = False,
     nodes: Annotated[
         int | None,
-        typer.Option(metavar="N", help="Nodes of each group. Default: 3 or 5, by the seed.", min=1, max=MAX_NODES),
+        typer.Option(
+            metavar="N", help="Nodes per group. Default: 3 or 5, depending on the seed.", min=1, max=MAX_NODES
+        ),
     ] = None,
     seconds: Annotated[
         float,
         typer.Option(
-            metavar="SECONDS", help="Simulated seconds with faults. Then the group gets time to recover.", min=0.1
+            metavar="SECONDS", help="Simulated seconds of fault injection, followed by a recovery period.", min=0.1
         ),
     ] = 20,
     workers: Annotated[
-        bool, flag("--workers", help="The clients take locks and jobs, watch, and die now and then.")
+        bool, flag("--workers", help="Clients also acquire locks, take jobs, watch keys and occasionally crash.")
     ] = False,
     spread: Annotated[
-        bool, flag("--spread", help="Four groups with one object, whose keys move between them.")
+        bool, flag("--sharded", "--spread", help="Simulate an object with four shards, with keys moving between them.")
     ] = False,
     jobs: Annotated[
-        int | None, typer.Option(metavar="N", help="Processes to use. Default: one per core.", min=1)
+        int | None, typer.Option(metavar="N", help="Number of processes. Default: one per core.", min=1)
     ] = None,
 ) -> None:
-    """Test the nodes' code on simulated networks, disks and clocks.
+    """Test the node code against simulated networks, disks and clocks.
 
-    Checks the rules of Raft after every step. Prints totals, and for a run that broke a rule what happened and the
-    command that repeats it. Needs no Ray cluster.
+    Checks Raft's invariants after every event. Prints totals and, for each run that violated an invariant, what
+    happened and the command to reproduce it. Does not need a Ray cluster.
     """
     from rayraft.lab.simulation import campaign  # not needed by the other commands
 
     if spread and (workers or nodes or story):
-        raise typer.BadParameter("it goes with neither --workers nor --nodes nor --story", param_hint="--spread")
+        raise typer.BadParameter("cannot be combined with --workers, --nodes or --trace", param_hint="--sharded")
     setting = campaign.Setting(nodes, seconds, workers, spread)
     if story:
         if seed is None:
-            raise typer.BadParameter("it shows one run, so choose that with --seed", param_hint="--story")
+            raise typer.BadParameter("requires --seed to select the run to trace", param_hint="--trace")
         raise typer.Exit(campaign.print_story(seed, setting))
     chosen = range(first, first + seeds) if seed is None else range(seed, seed + 1)
     totals = campaign.run_with_progress(chosen, setting, jobs, make_console(), err)
@@ -73,7 +75,7 @@ def simulate(
 @command(
     MEASURE,
     "check-history",
-    "0 when all are linearizable, 1 when one is not, 2 when one is undecided or cannot be read.",
+    "0 if all histories are linearizable, 1 if any is not, 2 if any is undecided or unreadable.",
 )
 def check_history(
     files: Annotated[
@@ -82,21 +84,21 @@ def check_history(
             metavar="FILE",
             exists=True,
             dir_okay=False,
-            help="Recorded calls and answers: Jepsen's log or EDN, or rayraft's JSON lines. The format is recognised.",
+            help="A recorded history: Jepsen log, Jepsen EDN or rayraft JSON lines. The format is detected "
+            "automatically.",
         ),
     ],
     steps: Annotated[
         int | None,
         typer.Option(
-            metavar="N", help="Give up on a key after this many steps of the search; it is undecided then.", min=1
+            metavar="N", help="Maximum search steps per key. A key that exceeds the limit is undecided.", min=1
         ),
     ] = None,
 ) -> None:
-    """Check whether recorded answers of a store could be right.
+    """Check recorded histories for linearizability.
 
-    They are right, or linearizable, when there is an order of all calls that explains every answer and keeps calls that
-    did not overlap in the order in which they happened. Prints a line for each file, and where an answer fits into no
-    order, which one.
+    A history is linearizable if some sequential order of its calls explains every response and preserves the real-time
+    order of calls that did not overlap. Prints one line per file and identifies any response that fits no such order.
     """
     from rayraft.lab.history import Limits, Verdict
 
@@ -107,7 +109,7 @@ def check_history(
 
 
 def _check_history(path: Path, limits: Limits) -> Verdict | None:
-    """Print the verdict on one file and return it; None if the file cannot be read."""
+    """Print and return the verdict for one file, or None if the file cannot be read."""
     from rayraft.lab.history import Verdict, check
     from rayraft.lab.history.formats import read
 

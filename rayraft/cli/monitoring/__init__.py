@@ -1,4 +1,4 @@
-"""The command `monitoring`: what an operator's Prometheus and Grafana need."""
+"""The `monitoring` command, which writes configuration for Prometheus and Grafana."""
 
 from __future__ import annotations
 
@@ -17,29 +17,31 @@ ALERTS, DASHBOARD = "rayraft-alerts.yml", "rayraft-grafana.json"
 
 
 def alerts() -> str:
-    """Return the alert rules for Prometheus, as a file that people can edit."""
+    """Return the Prometheus alert rules as editable YAML."""
     return (resources.files(__name__) / "alerts.yml").read_text()
 
 
 @command(OPERATE)
 def monitoring(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Where to write the files.")],
-    replace: Annotated[bool, flag("--replace", help="Replace files that were edited.")] = False,
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Output directory.")],
+    replace: Annotated[bool, flag("--replace", help="Overwrite files that have been edited.")] = False,
 ) -> None:
-    """Write alert rules for Prometheus and a page for Grafana.
+    """Write Prometheus alert rules and a Grafana dashboard.
 
-    They use the metrics that the nodes of all groups report through Ray.
+    Both use the metrics that all nodes export through Ray.
     """
     files = {ALERTS: alerts(), DASHBOARD: json.dumps(grafana_page(), indent=1) + "\n"}
     for name, text in files.items():
         path = directory / name
         if path.exists() and not replace and path.read_text() != text:
-            raise BadConfiguration(f"{path} is there with other content: use another directory, or --replace")
+            raise BadConfiguration(
+                f"{path} already exists with different content: choose another directory or pass --replace"
+            )
     try:
         directory.mkdir(parents=True, exist_ok=True)
         for name, text in files.items():
             (directory / name).write_text(text)
     except OSError as error:
-        raise BadConfiguration(f"{directory} cannot be written: {error.strerror}") from None
-    typer.echo(f"{directory / ALERTS}: name it in prometheus.yml, under rule_files")
-    typer.echo(f"{directory / DASHBOARD}: import it in Grafana")
+        raise BadConfiguration(f"cannot write to {directory}: {error.strerror}") from None
+    typer.echo(f"{directory / ALERTS}: add it to rule_files in prometheus.yml")
+    typer.echo(f"{directory / DASHBOARD}: import it into Grafana")

@@ -1,5 +1,5 @@
-# Alert rules for Prometheus: name this file in prometheus.yml, under rule_files.
-# Prometheus must scrape the machines of the Ray cluster, as Ray's manual says.
+# Prometheus alert rules. Add this file to rule_files in prometheus.yml.
+# Prometheus must scrape the Ray cluster's machines, as described in Ray's documentation.
 groups:
   - name: rayraft
     rules:
@@ -8,22 +8,22 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Group {{ $labels.group }} does not serve: it has no leader"
-          description: "A majority of its nodes is down or cut off. See which: rayraft status {{ $labels.group }}"
+          summary: "Group {{ $labels.group }} is unavailable: it has no leader"
+          description: "A majority of its nodes are down or unreachable. For details, run: rayraft status {{ $labels.group }}"
 
       - alert: RayraftStuck
         expr: max by (group) (ray_rayraft_stuck) == 1
         labels: {severity: critical}
         annotations:
-          summary: "Group {{ $labels.group }} has stopped at a command that ends its processes"
-          description: "rayraft status {{ $labels.group }} names the command, and what can be done"
+          summary: "Group {{ $labels.group }} is stuck at a poison command that crashes its nodes"
+          description: "To see the command and the repair options, run: rayraft status {{ $labels.group }}"
 
       - alert: RayraftDiskFull
         expr: ray_rayraft_disk_room_bytes == 0
         labels: {severity: critical}
         annotations:
-          summary: "The disk of node {{ $labels.node }} of {{ $labels.group }} is full, and the node stops"
-          description: "Free some space, and the node goes on by itself"
+          summary: "The disk of node {{ $labels.node }} of {{ $labels.group }} is full, so the node has stopped"
+          description: "Free up disk space; the node then resumes automatically"
 
       - alert: RayraftNodeDown
         expr: >-
@@ -32,7 +32,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A node of group {{ $labels.group }} is down"
-          description: "See which and why: rayraft status {{ $labels.group }}"
+          description: "For details, run: rayraft status {{ $labels.group }}"
 
       - alert: RayraftDiskFills
         expr: ray_rayraft_disk_room_bytes < 20e9 and predict_linear(ray_rayraft_disk_room_bytes[1h], 4 * 3600) < 0
@@ -46,22 +46,22 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The object of node {{ $labels.node }} of {{ $labels.group }} differs from the others"
-          description: "It is being replaced. rayraft status {{ $labels.group }} names the command that has caused it"
+          summary: "The replica on node {{ $labels.node }} of {{ $labels.group }} has diverged from the others"
+          description: "The replica is being rebuilt. To see the command that caused it, run: rayraft status {{ $labels.group }}"
 
       - alert: RayraftLeaderChanges
         expr: max by (group) (increase(ray_rayraft_leader_changes_total[15m])) > 4
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.group }} has changed its leader {{ $value | humanize }} times in 15 minutes"
-          description: "Its machines or their network are too slow, or processes are killed again and again"
+          summary: "Group {{ $labels.group }} had {{ $value | humanize }} leader changes in 15 minutes"
+          description: "Its machines or network are too slow, or its processes are repeatedly being killed"
 
       - alert: RayraftBehind
         expr: max by (group, peer) (ray_rayraft_lag_entries) > 10000
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.peer }} of {{ $labels.group }} does not catch up with its leader"
+          summary: "Node {{ $labels.peer }} of {{ $labels.group }} lags its leader by {{ $value | humanize }} log entries"
 
       - alert: RayraftSlowSync
         expr: >-
@@ -69,7 +69,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of node {{ $labels.node }} of {{ $labels.group }} takes {{ $value | humanizeDuration }} to sync"
+          summary: "The p99 log sync latency on node {{ $labels.node }} of {{ $labels.group }} is {{ $value | humanizeDuration }}"
 
       - alert: RayraftSlowCommits
         expr: >-
@@ -77,4 +77,4 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One in a hundred requests of group {{ $labels.group }} takes {{ $value | humanizeDuration }}"
+          summary: "The p99 commit latency of group {{ $labels.group }} is {{ $value | humanizeDuration }}"

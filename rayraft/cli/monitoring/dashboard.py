@@ -1,17 +1,17 @@
-"""The page for Grafana."""
+"""The Grafana dashboard."""
 
 from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
 PER_ROW: Final = 3
-WIDTH, HEIGHT = 24 // PER_ROW, 8  # of a panel, in Grafana's units
+WIDTH, HEIGHT = 24 // PER_ROW, 8  # panel size in Grafana grid units
 SOURCE: Final = {"type": "prometheus", "uid": "${DS_PROMETHEUS}"}
 
 
 class Panel(NamedTuple):
     title: str
-    unit: str  # as Grafana names it
+    unit: str  # a Grafana unit ID
     legend: str
     query: str
 
@@ -31,22 +31,26 @@ def _each(name: str) -> str:
 
 PANELS: Final = (
     Panel("Leader", "none", "{{group}}: node {{node}}", f"{_each('is_leader')} == 1"),
-    Panel("Nodes that report", "none", "{{group}}", f"count by (group) (max by (group, node) ({_each('members')}))"),
-    Panel("New leaders", "none", "{{group}}", f"max by (group) (increase({_each('leader_changes_total')}[5m]))"),
-    Panel("Commands", "reqps", "{{group}}", _rate("commands", "max")),  # every node applies each
-    Panel("Reads", "reqps", "{{group}}", _rate("reads", "sum")),
-    Panel("Requests that wait", "none", "{{group}}", f"sum by (group) ({_each('open_requests')})"),
-    Panel("A request takes, median", "s", "{{group}}", _quantile("commit", 0.5, "group")),
-    Panel("A request takes, 99 of 100 at most", "s", "{{group}}", _quantile("commit", 0.99, "group")),
-    Panel("A sync takes, 99 of 100 at most", "s", "{{group}}: node {{node}}", _quantile("sync", 0.99, "group, node")),
-    Panel("Followers behind the leader", "none", "{{group}}: node {{peer}}", _each("lag_entries")),
+    Panel("Nodes up", "none", "{{group}}", f"count by (group) (max by (group, node) ({_each('members')}))"),
+    Panel(
+        "Leader changes (5 min)", "none", "{{group}}", f"max by (group) (increase({_each('leader_changes_total')}[5m]))"
+    ),
+    Panel(
+        "Write requests", "reqps", "{{group}}", _rate("commands", "max")
+    ),  # max, because every node applies each request
+    Panel("Read requests", "reqps", "{{group}}", _rate("reads", "sum")),
+    Panel("Pending requests", "none", "{{group}}", f"sum by (group) ({_each('open_requests')})"),
+    Panel("Commit latency (p50)", "s", "{{group}}", _quantile("commit", 0.5, "group")),
+    Panel("Commit latency (p99)", "s", "{{group}}", _quantile("commit", 0.99, "group")),
+    Panel("Log sync latency (p99)", "s", "{{group}}: node {{node}}", _quantile("sync", 0.99, "group, node")),
+    Panel("Replication lag (log entries)", "none", "{{group}}: node {{peer}}", _each("lag_entries")),
     Panel("Memory", "bytes", "{{group}}: node {{node}}", _each("memory_bytes")),
-    Panel("Room on the disk", "bytes", "{{group}}: node {{node}}", _each("disk_room_bytes")),
+    Panel("Free disk space", "bytes", "{{group}}: node {{node}}", _each("disk_room_bytes")),
 )
 
 
 def grafana_page() -> dict[str, Any]:
-    """Return the page as Grafana imports it. Grafana asks for the Prometheus to use."""
+    """Return the dashboard in Grafana's import format. Grafana prompts for the Prometheus data source."""
     group = {
         "name": "group",
         "type": "query",

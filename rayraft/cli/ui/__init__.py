@@ -1,4 +1,4 @@
-"""The command `ui`: a page that shows the groups of a cluster live."""
+"""The `ui` command: a live web UI for all groups in a Ray cluster."""
 
 from __future__ import annotations
 
@@ -15,26 +15,31 @@ from rayraft.errors import BadConfiguration
 from rayraft.ray.session import ray_session
 
 
-@command(OPERATE, exit_codes="0 after Ctrl-C, 1 when it failed, 2 for a wrong argument.")
+@command(OPERATE, exit_codes="0 on Ctrl-C, 1 on failure, 2 on a usage error.")
 def ui(
-    port: Annotated[int, typer.Option(metavar="PORT", min=0, max=65535, help="0: any free one.")] = 7800,
-    no_browser: Annotated[bool, flag("--no-browser", help="Only print the address.")] = False,
-    read_only: Annotated[bool, flag("--read-only", help="Without the buttons that change something.")] = False,
+    port: Annotated[
+        int, typer.Option(metavar="PORT", min=0, max=65535, help="Port to listen on; 0 picks a free one.")
+    ] = 7800,
+    no_browser: Annotated[bool, flag("--no-browser", help="Print the URL without opening a browser.")] = False,
+    read_only: Annotated[bool, flag("--read-only", help="Disable the retry and drop buttons.")] = False,
     address: Address = None,
 ) -> None:
-    """Show all groups in a browser, until Ctrl-C: nodes, rates, times, events, and who holds or waits for what.
+    """Serve a live web UI for all groups until Ctrl-C.
 
-    Its buttons try jobs again that have failed, or drop them. The page is served on this machine's loopback address,
-    for all its users and nobody else. From another machine, forward the port: ssh -L 7800:localhost:7800 HOST
+    Shows nodes, throughput, latency, events, locks, queues and workflow runs, and lets you retry or drop failed jobs.
+    The server listens on the loopback address, so it is reachable by all users of this machine and by no one else. From
+    another machine, forward the port: ssh -L 7800:localhost:7800 HOST
     """
     with ray_session(address, local=False):
         groups = PolledGroups()
         try:
             server = Server(port, groups.state, None if read_only else groups.change)
         except OSError as error:
-            raise BadConfiguration(f"port {port} cannot be used ({error.strerror}): name another with --port") from None
+            raise BadConfiguration(
+                f"cannot listen on port {port} ({error.strerror}): choose another with --port"
+            ) from None
         groups.start()
-        typer.echo(f"{server.url}  (Ctrl-C ends it)")
+        typer.echo(f"{server.url}  (press Ctrl-C to stop)")
         if not no_browser:
             webbrowser.open(server.url)
         try:

@@ -1,4 +1,4 @@
-"""Polls the nodes of all groups, and makes of their answers the state that the page shows."""
+"""Polls the nodes of all groups and builds the state that the web UI shows."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from rayraft.cli.flows import RunRow, omitted, overview
-from rayraft.cli.groups import GroupStatus, Traffic
+from rayraft.cli.groups import PHASE_LABELS, GroupStatus, Traffic
 from rayraft.cli.jobs import format_id, settle
 from rayraft.cli.ui.server import PageOrder
 from rayraft.cli.ui.whole import MOST, with_wholes
@@ -28,24 +28,24 @@ from rayraft.ray.operate.actors import ask
 from rayraft.ray.operate.events import events_of
 from rayraft.ray.spec import NodeReport
 
-REPORT_SECONDS = 0.25  # between two reports of a node
-STALE_SECONDS = 1.0  # after which a node without an answer is shown as one
-POLL_SECONDS = 1.0  # between two points of a line, and two polls of groups, members or events
-STRUCTURE_SECONDS = 2.0  # between two polls of locks and the like
-CHANGE_SECONDS = 10.0  # for a button to do its work
+REPORT_SECONDS = 0.25  # interval between a node's reports
+STALE_SECONDS = 1.0  # a node whose last report is older is shown as unreachable
+POLL_SECONDS = 1.0  # interval between chart points, and between polls of groups, members and events
+STRUCTURE_SECONDS = 2.0  # interval between polls of locks, queues and other primitives
+CHANGE_SECONDS = 10.0  # timeout for a retry or drop action
 STOP_SECONDS = 5.0
 MOST_POINTS = 300
-MOST_FAILED = 20  # of each queue
-CALLS_RAY = "rayraft-ui"  # the name of all threads that call Ray
+MOST_FAILED = 20  # per queue
+CALLS_RAY = "rayraft-ui"  # the name of every thread that calls Ray
 IDLE = Traffic(0.0, 0.0, math.nan, math.nan)
 
 
 def _poll(step: Callable[[], None], seconds: float, stopped: threading.Event, needed: Callable[[], bool]) -> None:
-    """Repeat ``step`` in a thread of its own, so that it holds up no other one, for as long as it is ``needed``."""
+    """Call ``action`` periodically while ``needed`` returns True, in its own thread so that it blocks no other poll."""
 
     def run() -> None:
         while needed() and not stopped.is_set():
-            with contextlib.suppress(Exception):  # Ray's head is away, nobody leads, or this process ends
+            with contextlib.suppress(Exception):  # Ray's head is down, there is no leader, or this process is exiting
                 step()
             stopped.wait(seconds)
 
@@ -53,20 +53,20 @@ def _poll(step: Callable[[], None], seconds: float, stopped: threading.Event, ne
 
 
 class PolledGroups:
-    """All groups of the Ray cluster."""
+    """Polls all groups in the Ray cluster."""
 
     def __init__(self) -> None:
         self._stopped = threading.Event()
         self._groups: dict[str, PolledGroup] = {}
-        self._error = "asking Ray for the groups"
+        self._error = "loading groups from Ray"
 
     def start(self) -> None:
         _poll(self._poll_groups, POLL_SECONDS, self._stopped, lambda: True)
 
     def stop(self) -> None:
-        """Wait for the threads, but not for one that waits for a node.
+        """Stop polling and join the threads, for at most `STOP_SECONDS` in case one is blocked on a node.
 
-        They have to end before this process leaves Ray: a later call would connect it again.
+        The threads must exit before this process disconnects from Ray, because a later call would reconnect it.
         """
         self._stopped.set()
         deadline = time.monotonic() + STOP_SECONDS
@@ -78,7 +78,7 @@ class PolledGroups:
         try:
             found = list_groups()
         except Exception as error:
-            self._error = f"Ray's head does not answer: {error}"
+            self._error = f"Ray's head node is unreachable: {error}"
             return
         self._error = ""
         for name in found.keys() - self._groups.keys():
@@ -91,11 +91,11 @@ class PolledGroups:
         return {"time": time.time(), "error": self._error, "groups": with_wholes(groups)}
 
     def change(self, order: PageOrder) -> str:
-        """Do what a button says, and return in words what was done. The thread must end with its request."""
+        """Perform a retry or drop action and describe the result. The calling thread must exit after the request."""
         threading.current_thread().name = CALLS_RAY
         group = self._groups.get(order.group)
         if group is None:
-            raise NoSuchGroup(f"{order.group!r} does not run any more")
+            raise NoSuchGroup(f"{order.group!r} is no longer running")
         handle = connect(order.group, timeout_s=CHANGE_SECONDS)
         done = settle(handle, order.place, order.order, order.id)
         group.structures = _structures(handle)
@@ -103,11 +103,11 @@ class PolledGroups:
 
 
 class PolledGroup:
-    """One group: the newest reports of its nodes, points of its lines, events, and structures of a coordinator."""
+    """Polls one group: its latest node reports, chart points, events and, for a coordinator, its primitives."""
 
     def __init__(self, name: str, stopped: threading.Event) -> None:
         self.name = name
-        self.exists = True  # an actor of the group is left
+        self.exists = True  # whether the group still has an actor
         self.structures: dict[str, Any] = {}
         self._stopped = stopped
         self._nodes: set[int] = set()
@@ -135,17 +135,17 @@ class PolledGroup:
     def _poll_node(self, cluster: Cluster, node: int) -> None:
         try:
             answer = ask({node: cluster.actor(node)}, "report", 10.0)[node]
-        except Exception as error:  # this process has lost Ray, or ends
+        except Exception as error:  # this process lost its Ray connection or is exiting
             answer = error
         self._reports[node] = time.monotonic(), answer
 
     def _status(self) -> GroupStatus:
-        """Return the status by the newest reports. One that is old tells nothing of now."""
+        """Return the status from the latest reports. A node with a stale report counts as unreachable."""
         now = time.monotonic()
         reports = {
-            node: TimeoutError(f"no answer for {now - at:.1f} s") if now - at > STALE_SECONDS else report
+            node: TimeoutError(f"no response for {now - at:.1f} s") if now - at > STALE_SECONDS else report
             for node, (at, report) in sorted(self._reports.copy().items())
-            if node in self._nodes  # or it was removed, and has answered since
+            if node in self._nodes  # a removed node may have reported once more
         }
         return GroupStatus(reports, now)
 
@@ -183,7 +183,7 @@ class PolledGroup:
 
 
 def _structures(handle: Handle) -> dict[str, Any]:
-    """Return the locks, queues and the like of a coordinator, with the time; its runs, and the jobs that failed."""
+    """Return a coordinator's primitives with a timestamp, its workflow runs and its failed jobs."""
     failed = handle.failed("", MOST_FAILED) if "failed" in handle._group.queries else {}
     runs = overview(handle, "", MOST) if "runs" in handle._group.queries else {}
     return {
@@ -208,9 +208,9 @@ def _structures(handle: Handle) -> dict[str, Any]:
 
 
 def _lanes(steps: LeaderSteps) -> list[dict[str, Any]]:
-    """Return where the time of recent commands went: the steps of the leader, then what a follower did meanwhile."""
-    lanes = [{"who": "leader", "steps": [[name, getattr(steps, name)] for name in OF_LEADER]}]
+    """Return the latency breakdown of recent commands: the leader's phases, then a follower's concurrent phases."""
+    lanes = [{"who": "leader", "steps": [[PHASE_LABELS[name], getattr(steps, name)] for name in OF_LEADER]}]
     if steps.follower is not None:
-        meanwhile = [[name, getattr(steps.follower, name)] for name in OF_FOLLOWER]
-        lanes.append({"who": "a follower meanwhile", "steps": meanwhile})
+        meanwhile = [[PHASE_LABELS[name], getattr(steps.follower, name)] for name in OF_FOLLOWER]
+        lanes.append({"who": "follower (in parallel)", "steps": meanwhile})
     return lanes

@@ -1,4 +1,4 @@
-"""Serves the page on this machine's loopback address, and carries out what its buttons say."""
+"""Serves the web UI on the loopback address and handles its retry and drop actions."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ HEADERS: Final = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
-KEY: Final = "X-Rayraft-Key"  # a header that no other site can send, nor knows what to send
-MAX_BYTES: Final = 1 << 16  # of what a button says
+KEY: Final = "X-Rayraft-Key"  # CSRF protection: other sites can neither send this header nor guess its value
+MAX_BYTES: Final = 1 << 16  # maximum size of a request body
 
 
 class PageOrder(msgspec.Struct, frozen=True):
-    """What a button of the page says: to try a job again that has failed, or to drop it."""
+    """A request from the web UI to retry or drop a failed job. ``place`` is the job's queue or batch job."""
 
     group: str
     place: str
@@ -37,19 +37,19 @@ class PageOrder(msgspec.Struct, frozen=True):
 
 
 class Server(ThreadingHTTPServer):
-    """Serves the page at ``/`` and what ``state`` returns at ``/state``. A POST to ``/change`` is what a button says.
+    """Serves the page at ``/`` and the result of ``state`` at ``/state``, and accepts job actions at ``/change``.
 
-    1. Pages of other sites run in the same browser, so a request has to name this address as its host, and must not
-       come from another site: a site's own name can be made to point here.
-    2. Only who has got the page itself can change something: it has a key that is new each time this begins. Without
-       ``change`` there is no key, and nothing can be changed.
-    3. It listens on the loopback address alone.
+    1. Other sites run in the same browser, and DNS rebinding can point their names here. A request must therefore carry
+       this server's address in its Host header and must not be cross-site.
+    2. Only a client that has loaded the page can make changes: the page embeds a key that is regenerated on every
+       start. Without ``change`` there is no key, and the UI is read-only.
+    3. The server listens only on the loopback address.
     """
 
     daemon_threads = True
 
     def __init__(self, port: int, state: Callable[[], Any], change: Callable[[PageOrder], str] | None = None) -> None:
-        """Raise OSError if the port is taken. Port 0 takes a free one."""
+        """Raises OSError if the port is in use. Port 0 picks a free port."""
         super().__init__((LOOPBACK, port), Request)
         self.state = state
         self.change = change
@@ -70,24 +70,24 @@ class Request(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         if not self._is_own(anybody=self.path == "/"):
-            self._answer(403, "text/plain", b"this page is only for this machine's own address\n")
+            self._answer(403, "text/plain", b"forbidden: open the UI at its loopback address\n")
         elif self.path == "/":
             self._answer(200, "text/html; charset=utf-8", self.server.page)
         elif self.path == "/state":
             self._answer(200, "application/json", json.dumps(self.server.state(), default=repr).encode())
         else:
-            self._answer(404, "text/plain", b"there is only /\n")
+            self._answer(404, "text/plain", b"not found: the UI is at /\n")
 
     def do_POST(self) -> None:
-        self.close_connection = True  # what a refused request has sent is not read
+        self.close_connection = True  # the body of a rejected request is not read
         server, key = self.server, self.headers.get(KEY, "")
         length = self.headers.get("Content-Length", "")
         if server.change is None or self.path != "/change":
-            self._answer(405, "text/plain", b"nothing can be changed here\n")
+            self._answer(405, "text/plain", b"changes are not allowed here\n")
         elif not self._is_own() or not secrets.compare_digest(key.encode(), server.key.encode()):
-            self._answer(403, "text/plain", b"this page is of an earlier `rayraft ui`: load it again\n")
+            self._answer(403, "text/plain", b"invalid key: reload the page if `rayraft ui` was restarted\n")
         elif not length.isdecimal() or int(length) > MAX_BYTES:
-            self._answer(413, "text/plain", b"no button says so much\n")
+            self._answer(413, "text/plain", b"the request is too large or has no Content-Length\n")
         else:
             try:
                 said = server.change(msgspec.json.decode(self.rfile.read(int(length)), type=PageOrder))
@@ -96,7 +96,7 @@ class Request(BaseHTTPRequestHandler):
                 self._answer(400, "text/plain; charset=utf-8", str(error).encode())
 
     def _is_own(self, *, anybody: bool = False) -> bool:
-        """Return whether the page itself asks, or with ``anybody`` at least a browser that was sent here."""
+        """Return whether the request is same-origin. With ``allow_cross_site``, only the Host header must match."""
         own = self.headers.get("Sec-Fetch-Site", "none") in ("none", "same-origin")
         return self.headers.get("Host") in self.server.hosts and (own or anybody)
 
@@ -114,4 +114,4 @@ class Request(BaseHTTPRequestHandler):
             self.close_connection = True
 
     def log_message(self, *_: Any) -> None:
-        """Print nothing: the page asks twice a second."""
+        """Suppress the access log, because the page polls twice per second."""

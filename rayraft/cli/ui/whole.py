@@ -1,4 +1,4 @@
-"""An object that is spread over several groups, as the page shows it: one entry made of those of its groups."""
+"""Aggregates the shards of a sharded object into a single web UI entry."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 
 from rayraft.ray.names import number_of, whole_of
 
-MOST = 200  # events, structures, runs and failures that are shown
+MOST = 200  # maximum number of events, primitives, runs and failures shown
 
 
 def with_wholes(groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the entries of groups in order, and before those of a spread object one for the whole."""
+    """Return the group entries in order, with an aggregate entry before the shards of each sharded object."""
     found: list[dict[str, Any]] = []
     parts: dict[str, list[dict[str, Any]]] = {}
     for group in sorted(groups, key=lambda group: number_of(group["name"])):
@@ -31,7 +31,7 @@ def _whole(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
     return {
         "name": name,
         "parts": len(parts),
-        "leader": None if any(part["leader"] is None for part in parts) else "of each group",
+        "leader": None if any(part["leader"] is None for part in parts) else "per shard",
         "nodes": [_row(part) for part in parts],
         "steps": [],
         "troubles": [
@@ -45,15 +45,15 @@ def _whole(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 
 def _row(part: dict[str, Any]) -> dict[str, Any]:
-    """Return a line for a group, in the place of one for a node."""
+    """Return a shard's summary row, in the same format as a node's row."""
     nodes = part["nodes"]
     running = [node for node in nodes if node["state"] == "running"]
     leader = next((node for node in nodes if node["node"] == part["leader"]), None)
     return {
         "node": part["name"],
-        "state": "running" if len(running) == len(nodes) else f"{len(running)} of {len(nodes)} nodes run",
+        "state": "running" if len(running) == len(nodes) else f"{len(running)} of {len(nodes)} nodes running",
         "well": all(node["well"] for node in nodes),
-        "role": "no leader" if leader is None else f"node {leader['node']} leads",
+        "role": "no leader" if leader is None else f"node {leader['node']}",
         "lag": max((node["lag"] or 0 for node in running), default=0),
         "memory": sum(node["memory"] or 0 for node in nodes),
         "disk": sum(node["disk"] or 0 for node in nodes),
@@ -68,7 +68,7 @@ def _event(group: str, event: dict[str, Any]) -> dict[str, Any]:
 
 
 def _point(points: Iterable[Sequence[float | None] | None]) -> list[float | None]:
-    """Add up the rates of all groups at about the same time. Of the times, the longest counts."""
+    """Combine the shards' chart points from about the same time: sum the throughput and take the highest latency."""
     known = [point for point in points if point is not None]
     rates = [sum(point[column] or 0.0 for point in known) for column in (1, 2)]
     times = [max((point[column] or 0.0 for point in known), default=0.0) or None for column in (3, 4)]
