@@ -1,4 +1,4 @@
-"""The configurations in a log: a node always uses the newest one, committed or not (§6, thesis §4.1)."""
+"""The configurations in a log. A node always uses the newest one, committed or not (§6, thesis §4.1)."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from rayraft.raft.types import Configuration, Entry, EntryKind, NodeId
 
 
 class Configurations:
-    """The configuration in force at each index, from the last snapshot to the end of the log.
+    """The configuration in effect at each index, from the last snapshot to the end of the log.
 
-    1. ``indexes`` ascend strictly. The first is that of the snapshot, or of a newer configuration that was applied.
-    2. The newest is in force; when its entry is truncated, the one before it is in force again.
+    1. ``indexes`` is strictly increasing. It starts at the snapshot, or at a newer configuration that has been applied.
+    2. The newest configuration is in effect. If its entry is truncated, the previous one takes effect again.
     """
 
     __slots__ = ("_values", "indexes", "newest")
@@ -30,7 +30,7 @@ class Configurations:
         return self.indexes[-1]
 
     def at(self, index: int) -> Configuration:
-        """Return the configuration in force at ``index``, which is at or above the first that is known."""
+        """Return the configuration in effect at ``index``, which must not precede the first known index."""
         return self._values[max(0, bisect_right(self.indexes, index) - 1)]
 
     def append(self, entry: Entry) -> None:
@@ -40,25 +40,25 @@ class Configurations:
             self._values.append(self.newest)
 
     def truncate(self, first: int) -> None:
-        """Forget the configurations from index ``first`` on, because their entries are gone."""
+        """Drop the configurations at index ``first`` and later, whose entries have been truncated."""
         while len(self.indexes) > 1 and self.indexes[-1] >= first:
             self.indexes.pop()
             self._values.pop()
         self.newest = self._values[-1]
 
     def forget_before(self, index: int) -> None:
-        """Forget the configurations that were in force only before ``index``: nobody will ask for them."""
+        """Drop the configurations that were superseded at or before ``index``."""
         while len(self.indexes) > 1 and self.indexes[1] <= index:
             del self.indexes[0], self._values[0]
 
     def has_removed(self, node: NodeId, upto: int) -> bool:
-        """Return whether ``node`` was removed by the configuration at ``upto``, a committed index: that is final.
+        """Return whether ``node`` has been removed as of the committed index ``upto``.
 
-        A later configuration cannot bring the node back, because ids are never used again.
+        Removal is permanent, because node IDs are never reused.
         """
         settled = self.newest if len(self.indexes) == 1 else self.at(upto)
         return node <= settled.highest_id and not settled.has_member(node)
 
     def check(self) -> None:
-        assert self.indexes == sorted(set(self.indexes)), "1: indexes ascend"
-        assert self.newest is self._values[-1], "2: the newest is in force"
+        assert self.indexes == sorted(set(self.indexes)), "1: indexes are strictly increasing"
+        assert self.newest is self._values[-1], "2: the newest configuration is in effect"

@@ -1,6 +1,6 @@
-"""Elections: the election timer, pre-votes, votes, and the promise to a leader.
+"""Leader election: the election timer, pre-votes, votes, and the promise that backs a leader's lease.
 
-Sections named § are of the Raft paper (extended version), "thesis" is Ongaro's dissertation.
+"§" refers to the extended Raft paper, and "thesis" to Ongaro's dissertation.
 """
 
 from __future__ import annotations
@@ -21,39 +21,40 @@ if TYPE_CHECKING:
 
 
 class Elections:
-    """One node's part in elections, for as long as its process runs.
+    """The election state of one node, kept for the lifetime of its process.
 
     Invariants (`check` verifies 5; the simulator verifies the others):
 
-    1. A node votes once a term (§5.2), for a candidate whose log is at least as up to date as its own (§5.4.1).
-    2. Only voters of the configuration in force campaign, and witnesses never do. A voter that this configuration
+    1. A node votes once per term (§5.2), for a candidate whose log is at least as up to date as its own (§5.4.1).
+    2. Only voters in the current configuration campaign, and witnesses never do. A voter that this configuration
        removes may campaign until the removal is committed (thesis §4.2.2).
-    3. A node that answers a leader promises to neither campaign nor vote for an election timeout, unless that leader
-       hands over (thesis §6.4.1, §3.10). After a restart it keeps still for as long, since it may have promised that.
-    4. A pre-vote changes neither term nor vote, of the node that asks or of those that answer (thesis §9.6).
-    5. Votes are counted until there is a leader, and then forgotten.
+    3. By responding to a leader, a node promises not to campaign or vote for one election timeout, unless that leader
+       transfers leadership (thesis §6.4.1, §3.10). A restarted node waits equally long, because it may have made such a
+       promise before the restart.
+    4. A pre-vote changes neither the term nor the vote of any node (thesis §9.6).
+    5. Votes are counted until there is a leader, and then discarded.
     """
 
     def __init__(self, raft: Raft, rng: random.Random) -> None:
         self._raft = raft
         self._rng = rng
         self._votes: dict[NodeId, bool] = {}
-        self._question: RequestVote | None = None  # the last request for votes
-        self._leader_heard = NEVER  # when a leader of this term was last heard
-        self.just_quiesced = False  # the leader has announced a longer silence since the last look at the clock
-        # A restarted node may have promised to follow a leader: it keeps still for as long as a promise lasts.
+        self._question: RequestVote | None = None  # the most recent vote request sent
+        self._leader_heard = NEVER  # time of the last contact with this term's leader
+        self.just_quiesced = False  # whether the leader has announced quiescence since the last tick
+        # A restarted node may have made a promise to a leader, so it waits for one full promise period.
         self._promised_until = raft.now + raft.config.election_timeout if raft.term else NEVER
-        self.promise_renewed = False  # a leader was heard since the last call of `Raft.ready`
+        self.promise_renewed = False  # whether the leader has made contact since the last `Raft.ready`
         self._hunt = Hunt(self, raft)
-        self.due = raft.now  # when to campaign, unless a leader is heard before
+        self.due = raft.now  # when to campaign, unless a leader makes contact first
         self.reset_timer()
 
-    # --- standing for election (§5.2, thesis §9.6) --------------------------------------------------------------------
+    # --- campaigning (§5.2, thesis §9.6) ------------------------------------------------------------------------------
 
     def campaign(self) -> None:
-        """Stand for election; a node that may not do so asks whether it was removed.
+        """Start an election. A node that is not allowed to campaign checks whether it was removed instead.
 
-        A candidate first asks whether it could win (thesis §9.6), so a node that was cut off disturbs nobody.
+        An election begins with a pre-vote (thesis §9.6), so a partitioned node does not disrupt the group.
         """
         raft = self._raft
         if raft.is_leader or self.is_promised():
@@ -70,13 +71,13 @@ class Elections:
         raft = self._raft
         if raft.id in raft.configuration.all_voters():
             return not raft.is_witness and not raft.removed
-        # The newest configuration removes this node, but is not committed. Perhaps no other node has that entry: then
-        # only this node can win (thesis §4.2.2).
+        # The newest configuration removes this node but is not committed. If no other node has that entry, only this
+        # node can win (thesis §4.2.2).
         known = raft.log.configurations.at(raft.log.commit)
         return raft.id in known.all_voters() and raft.id not in known.witnesses and not raft.removed
 
     def _ask_whether_removed(self) -> None:
-        """Ask for a vote of term 0, which nobody grants: the answer may be `Removed`."""
+        """Request a pre-vote for term 0. It is never granted, but the response may be `Removed`."""
         raft = self._raft
         for node in raft.configuration.all_voters() - {raft.id}:
             raft.admit(RequestVote(0, raft.id, node, 0, 0, pre_vote=True))
@@ -106,7 +107,7 @@ class Elections:
         self._count_votes()
 
     def on_reachable(self, node: NodeId) -> None:
-        """Repeat the request for a vote that ``node`` may have missed, now that there is a way to it."""
+        """Resend the vote request that ``node`` may have missed while it was unreachable."""
         raft = self._raft
         asking = raft.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and node in raft.configuration.all_voters()
         if asking and node not in self._votes and self._question is not None:
@@ -124,7 +125,7 @@ class Elections:
 
     @property
     def by_transfer(self) -> bool:
-        """Whether this node has last stood for election because a leader handed over to it."""
+        """Whether this node's last campaign was triggered by a leadership transfer."""
         return self._question is not None and self._question.transfer
 
     def _win(self) -> None:
@@ -133,12 +134,12 @@ class Elections:
         self._raft.become_leader(tails)
 
     def obey_timeout_now(self) -> None:
-        """Campaign without a pre-vote: the leader hands over, and has given up its own claim (thesis §3.10)."""
+        """Campaign without a pre-vote, because the leader is transferring leadership (thesis §3.10)."""
         if not self._raft.is_leader and self._may_campaign():
             self._become_candidate(transfer=True)
 
     def reset_timer(self) -> None:
-        """Draw a new random timeout (§5.2): a short one after a crash of the leader, while the others learn of it."""
+        """Draw a new randomized election timeout (§5.2). It is much shorter during a fast failover."""
         raft, timeout = self._raft, self._raft.config.election_timeout
         least, most = timeout, 2 * timeout
         if raft.now < self._hunt.until:
@@ -147,19 +148,19 @@ class Elections:
         self.due = raft.now + (least + (most - least) * self._rng.random())
 
     def campaign_next(self) -> None:
-        """Campaign with the next tick, if this node may."""
+        """Campaign at the next tick, if this node is allowed to."""
         if self._may_campaign():
             self.due = self._raft.now
 
     # --- voting (§5.2, §5.4.1) ----------------------------------------------------------------------------------------
 
     def on_request_vote(self, message: RequestVote) -> None:
-        """Grant a vote or a pre-vote that is free, to a candidate whose log is at least as up to date (§5.4.1)."""
+        """Grant the vote or pre-vote if it is available and the candidate's log is up to date (§5.4.1)."""
         raft, hunt = self._raft, self._hunt
         hunt.note_tail(message)
         if message.term > raft.term and not message.transfer and self._hears_from_leader():
             hunt.ignored = message if message.pre_vote else None
-            return  # the term does not change either, so a removed or isolated node disturbs nobody
+            return  # the term is unchanged too, so a removed or partitioned node causes no disruption
         if message.term > raft.term and not message.pre_vote:
             raft.become_follower(message.term, NO_NODE)
         free = self._is_free(message)
@@ -168,23 +169,23 @@ class Elections:
             granted = hunt.give_way(message)
         elif granted:
             raft.grant_vote(message.src)
-            self.reset_timer()  # only for a vote that is granted: a refused candidate must not delay a good one
+            self.reset_timer()  # only when granting, so a rejected candidate cannot delay a viable one
         self.answer(message.src, message.term if granted else raft.term, granted=granted, pre_vote=message.pre_vote)
         if free and not granted:
             hunt.on_refused(message)
 
     def _is_free(self, message: RequestVote) -> bool:
-        """Return whether this node may give the vote that is asked for: one in each term (§5.2)."""
+        """Return whether the requested vote is still available. A node has one vote per term (§5.2)."""
         raft = self._raft
         if message.pre_vote:
             return message.term > raft.term
-        # This node may know the term from another message already: the promise to the leader holds all the same.
+        # The promise to the leader holds even if another message has already raised this node's term.
         if message.term != raft.term or (self.is_promised() and not message.transfer):
             return False
         return raft.vote == message.src or (raft.vote == NO_NODE and raft.leader == NO_NODE)
 
     def answer(self, candidate: NodeId, term: int, *, granted: bool, pre_vote: bool) -> None:
-        """Send ``candidate`` a vote or a refusal."""
+        """Send ``candidate`` a response that grants or rejects its request."""
         raft = self._raft
         last_index, last_term = raft.log.last_index(), raft.log.last_term()
         raft.admit(VoteResponse(term, raft.id, candidate, granted, pre_vote, last_index, last_term))
@@ -206,19 +207,19 @@ class Elections:
             self.count(message.src, granted=message.granted)
 
     def count(self, voter: NodeId, *, granted: bool) -> None:
-        """Count the answer of ``voter``; only the first one counts."""
+        """Record the response of ``voter``. Only its first response counts."""
         self._votes.setdefault(voter, granted)
         self._count_votes()
 
     def _is_eligible(self, grant: VoteResponse) -> bool:
-        """Return whether a granted pre-vote, requested or not, counts for this node's term and log (§5.4.1)."""
+        """Return whether a granted pre-vote, solicited or not, is valid for this node's term and log (§5.4.1)."""
         own_tail = (self._raft.log.last_term(), self._raft.log.last_index())
         return grant.term == self._raft.term + 1 and (grant.last_term, grant.last_index) <= own_tail
 
-    # --- a leader that lives (thesis §4.2.3, §6.4.1) ------------------------------------------------------------------
+    # --- contact with the leader (thesis §4.2.3, §6.4.1) --------------------------------------------------------------
 
     def on_leader_heard(self) -> None:
-        """Note that a leader of this term is alive, and promise it another election timeout."""
+        """Record contact with this term's leader, and renew the promise for another election timeout."""
         raft = self._raft
         self._leader_heard = raft.now
         self._promised_until, self.promise_renewed = raft.now + raft.config.election_timeout, True
@@ -226,61 +227,62 @@ class Elections:
         self.reset_timer()
 
     def on_time(self, passed: float) -> None:
-        """Count the silence from now: it was announced since the last look at the clock, which may be seconds ago."""
+        """Restart the quiescent period from now, because the previous clock reading may be seconds old."""
         self.just_quiesced = False
         self._leader_heard += passed
         self.due += passed
 
     def quiesce(self, seconds: float) -> None:
-        """Expect the next word of the leader, which was heard just now, so much later than usual."""
+        """Expect the leader's next message ``seconds`` later than usual."""
         self._leader_heard += seconds
         self.due += seconds
         self.just_quiesced = True
 
     @property
     def quiesced(self) -> bool:
-        """Return whether the leader has announced a longer silence, which is not over."""
+        """Return whether the quiescent period that the leader announced is still running."""
         return self._raft.leader != NO_NODE and self._leader_heard > self._raft.now
 
     def wake(self) -> None:
-        """Expect the leader as soon as usual."""
+        """End quiescence and expect heartbeats at the normal interval."""
         self._leader_heard = self._raft.now
         self.reset_timer()
 
     def give_promise(self) -> None:
-        """Count a renewed promise from now, when the answer to the leader is sent.
+        """Start the renewed promise now, as the response to the leader is sent.
 
-        The clock may have been read some time before the leader's message came: the promise would end too early.
+        The clock may have been read well before the leader's message arrived. A promise counted from that reading would
+        expire too early.
         """
         self._promised_until, self.promise_renewed = self._raft.now + self._raft.config.election_timeout, False
 
     def is_promised(self) -> bool:
-        """Return whether a leader may rely, for its lease, on this node taking no part in an election."""
+        """Return whether a leader's lease may depend on this node staying out of elections."""
         raft = self._raft
         return raft.config.max_clock_drift is not None and (self.promise_renewed or raft.now < self._promised_until)
 
     def _hears_from_leader(self) -> bool:
-        """Return whether a leader was heard within the minimum election timeout, so that no election is needed."""
+        """Return whether a leader made contact within the minimum election timeout, so no election is needed."""
         raft = self._raft
         heard = raft.leader != NO_NODE and raft.now - self._leader_heard < raft.config.election_timeout
         return heard or raft.is_leader or self.is_promised()
 
     def on_leader_gone(self, leader: NodeId) -> None:
-        """Campaign soon, because the process of ``leader`` seems to have ended, but keep a promise to it."""
+        """Start a fast failover because ``leader`` appears to have crashed, but honor any promise to it."""
         self._leader_heard = NEVER
         self._hunt.begin(leader, self._promised_until if self.is_promised() else self._raft.now)
 
-    # --- what becomes of the node otherwise ---------------------------------------------------------------------------
+    # --- other transitions --------------------------------------------------------------------------------------------
 
     def on_new_term(self) -> None:
         self._hunt.offered = {}
 
     def on_following(self, leader: NodeId) -> None:
-        """Forget the votes: the node is a follower now, of ``leader`` if one is known."""
+        """Discard the votes, because this node is now a follower. ``leader`` may be `NO_NODE`."""
         self._votes = {}
         if leader:
             self._hunt.end()
 
     def check(self) -> None:
-        """Verify invariant 5, the only one that one node can see."""
+        """Verify invariant 5, the only one that can be checked locally."""
         assert not (self._raft.is_leader and self._votes), "5: a leader counts no votes"

@@ -1,15 +1,15 @@
-"""Elections after a crash: shortcuts by which the survivors agree on a leader within milliseconds.
+"""Fast failover: shortcuts that elect a new leader within milliseconds of a crash.
 
-All survivors learn at about the same time that the leader's process is gone (`Raft.report_down`), and an election
-disturbs nobody then. So they need not wait for an election timeout:
+All surviving nodes learn at about the same time that the leader's process has exited (`Raft.report_down`). An election
+is not disruptive at that point, so they do not wait for the election timeout:
 
-- They campaign one after the other, in the order of their ids.
-- The others offer their pre-votes to the first, which then need not ask.
-- If several ask at once, those that cannot win, or are later in the order, give way.
-- A survivor that asks in vain waits longer each time: its questions delay the answers that would elect another node.
-- The winner knows where the logs of the others end, and goes on there without probing.
+- They campaign one after another, in order of node ID.
+- The others send unsolicited pre-votes to the first candidate, which saves it a round trip.
+- If several campaign at once, those that cannot win or come later in the order withdraw.
+- A node backs off after each failed pre-vote, because its requests delay the responses that would elect another node.
+- The winner knows where the other logs end, and replicates from there without probing.
 
-Votes are given and counted by `Elections` alone: the shortcuts are about pre-votes, timers and hints.
+Only `Elections` grants and counts votes. The shortcuts affect only pre-votes, timers and hints.
 """
 
 from __future__ import annotations
@@ -24,35 +24,36 @@ if TYPE_CHECKING:
     from rayraft.raft.elections import Elections
     from rayraft.raft.raft import Raft
 
-ELECTION_PATIENCE = 10  # staggers that an election under way may take
+ELECTION_PATIENCE = 10  # stagger intervals that an election in progress may take
 MOST_DOUBLINGS = 5
 
 
 class Hunt:
-    """One node's shortcuts, from `Raft.report_down` until there is a leader or ``until`` has passed.
+    """One node's fast-failover state, active from `Raft.report_down` until a leader is elected or ``until`` passes.
 
-    Even while nothing is known of a crash, the node remembers what others said that knew of one: ``ignored`` and
-    ``offered``. `Elections` forgets both when it hears from a leader.
+    Before it learns of a crash, a node keeps the messages from nodes that learned of it earlier, in ``ignored_request``
+    and ``offered``. `Elections` clears both when a leader makes contact.
     """
 
     def __init__(self, elections: Elections, raft: Raft) -> None:
         self._elections = elections
         self._raft = raft
-        self.until = NEVER  # and so it is again when there is a leader
-        self.crashed = NO_NODE  # the leader
-        self.term = 0  # its term
-        self.asked = 0  # pre-votes since the crash
-        self.tails: dict[NodeId, tuple[int, int]] = {}  # the last index and term of the survivors that were heard from
-        self.ignored: RequestVote | None = None  # the last pre-vote request, if the leader seemed alive then
-        self.offered: dict[NodeId, VoteResponse] = {}  # pre-votes that were granted before this node asked for them
+        self.until = NEVER  # reset when a leader is elected
+        self.crashed = NO_NODE  # the leader that crashed
+        self.term = 0  # the term of the crashed leader
+        self.asked = 0  # pre-vote rounds started since the crash
+        self.tails: dict[NodeId, tuple[int, int]] = {}  # the last index and term that each survivor reported
+        # The last pre-vote request that arrived while the leader appeared to be alive.
+        self.ignored: RequestVote | None = None
+        self.offered: dict[NodeId, VoteResponse] = {}  # unsolicited pre-votes from other nodes
 
     @property
     def active(self) -> bool:
-        """Return whether the leader's process is known to be gone, and has no successor yet."""
+        """Return whether the leader is known to have crashed and has no successor yet."""
         return self._raft.now < self.until
 
     def begin(self, gone: NodeId, start: float) -> None:
-        """Campaign when this node's turn comes, counted from ``start``, and offer its pre-vote to the first in turn."""
+        """Schedule this node's campaign relative to ``start``, and offer a pre-vote to the first candidate."""
         raft, elections = self._raft, self._elections
         self.until, self.crashed, self.term = start + raft.config.election_timeout, gone, raft.term
         self.asked, self.tails = 0, {}
@@ -65,16 +66,16 @@ class Hunt:
             elections.answer(min(rivals), raft.term + 1, granted=True, pre_vote=True)
 
     def end(self) -> None:
-        """Forget the crash, because there is a leader."""
+        """End the failover, because a leader has been elected."""
         self.until, self.tails = NEVER, {}
 
-    # --- for a candidate ----------------------------------------------------------------------------------------------
+    # --- as a candidate -----------------------------------------------------------------------------------------------
 
     def patience(self) -> int:
-        """Return how many staggers this node waits at least before it campaigns again.
+        """Return the minimum number of stagger intervals to wait before campaigning again.
 
-        A newer term shows that a candidate, this node or another, is already asking for votes: yet another term would
-        only spoil a slow election. Otherwise the wait doubles with each pre-vote that failed.
+        A newer term means that this node or another is already collecting votes, and yet another term would only
+        disrupt a slow election. Otherwise the delay doubles with each failed pre-vote.
         """
         if self._raft.term > self.term:
             return ELECTION_PATIENCE
@@ -82,19 +83,19 @@ class Hunt:
 
     @property
     def gone(self) -> NodeId:
-        """Return the node that need not be asked for a vote; `NO_NODE` if there is none."""
+        """Return the crashed node to leave out of vote requests, or `NO_NODE`."""
         return self.crashed if self.active else NO_NODE
 
     def note_tail(self, message: RequestVote | VoteResponse) -> None:
         if self.until != NEVER:
             self.tails[message.src] = (message.last_index, message.last_term)
 
-    # --- for a voter --------------------------------------------------------------------------------------------------
+    # --- as a voter ---------------------------------------------------------------------------------------------------
 
     def give_way(self, rival: RequestVote) -> bool:
-        """Return whether to grant ``rival`` a pre-vote; this node stops asking for pre-votes then.
+        """Return whether to grant ``rival`` a pre-vote. If so, this node abandons its own pre-vote round.
 
-        Among equal logs the node with the lowest id goes first.
+        When the logs are equal, the node with the lowest ID goes first.
         """
         raft = self._raft
         if not self.active or raft.role is Role.CANDIDATE:
@@ -107,10 +108,10 @@ class Hunt:
         return True
 
     def on_refused(self, rival: RequestVote) -> None:
-        """Go on with this node's own campaign, because ``rival`` cannot win or is later in the order."""
+        """Continue this node's own campaign, because ``rival`` cannot win or comes later in the order."""
         if not self.active:
             return
         if self._raft.role is Role.FOLLOWER:
             self._elections.campaign_next()
         elif self._raft.role is Role.PRE_CANDIDATE and rival.term == self._raft.term + 1:
-            self._elections.count(rival.src, granted=True)  # it would grant this node's request
+            self._elections.count(rival.src, granted=True)  # the rival would grant this node's request

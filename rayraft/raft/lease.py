@@ -1,8 +1,8 @@
-"""Leases and the age of states: what follows from the clocks of two nodes (thesis §6.4.1).
+"""Leader leases and staleness bounds (thesis §6.4.1).
 
-Every heartbeat and every answer to one carries its sender's clock (``stamp``) and returns the newest stamp of the other
-side (``echo``). So each side learns, by its own clock alone, after which moment the other side sent the message. Clocks
-are never compared; only their rates matter, which `RaftConfig.max_clock_drift` bounds.
+Every heartbeat and heartbeat response carries the sender's clock reading (``stamp``) and returns the peer's newest
+stamp (``echo``). Each side therefore has a lower bound, on its own clock, for when the peer sent the message. Clocks
+are never compared with each other. Only their rates matter, and `RaftConfig.max_clock_drift` bounds the difference.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ NEVER = float("-inf")
 def lease_start(
     configuration: Configuration, confirmed_at: Mapping[NodeId, float], leader: NodeId, now: float
 ) -> float:
-    """Return the latest moment, on the leader's clock, at which a quorum certainly followed it.
+    """Return the latest time on the leader's clock at which a quorum is known to have followed it.
 
-    ``confirmed_at`` says for each follower when the newest heartbeat was sent that it has answered (`NEVER`: none).
-    With its answer it promised not to vote for an election timeout of its own clock, so no other leader can exist
-    before that ends.
+    ``confirmed_at`` maps each follower to the send time of the newest heartbeat it has acknowledged, or `NEVER`. By
+    acknowledging, the follower promised not to vote for one election timeout on its own clock, so no other leader can
+    exist before then.
     """
     return committed_index(configuration, {**confirmed_at, leader: now})
 
 
 class Freshness:
-    """The age that a follower's state can have at most.
+    """An upper bound on the staleness of a follower's state.
 
-    A heartbeat says: ``age`` seconds before it was sent, its sender was certainly the leader, and nothing above
-    ``newest`` was committed. It was sent after the follower's stamp that it returns. So a state in which ``newest`` is
-    applied has everything that was acknowledged up to ``age`` seconds before that stamp.
+    A heartbeat asserts that, ``age`` seconds before it was sent, its sender was the leader and nothing above ``newest``
+    was committed. It was sent after the follower stamp that it echoes. A state that has applied ``newest`` therefore
+    contains every write acknowledged up to ``age`` seconds before that stamp.
 
-    1. ``_moment`` never goes back while the follower runs: what it has applied stays applied.
+    1. ``_fresh_as_of`` never decreases while the follower runs, because applied entries stay applied.
     """
 
     __slots__ = ("_moment", "_pending_index", "_pending_moment")
@@ -45,15 +45,15 @@ class Freshness:
         self._pending_moment = NEVER
 
     def heard(self, commit: int, moment: float, applied: int) -> None:
-        """Note the leader's word that nothing above ``commit`` was committed at ``moment`` of this node's clock."""
+        """Record that nothing above ``commit`` was committed at time ``moment`` on this node's clock."""
         self.as_of(applied)
         if commit <= applied:
             self._moment = max(self._moment, moment)
-        elif self._pending_index <= applied:  # else the earlier one is closer to being applied
+        elif self._pending_index <= applied:  # otherwise keep the earlier bound, which is closer to being applied
             self._pending_index, self._pending_moment = commit, moment
 
     def as_of(self, applied: int) -> float:
-        """Return a moment of this node's clock before which everything acknowledged is in the state (-inf: unknown)."""
+        """Return the local time up to which the state contains every acknowledged write, or -inf if unknown."""
         if self._pending_index <= applied:
             self._moment = max(self._moment, self._pending_moment)
         return self._moment

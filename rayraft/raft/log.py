@@ -1,4 +1,4 @@
-"""The log as the algorithm sees it: a stored prefix that is read on demand and a bounded tail in memory."""
+"""The algorithm's view of the log: a stored prefix that is read on demand, and a bounded tail in memory."""
 
 from __future__ import annotations
 
@@ -10,52 +10,52 @@ from rayraft.raft.configurations import Configurations
 from rayraft.raft.repairs import Repairs
 from rayraft.raft.types import RECORD_BYTES, Entry, EntryKind, HardState, SnapshotMeta, size_of
 
-_COMMAND = EntryKind.COMMAND  # looking up a member of an enum class costs a call in Python 3.11
+_COMMAND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
 
 
 class LogReader(Protocol):
-    """The reading half of a log store (`rayraft.storage.protocol`). Reads see every write at once, synced or not."""
+    """The read side of a log store (`rayraft.storage.protocol`). Reads see every write, synced or not."""
 
     def hard_state(self) -> HardState:
-        """Return the last hard state written; ``HardState()`` on a new disk."""
+        """Return the last hard state written, or ``HardState()`` for a new store."""
 
     def snapshot(self) -> SnapshotMeta:
-        """Return the newest snapshot recorded; on a new disk index 0 with the initial configuration."""
+        """Return the newest recorded snapshot. A new store returns index 0 with the initial configuration."""
 
     def first_index(self) -> int:
-        """Return the first index held (``last_index() + 1`` when the log is empty)."""
+        """Return the first stored index, or ``last_index() + 1`` if the log is empty."""
 
     def last_index(self) -> int:
-        """Return the last index held, or the snapshot's index when the log is empty."""
+        """Return the last stored index, or the snapshot's index if the log is empty."""
 
     def term(self, index: int) -> int:
-        """Return the term of the entry at ``index``, or at ``first_index() - 1``. Raises KeyError for all others."""
+        """Return the term at ``index``, which may be ``first_index() - 1``. Raise KeyError if it is out of range."""
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Return the entries of ``[low, high)``, cut after ``max_bytes`` (sum of `Entry.size`), but at least one.
+        """Return the entries in ``[low, high)``, limited to ``max_bytes`` of `Entry.size` but at least one.
 
-        Raises KeyError when ``low`` or ``high - 1`` is outside the log. An empty range gives no entries.
+        Raise KeyError if ``low`` or ``high - 1`` is outside the log. An empty range returns no entries.
         """
 
     def configuration_indexes(self) -> list[int]:
-        """Return the indexes, ascending, of the entries of kind CONFIGURATION above the snapshot."""
+        """Return the indexes of the CONFIGURATION entries after the snapshot, in ascending order."""
 
     def repair_indexes(self) -> list[int]:
-        """Return the indexes, ascending, of the entries of kind REPAIR above the snapshot."""
+        """Return the indexes of the REPAIR entries after the snapshot, in ascending order."""
 
 
 class RaftLog:
-    """The entries from `first_index` to `last_index`, and how far they are written, committed and applied.
+    """The entries from `first_index` to `last_index`, and how many are written, committed and applied.
 
     Invariants (`check` verifies them):
 
     1. ``applied <= commit <= last_index`` and ``first_index - 1 <= commit``.
-    2. ``stable <= offered <= last_index``: up to where entries are durable, were handed out to be written, and exist.
-    3. The tail is contiguous, ends at ``last``, the `last_index`, and holds at least every entry above ``stable``.
+    2. ``stable <= offered <= last_index``. Entries up to ``stable`` are durable, and entries up to ``offered`` have
+       been handed to the caller for writing.
+    3. The tail is contiguous, ends at ``last`` (the `last_index`), and holds at least every entry above ``stable``.
     4. Terms never decrease along the log.
-    5. ``commit`` and ``applied`` never go back; entries up to ``commit`` are never replaced (§5.3, §5.4).
-    6. ``configurations`` has exactly those of the snapshot and of the entries above it; ``repairs`` has those of the
-       entries.
+    5. ``commit`` and ``applied`` never decrease, and entries up to ``commit`` are never replaced (§5.3, §5.4).
+    6. ``configurations`` reflects exactly the snapshot and the entries after it. ``repairs`` reflects those entries.
     """
 
     def __init__(self, store: LogReader, *, cache_bytes: int = 16 << 20) -> None:
@@ -64,9 +64,9 @@ class RaftLog:
         last = store.last_index()
         self._tail: list[Entry] = []
         self._tail_bytes = 0
-        self._offset = last + 1  # index of the first entry of the tail
+        self._offset = last + 1  # index of the first entry in the tail
         self.last = last
-        self._base_term = store.term(last)  # term of the entry right below the tail
+        self._base_term = store.term(last)  # term of the entry just before the tail
         self.stable = last
         self.offered = last
         start = store.snapshot().index
@@ -88,7 +88,7 @@ class RaftLog:
         return self._tail[-1].term if self._tail else self._base_term
 
     def term(self, index: int) -> int | None:
-        """Return the term at ``index``, or None if the log has no such entry (compacted, or not there yet)."""
+        """Return the term at ``index``, or None if that entry was compacted or does not exist yet."""
         if index >= self._offset:
             position = index - self._offset
             return self._tail[position].term if position < len(self._tail) else None
@@ -107,7 +107,7 @@ class RaftLog:
         return (last_term, last_index) >= (self.last_term(), self.last_index())
 
     def entries(self, low: int, max_bytes: int, high: int | None = None) -> list[Entry]:
-        """Return entries from ``low`` up to, not including, ``high``: at least one, and no more than ``max_bytes``."""
+        """Return the entries in ``[low, high)``, limited to ``max_bytes`` but at least one."""
         high = self.last_index() + 1 if high is None else high
         if low >= high:
             return []
@@ -130,11 +130,11 @@ class RaftLog:
         return index if self.term(index) == term else None
 
     def conflict(self, prev_index: int) -> tuple[int, int]:
-        """Return where a leader should look after a refusal at ``prev_index``: (conflict term, its first index)."""
+        """Return the hint for a rejection at ``prev_index``: the conflicting term and its first index."""
         if prev_index > self.last_index():
             return 0, self.last_index() + 1
         term = self.term(prev_index)
-        if term is None:  # compacted here, so it is committed: the leader can go on above the commit index
+        if term is None:  # a compacted entry is committed, so the leader can continue after the commit index
             return 0, self.commit + 1
         return term, max(self._last_below_term(term, prev_index), self.commit) + 1
 
@@ -146,10 +146,10 @@ class RaftLog:
         first = self.first_index()
         return first - 1 + bisect_left(range(first, upto + 1), term, key=lambda index: self.term(index) or 0)
 
-    # --- growing ------------------------------------------------------------------------------------------------------
+    # --- appending ----------------------------------------------------------------------------------------------------
 
     def append(self, entries: Sequence[Entry]) -> int:
-        """Add entries after `last_index`; leaders do nothing else (§5.3). Return their size."""
+        """Append entries after `last_index` and return their size. A leader only ever appends (§5.3)."""
         self._tail.extend(entries)
         self.last += len(entries)
         size = RECORD_BYTES * len(entries)
@@ -162,9 +162,9 @@ class RaftLog:
         return size
 
     def accept(self, prev_index: int, prev_term: int, entries: Sequence[Entry]) -> int | None:
-        """Take in entries from the leader (figure 2); return the last index that matches its log, or None to refuse.
+        """Accept entries from the leader (figure 2). Return the last matching index, or None to reject them.
 
-        Only a real conflict truncates the log: a late or repeated message never erases what a newer one appended.
+        Only a real conflict truncates the log, so a delayed or duplicate message never erases newer entries.
         """
         if self.term(prev_index) != prev_term:
             return None
@@ -180,7 +180,7 @@ class RaftLog:
     def _replace_from(self, entries: Sequence[Entry]) -> None:
         first = entries[0].index
         if first <= self.commit:
-            raise AssertionError(f"entry {first} conflicts with a committed one (commit {self.commit})")
+            raise AssertionError(f"entry {first} conflicts with a committed entry (commit index {self.commit})")
         if first < self._offset:
             self._base_term = self.term(first - 1) or 0
             self._tail, self._tail_bytes, self._offset = [], 0, first
@@ -197,22 +197,22 @@ class RaftLog:
     # --- watermarks ---------------------------------------------------------------------------------------------------
 
     def commit_to(self, index: int) -> bool:
-        """Raise the commit index; return whether it moved."""
+        """Advance the commit index. Return whether it changed."""
         if index <= self.commit:
             return False
         if index > self.last:
-            raise AssertionError(f"commit {index} is past the last entry {self.last}: was the log lost?")
+            raise AssertionError(f"commit index {index} is past the last entry {self.last}. Was the log lost?")
         self.commit = index
         return True
 
     def offer(self) -> list[Entry]:
-        """Return the entries that were not handed out for writing yet; they count as handed out from now on."""
+        """Return the entries not yet handed out for writing, and record that they have been."""
         fresh = self._tail[self.offered + 1 - self._offset :]
         self.offered = self.last
         return fresh
 
     def stable_to(self, index: int, term: int) -> None:
-        """Note that the write which ended at (``index``, ``term``) is durable, unless that entry was replaced since."""
+        """Record that the write ending at (``index``, ``term``) is durable, unless that entry has been replaced."""
         if self.stable < index <= self.last and self._tail[index - self._offset].term == term:
             self.stable = index
 
@@ -226,7 +226,7 @@ class RaftLog:
             self._trim()
 
     def _trim(self) -> None:
-        """Drop the older half of the tail, as far as it is durable and applied: it can be read from the store."""
+        """Evict the older half of the tail from memory, but only entries that are durable and applied."""
         droppable = min(self.stable, self.applied) + 1 - self._offset
         goal, dropped = self._cache_bytes // 2, 0
         while dropped < droppable and self._tail_bytes > goal:
@@ -238,9 +238,9 @@ class RaftLog:
             self._offset += dropped
 
     def restore(self, snapshot: SnapshotMeta) -> None:
-        """Start over from a snapshot that the leader sent (§7).
+        """Reset the log to a snapshot received from the leader (§7).
 
-        The caller must install it in the store before anything is read from there.
+        The caller must install the snapshot in the store before the store is read again.
         """
         self._tail, self._tail_bytes, self._offset = [], 0, snapshot.index + 1
         self._base_term = snapshot.term
@@ -249,7 +249,7 @@ class RaftLog:
         self.repairs = Repairs()
 
     def check(self) -> None:
-        """Verify the invariants stated at the top; AssertionError names the one that broke."""
+        """Verify the class invariants. The AssertionError names the violated one."""
         last = self.last_index()
         assert self.applied <= self.commit <= last, "1: applied <= commit <= last"
         assert last == self._offset + len(self._tail) - 1, "3: the tail ends at the last entry"
@@ -264,4 +264,4 @@ class RaftLog:
         held = [entry.index for entry in self._tail if entry.kind is EntryKind.CONFIGURATION]
         oldest = max(self._offset, self.configurations.indexes[0] + 1)
         known = [index for index in self.configurations.indexes if index >= oldest]
-        assert [index for index in held if index >= oldest] == known, "6: configurations are those of the log"
+        assert [index for index in held if index >= oldest] == known, "6: configurations match the log"

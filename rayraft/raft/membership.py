@@ -1,20 +1,21 @@
-"""Changes of membership: which configuration may follow which (Raft §6, thesis chapter 4).
+"""Membership changes: the rules for moving from one configuration to the next (Raft §6, thesis chapter 4).
 
-One step may change one voter (`simple`): then every quorum before it shares a node with every quorum after it. Larger
-changes go through joint consensus (`enter_joint`, `leave_joint`), in which both sets of voters decide. These are pure
-functions from one `Configuration` to the next; a CONFIGURATION entry holds the whole result.
+A simple change (`simple_change`) affects at most one voter, so every old quorum overlaps every new quorum. Larger
+changes use joint consensus (`enter_joint`, `leave_joint`), which needs a majority of both voter sets. These are pure
+functions from one `Configuration` to the next, and a CONFIGURATION entry stores the complete result.
 
-Invariants of a configuration (`check` verifies them; every function here keeps them):
+Invariants of a configuration (`check` verifies them, and every function here preserves them):
 
-1. ``voters``, ``outgoing``, ``learners``, ``learners_next`` and ``witnesses`` ascend strictly; no id is `NO_NODE`.
-2. No learner is a voter of either half, and no node in ``learners_next`` is in ``voters`` or ``learners``.
-3. ``learners_next`` is a part of ``outgoing``: a demoted voter votes in the old half until the joint phase ends.
-4. Outside joint consensus ``learners_next`` is empty and ``auto_leave`` is off.
-5. Witnesses are voters of either half, and a majority of neither: every quorum has a voter that stores the data and can
-   lead.
-6. ``highest_id`` is at least the id of every member, once there was a change: ids are never used again.
-7. ``preferred`` names members that are not witnesses, each once.
-8. If there are members, there are voters.
+1. ``voters``, ``outgoing``, ``learners``, ``learners_next`` and ``witnesses`` are strictly increasing, and no ID is
+   `NO_NODE`.
+2. No learner is a voter in either half, and no node in ``learners_next`` is in ``voters`` or ``learners``.
+3. ``learners_next`` is a subset of ``outgoing``. A demoted voter votes in the old half until joint consensus ends.
+4. Outside joint consensus, ``learners_next`` is empty and ``auto_leave`` is off.
+5. Every witness is a voter in one of the halves, and witnesses are a majority of neither. Every quorum therefore
+   includes a voter that stores the data and can lead.
+6. After the first change, ``highest_id`` is at least every member's ID. IDs are never reused.
+7. ``preferred`` lists only members that are not witnesses, without duplicates.
+8. A configuration that has members has voters.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from rayraft.raft.types import NO_NODE, Configuration, NodeId
 
 
 class ChangeRefused(ProposalRefused):
-    """This change of membership cannot follow the configuration in force; nothing was changed."""
+    """The membership change is not valid for the current configuration. Nothing was changed."""
 
 
 class ChangePending(ChangeRefused):
-    """The leader cannot change the members now, but will be able to shortly: try again."""
+    """The leader cannot change the membership right now. Try again shortly."""
 
 
 class ChangeKind(enum.IntEnum):
@@ -44,24 +45,24 @@ class ChangeKind(enum.IntEnum):
 
 
 class MembershipChange(msgspec.Struct, frozen=True, array_like=True):
-    """A change of one node. It has no effect if the node is already so, or is `NO_NODE`."""
+    """A change to one node. It has no effect if the node already has that role or is `NO_NODE`."""
 
     kind: ChangeKind
     node: NodeId
 
 
-# --- from one configuration to the next -------------------------------------------------------------------------------
+# --- transitions ------------------------------------------------------------------------------------------------------
 
 
 def simple(configuration: Configuration, changes: Iterable[MembershipChange]) -> Configuration:
-    """Return the configuration after ``changes`` of at most one voter and any number of learners (thesis §4.2.1)."""
+    """Return the configuration after ``changes`` to at most one voter and any learners (thesis §4.2.1)."""
     _require_settled(configuration)
     draft = _Draft(configuration)
     draft.apply(changes)
     after = draft.finish()
     if len(set(configuration.voters) ^ set(after.voters)) > 1:
         raise ChangeRefused(
-            "more than one voter would change at once: use joint consensus, or one change after the other"
+            "more than one voter would change at once. Use joint consensus, or make one change at a time"
         )
     return after
 
@@ -69,13 +70,13 @@ def simple(configuration: Configuration, changes: Iterable[MembershipChange]) ->
 def enter_joint(
     configuration: Configuration, changes: Iterable[MembershipChange], *, auto_leave: bool
 ) -> Configuration:
-    """Return the first half of a change of any size: the old voters decide together with the new ones (§6).
+    """Return the joint configuration for a change of any size, in which old and new voters both decide (§6).
 
-    With ``auto_leave`` the leader proposes the second half as soon as this one is committed.
+    With ``auto_leave``, the leader proposes the final configuration as soon as this one is committed.
     """
     _require_settled(configuration)
     if not configuration.voters:
-        raise ChangeRefused("there are no voters yet: make the first one a member by a simple change")
+        raise ChangeRefused("there are no voters yet. Add the first one with a simple change")
     draft = _Draft(configuration)
     draft.outgoing = set(draft.voters)
     draft.auto_leave = auto_leave
@@ -84,9 +85,9 @@ def enter_joint(
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
-    """Return the second half: the new voters decide alone, and demoted voters become learners."""
+    """Return the final configuration, in which the new voters decide alone and demoted voters are learners."""
     if not configuration.is_joint:
-        raise ChangeRefused("no joint configuration is in force: there is nothing to leave")
+        raise ChangeRefused("the group is not in a joint configuration, so there is nothing to leave")
     draft = _Draft(configuration)
     draft.outgoing = set()
     draft.learners |= draft.learners_next
@@ -96,24 +97,24 @@ def leave_joint(configuration: Configuration) -> Configuration:
 
 
 def prefer(configuration: Configuration, nodes: Sequence[NodeId]) -> Configuration:
-    """Return the same members with ``nodes`` as preferred leaders, the most preferred first."""
+    """Return the configuration with ``nodes`` as the preferred leaders, most preferred first."""
     for node in nodes:
         if not configuration.has_member(node):
-            raise ChangeRefused(f"node {node} is not a member, so it cannot be preferred: add it first")
+            raise ChangeRefused(f"node {node} is not a member, so it cannot be preferred. Add it first")
         if node in configuration.witnesses:
-            raise ChangeRefused(f"node {node} is a witness and never leads: prefer one that stores data")
+            raise ChangeRefused(f"node {node} is a witness and never leads. Prefer a node that stores data")
     return msgspec.structs.replace(configuration, preferred=tuple(dict.fromkeys(nodes)))
 
 
 def needs_joint(configuration: Configuration, changes: Iterable[MembershipChange]) -> bool:
-    """Return whether more than one voter would change, which `simple` refuses and `enter_joint` may allow."""
+    """Return whether more than one voter would change, which requires joint consensus."""
     draft = _Draft(configuration)
     draft.apply(changes)
     return len(set(configuration.voters) ^ draft.voters) > 1
 
 
 def check_fresh(configuration: Configuration, changes: Iterable[MembershipChange]) -> None:
-    """Raise ChangeRefused if an id would be used again: votes that were given under it may be on a lost disk."""
+    """Raise ChangeRefused if a node ID would be reused. Votes cast under that ID may be on a lost disk."""
     members = set(configuration.members())
     highest = max([configuration.highest_id, *members])
     removed: set[NodeId] = set()
@@ -122,19 +123,19 @@ def check_fresh(configuration: Configuration, changes: Iterable[MembershipChange
             removed.add(change.node)
         elif change.node in removed or (change.node not in members and NO_NODE < change.node <= highest):
             raise ChangeRefused(
-                f"node {change.node} was a member before, and ids are never used again: use {highest + 1} or higher"
+                f"node {change.node} was a member before, and IDs are never reused. Use {highest + 1} or higher"
             )
 
 
 class _Draft:
-    """A configuration that is being changed."""
+    """A mutable configuration to which changes are applied."""
 
     def __init__(self, before: Configuration) -> None:
         self.voters, self.outgoing = set(before.voters), set(before.outgoing)
         self.learners, self.learners_next = set(before.learners), set(before.learners_next)
         self.auto_leave = before.auto_leave
-        self.witnesses = set(before.witnesses)  # also those that these changes remove again
-        self.with_data = set(before.members()) - self.witnesses  # likewise, the members that are not witnesses
+        self.witnesses = set(before.witnesses)  # includes witnesses that these changes remove
+        self.with_data = set(before.members()) - self.witnesses  # the other members, also including removed ones
         self.preferred = list(before.preferred)
         self.highest_id = max([before.highest_id, *before.members()])
 
@@ -159,22 +160,23 @@ class _Draft:
     def _note_kind(self, node: NodeId, *, witness: bool) -> None:
         if node in (self.with_data if witness else self.witnesses):
             raise ChangeRefused(
-                f"node {node} is {'not a witness' if witness else 'a witness'}, and that cannot change: "
-                f"remove it and add a node with a new id"
+                f"node {node} is {'not a witness' if witness else 'a witness'}, and that cannot change. "
+                "Remove it and add a node with a new ID"
             )
         (self.witnesses if witness else self.with_data).add(node)
         self.highest_id = max(self.highest_id, node)
 
     def finish(self) -> Configuration:
         if not self.voters:
-            raise ChangeRefused("no voter would be left: add another voter first")
+            raise ChangeRefused("no voter would be left. Add another voter first")
         if self.voters <= self.witnesses:
             raise ChangeRefused(
-                "only witnesses would vote, and a witness never leads: keep or add a voter that stores data"
+                "only witnesses would vote, and a witness never leads. Keep or add a voter that stores data"
             )
         if witnesses_decide(self.voters, self.witnesses):
             raise ChangeRefused(
-                "witnesses alone would be a majority, and could commit what no disk holds: add a voter with data first"
+                "witnesses alone would be a majority and could commit entries that no node stores. Add a voter that "
+                "stores data first"
             )
         return Configuration(
             voters=tuple(sorted(self.voters)),
@@ -190,17 +192,17 @@ class _Draft:
 
 def _require_settled(configuration: Configuration) -> None:
     if configuration.is_joint and configuration.auto_leave:
-        raise ChangePending("a joint configuration is in force, and ends by itself: ask again shortly")
+        raise ChangePending("the group is in a joint configuration, which ends automatically. Try again shortly")
     if configuration.is_joint:
-        raise ChangeRefused("a joint configuration is in force: leave it first")
+        raise ChangeRefused("the group is in a joint configuration. Leave it first")
 
 
 def witnesses_decide(voters: Set[NodeId], witnesses: Set[NodeId]) -> bool:
-    """Return whether the witnesses among ``voters`` are a majority of them."""
+    """Return whether witnesses make up a majority of ``voters``."""
     return 2 * len(voters & witnesses) > len(voters)
 
 
-# --- the data of a CONFIGURATION entry --------------------------------------------------------------------------------
+# --- encoding of CONFIGURATION entries --------------------------------------------------------------------------------
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Configuration)
@@ -211,31 +213,31 @@ def encode_configuration(configuration: Configuration) -> bytes:
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """Decode a configuration; fields that an older version did not write get their defaults."""
+    """Decode a configuration. Fields that an older version did not write get their defaults."""
     return _decoder.decode(data)
 
 
-# --- the invariants ---------------------------------------------------------------------------------------------------
+# --- invariants -------------------------------------------------------------------------------------------------------
 
 
 def check(configuration: Configuration) -> None:
-    """Verify the invariants stated at the top; AssertionError names the one that broke."""
+    """Verify the module's invariants. The AssertionError names the violated one."""
     c = configuration
     for ids in (c.voters, c.outgoing, c.learners, c.learners_next, c.witnesses):
-        assert list(ids) == sorted(set(ids)), "1: ids ascend, each once"
-        assert NO_NODE not in ids, "1: no id is NO_NODE"
+        assert list(ids) == sorted(set(ids)), "1: IDs are strictly increasing"
+        assert NO_NODE not in ids, "1: no ID is NO_NODE"
     voters, outgoing, witnesses = set(c.voters), set(c.outgoing), set(c.witnesses)
     assert not set(c.learners) & (voters | outgoing), "2: no learner votes"
     assert not set(c.learners_next) & (voters | set(c.learners)), "2: a node that will become a learner is not one yet"
     assert set(c.learners_next) <= outgoing, "3: a node that will become a learner votes until then"
-    assert c.is_joint or not (c.learners_next or c.auto_leave), "4: nothing waits outside joint consensus"
+    assert c.is_joint or not (c.learners_next or c.auto_leave), "4: nothing is pending outside joint consensus"
     assert witnesses <= voters | outgoing, "5: witnesses vote"
-    assert not voters or voters - witnesses, "5: somebody can lead"
-    assert not outgoing or outgoing - witnesses, "5: somebody can lead the outgoing half"
+    assert not voters or voters - witnesses, "5: some voter can lead"
+    assert not outgoing or outgoing - witnesses, "5: some voter in the outgoing half can lead"
     assert not witnesses_decide(voters, witnesses), "5: every majority holds the data"
     assert not witnesses_decide(outgoing, witnesses), "5: every majority of the outgoing half holds the data"
     members = set(c.members())
     assert not c.highest_id or c.highest_id >= max(members, default=NO_NODE), "6: no member above highest_id"
-    assert len(set(c.preferred)) == len(c.preferred), "7: each preferred node once"
+    assert len(set(c.preferred)) == len(c.preferred), "7: preferred nodes are unique"
     assert set(c.preferred) <= members - witnesses, "7: only members that can lead are preferred"
     assert voters or not members, "8: a group has voters"

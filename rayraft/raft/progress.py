@@ -1,4 +1,4 @@
-"""The leader's view of each follower: what it holds, and how much may be sent to it now."""
+"""The leader's view of each follower: its replication progress and its flow-control window."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from rayraft.raft.types import NodeId
 
 
 class ProgressState(enum.Enum):
-    PROBE = "probe"  # the follower's log is not known to match: one message at a time
-    REPLICATE = "replicate"  # it matches: entries are pipelined, several messages in flight
-    SNAPSHOT = "snapshot"  # its next entry is compacted away: a snapshot is under way
+    PROBE = "probe"  # the match point is unknown, so one message is sent at a time
+    REPLICATE = "replicate"  # the logs match, so entries are pipelined
+    SNAPSHOT = "snapshot"  # the next entry has been compacted, so a snapshot is being sent
 
 
-PROBE, REPLICATE, SNAPSHOT = ProgressState  # looking up a member of an enum class costs a call in Python 3.11
+PROBE, REPLICATE, SNAPSHOT = ProgressState  # an enum member lookup costs a function call in Python 3.11
 
 
 class Inflights:
-    """The messages that were sent and are not confirmed yet, in order; their number and bytes are bounded.
+    """A sliding window of unacknowledged messages, bounded by count and by bytes.
 
-    1. At most ``max_messages`` are open, and a new one is allowed only while fewer than ``max_bytes`` are open.
-    2. Last indexes ascend, so an answer for an index frees every message up to it, and a lost answer leaks nothing.
+    1. At most ``max_messages`` are in flight, and a new one is allowed only while they total less than ``max_bytes``.
+    2. Last indexes increase, so acknowledging an index frees every message up to it, and a lost response leaks nothing.
     """
 
     __slots__ = ("_bytes", "_max_bytes", "_max_messages", "_open", "full")
@@ -33,7 +33,7 @@ class Inflights:
         self._max_bytes = max_bytes
         self._open: deque[tuple[int, int]] = deque()
         self._bytes = 0
-        self.full = False  # whether no new one is allowed
+        self.full = False  # whether the window is full
 
     def __len__(self) -> int:
         return len(self._open)
@@ -44,7 +44,7 @@ class Inflights:
         self.full = len(self._open) >= self._max_messages or self._bytes >= self._max_bytes
 
     def free_to(self, index: int) -> None:
-        """Free every message up to ``index``, because an answer confirmed them."""
+        """Free every message up to the acknowledged ``index``."""
         opened = self._open
         while opened and opened[0][0] <= index:
             self._bytes -= opened.popleft()[1]
@@ -59,40 +59,40 @@ class Inflights:
         indexes = [index for index, _ in self._open]
         assert indexes == sorted(indexes), "2: ascending"
         assert self._bytes == sum(size for _, size in self._open), "1: bytes are counted"
-        assert len(self._open) <= self._max_messages, "1: bounded in messages"
+        assert len(self._open) <= self._max_messages, "1: the message count is bounded"
 
 
 @dataclass(slots=True, eq=False)
 class FollowerProgress:
     """The leader's view of one follower.
 
-    1. ``match < next``; ``match`` never goes back within a term.
-    2. PROBE sends at most one message until the follower answers it, or a heartbeat.
-    3. REPLICATE advances ``next`` when it sends. A refusal or a lost message leads back to PROBE, after ``match``.
-    4. SNAPSHOT sends no entries; it ends when the follower acknowledges the snapshot, or when sending it failed.
+    1. ``match < next``, and ``match`` never decreases within a term.
+    2. PROBE sends at most one message until the follower responds to it or to a heartbeat.
+    3. REPLICATE advances ``next`` on every send. A rejection or a lost message returns to PROBE, just after ``match``.
+    4. SNAPSHOT sends no entries. It ends when the follower acknowledges the snapshot or the transfer fails.
     """
 
     node: NodeId
-    next: int  # the first entry that was not sent yet
+    next: int  # the first entry not yet sent
     inflights: Inflights
-    last_response: float  # in the future while it may be silent, because there is nothing to do
-    witness: bool = False  # it stays one, also after its removal
-    match: int = 0  # up to here its log is known to be the leader's, and durable
+    last_response: float  # lies in the future while the group is quiesced
+    witness: bool = False  # stays set after the node is removed
+    match: int = 0  # the highest index known to be replicated and durable on the follower
     state: ProgressState = PROBE
     probe_sent: bool = False
-    snapshot_index: int = 0  # of the snapshot that is under way
-    commit_sent: int = 0  # the highest commit index that it was told
+    snapshot_index: int = 0  # index of the snapshot being sent
+    commit_sent: int = 0  # the highest commit index sent to the follower
     acked_read: int = 0  # the newest read round this follower has confirmed
-    confirmed_at: float = NEVER  # when the newest heartbeat it has answered was sent (leader's clock)
-    stamp: float = 0.0  # the follower's clock in its newest answer
-    quiesced_since: float = 0.0  # stamp of the newest heartbeat after which it has agreed to a longer silence
-    # `match` when a heartbeat answer first found sent entries that are not confirmed (-1: there were none), and when
+    confirmed_at: float = NEVER  # send time of the newest acknowledged heartbeat, on the leader's clock
+    stamp: float = 0.0  # the follower's clock in its newest response
+    quiesced_since: float = 0.0  # stamp of the newest heartbeat on which the follower agreed to quiesce
+    # The value of `match`, and the time, when a heartbeat response first found unacknowledged entries (-1 if none).
     stalled_at: int = -1
     stalled_since: float = 0.0
 
     @property
     def paused(self) -> bool:
-        """Return whether no entries may be sent now."""
+        """Return whether sending entries is paused."""
         if self.state is PROBE:
             return self.probe_sent
         if self.state is REPLICATE:
@@ -100,7 +100,7 @@ class FollowerProgress:
         return True
 
     def become_probe(self) -> None:
-        # After a snapshot the follower holds at least what the snapshot held.
+        # After a snapshot, the follower has at least the entries that the snapshot covers.
         after_snapshot = self.snapshot_index + 1 if self.state is SNAPSHOT else 0
         self.next = max(self.match + 1, after_snapshot)
         self._enter(PROBE)
@@ -120,7 +120,7 @@ class FollowerProgress:
         self.inflights.clear()
 
     def sent(self, last_index: int, count: int, size: int) -> None:
-        """Note that ``count`` entries up to ``last_index`` were sent."""
+        """Record that ``count`` entries up to ``last_index`` were sent."""
         if self.state is PROBE:
             self.probe_sent = True
         elif count:
@@ -128,7 +128,7 @@ class FollowerProgress:
             self.inflights.add(last_index, size)
 
     def acknowledge(self, index: int) -> bool:
-        """Note that the follower holds everything up to ``index``; return whether that is news."""
+        """Record that the follower has every entry up to ``index``. Return whether ``match`` advanced."""
         self.next = max(self.next, index + 1)
         if index <= self.match:
             return False
@@ -136,10 +136,10 @@ class FollowerProgress:
         return True
 
     def heartbeat_answered(self, now: float, patience: float) -> None:
-        """Stop waiting for a lost probe, or for entries of which none was confirmed for ``patience`` seconds.
+        """Stop waiting for a lost probe, or for entries with no acknowledgment for ``timeout`` seconds.
 
-        The follower is alive, so they were lost. One answer alone says nothing about entries that were sent after its
-        heartbeat, and reads make answers frequent.
+        The follower is alive, so those messages must have been lost. A single response is not enough evidence, because
+        entries may have been sent after its heartbeat, and reads make heartbeats frequent.
         """
         self.probe_sent = False
         if self.state is not REPLICATE or self.next == self.match + 1:
@@ -150,7 +150,7 @@ class FollowerProgress:
             self.become_probe()
 
     def refuse(self, rejected: int, next_index: int) -> bool:
-        """Note that the follower refused entries after ``rejected``; return False if the refusal is out of date."""
+        """Record that the follower rejected the entries after ``rejected``. Return False if that is stale."""
         if self.state is REPLICATE:
             if rejected <= self.match:
                 return False

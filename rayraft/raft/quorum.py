@@ -1,17 +1,17 @@
-"""Quorums: which index is committed and who has won an election, for simple and joint configurations.
+"""Quorum arithmetic: the committed index and the election result, for simple and joint configurations.
 
-A quorum of a voter set is any majority of it. A quorum of a joint configuration is a majority of ``voters`` and a
-majority of ``outgoing`` at once (Raft §6). Learners never count. Everything here rests on one property:
+A quorum of a voter set is any majority of it. A quorum of a joint configuration is a majority of both ``voters`` and
+``outgoing`` (Raft §6). Learners never count.
 
-    Overlap. Any two quorums of a voter set share a node. A quorum of a joint configuration therefore shares a node
-    with every quorum of either of its halves, and with every quorum of another configuration that has one of the
-    halves in common: there is no moment at which two disjoint groups could decide.
+Safety rests on overlap: any two quorums of a voter set share a node. A joint quorum therefore overlaps every quorum of
+either half, and every quorum of another configuration that shares a half, so two disjoint sets of nodes can never both
+decide.
 
-An empty half commits everything and wins every vote, so a configuration outside joint consensus is a joint one with an
-empty ``outgoing``. Results are ordered so that the result of a joint configuration is the ``min`` of its halves'
-results. These pure functions are called for every response: they allocate only what is needed.
+An empty half commits everything and wins every vote, so a simple configuration is a joint one with an empty
+``outgoing``. Results are ordered so that a joint result is the ``min`` of the results of its halves. These pure
+functions run for every response, so they allocate as little as possible.
 
-No id may be repeated within a half; `membership` guarantees that.
+IDs must be unique within a half, which `membership` guarantees.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from typing import Final, TypeVar
 from rayraft.raft.types import Configuration, NodeId
 
 UNBOUNDED: Final = (1 << 63) - 1
-"""The committed index of an empty configuration: above every index, the neutral element of ``min``."""
+"""The committed index of an empty configuration. It exceeds every index, so it is the identity for ``min``."""
 
 
 class VoteResult(enum.IntEnum):
-    """The state of an election. WON and LOST are final: votes that are still to come cannot change them."""
+    """The state of an election. WON and LOST are final, because outstanding votes cannot change them."""
 
     LOST = 1
     PENDING = 2
@@ -36,7 +36,7 @@ class VoteResult(enum.IntEnum):
 
 
 def majority(n: int) -> int:
-    """Return the size of the smallest quorum of ``n`` voters: the least number above half."""
+    """Return the size of the smallest quorum of ``n`` voters."""
     return n // 2 + 1
 
 
@@ -44,26 +44,25 @@ Number = TypeVar("Number", int, float)
 
 
 def committed_index(configuration: Configuration, match: Mapping[NodeId, Number]) -> Number:
-    """Return the highest index that a quorum holds; ``UNBOUNDED`` when there are no voters.
+    """Return the highest index that a quorum has stored, or ``UNBOUNDED`` if there are no voters.
 
-    ``match`` says up to where each node's log is known to agree with the leader's; an absent node holds nothing (0).
-    The values may also be rounds of reads or moments in time: the result is the highest that a quorum has confirmed.
-
-    A leader may commit this index only if the entry there is of its own term (§5.4.2): the caller checks that.
+    ``match`` maps each node to its match index, and a missing node counts as 0. The values may also be read rounds or
+    timestamps, in which case the result is the highest one that a quorum has confirmed. A leader may commit this index
+    only if the entry is of its own term (§5.4.2), which the caller must check.
     """
     committed: Number = UNBOUNDED
     for voters in (configuration.voters, configuration.outgoing):
         if voters:
             ascending = sorted(map(match.get, voters, repeat(0)))
-            held = ascending[len(voters) - majority(len(voters))]  # this one and all above it: exactly a majority
+            held = ascending[len(voters) - majority(len(voters))]  # exactly a majority is at this position or above
             committed = min(committed, held)
     return committed
 
 
 def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> VoteResult:
-    """Return what the votes so far decide (§5.2, joint §6). A node that is absent from ``votes`` has not answered yet.
+    """Return the election result so far (§5.2, §6). A node missing from ``votes`` has not responded yet.
 
-    With True for every node that was heard from, ``WON`` says that those nodes form a quorum.
+    If ``votes`` is True for every responsive node, ``WON`` means that those nodes form a quorum.
     """
     result = _majority_vote(configuration.voters, votes)
     if not configuration.outgoing:

@@ -1,7 +1,7 @@
-"""The algorithm: one node's role, term, vote and log, driven only by its caller.
+"""The Raft core: one node's role, term, vote and log, driven entirely by its caller.
 
-The caller passes in time, randomness and stored entries, and takes messages, entries and commands from `ready`.
-Sections named § are of the Raft paper (extended version), "thesis" is Ongaro's dissertation.
+The caller supplies time, randomness and stored entries, and collects messages, entries and commands from `ready`. "§"
+refers to the extended Raft paper, and "thesis" to Ongaro's dissertation.
 """
 
 from __future__ import annotations
@@ -51,20 +51,20 @@ from rayraft.raft.types import (
     VoteResponse,
 )
 
-_COMMAND = EntryKind.COMMAND  # looking up a member of an enum class costs a call in Python 3.11
+_COMMAND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
 _OF_LEADERS = (AppendEntries, Heartbeat, InstallSnapshot)
 _ANSWERS = (VoteResponse, AppendResponse, HeartbeatResponse, InstallSnapshotResponse)
 
 
 class Raft:
-    """One node of the group.
+    """The Raft state machine of one node.
 
-    Invariants (`check` verifies those that one node can see; the simulator verifies the rest across nodes):
+    Invariants (`check` verifies the local ones; the simulator verifies the rest across nodes):
 
-    1. ``term`` never goes back, and ``vote`` changes only together with ``term`` or from none (§5.2).
-    2. The configuration in force is the newest in the log (§6).
-    3. ``leading`` exists exactly while the role is LEADER.
-    4. A message that admits a term, a vote or an entry leaves only in ``Ready.messages_after``, after that was written.
+    1. ``term`` never decreases, and ``vote`` changes only together with ``term`` or when it is unset (§5.2).
+    2. The configuration in effect is the newest one in the log (§6).
+    3. ``leading`` is set exactly while the role is LEADER.
+    4. A message that depends on a term, vote or entry is sent only in ``Ready.messages_after``, once that is persisted.
     5. Only the ``become_*`` methods and `grant_vote` change ``role``, ``term`` and ``vote``.
     """
 
@@ -82,7 +82,7 @@ class Raft:
         self.now = now
         self._told_removed = False
         self._started = floor_to_stamp(now)
-        # A random base, so that no stamp of an earlier process is taken for one of this process.
+        # The random base keeps a stamp from an earlier process from being mistaken for one from this process.
         self._stamp_base = rng.randrange(1, 1 << 30) - math.floor(now)
         self._forwarded = ForwardedReads(rng.getrandbits(48))
         self._freshness = Freshness()
@@ -92,9 +92,9 @@ class Raft:
         self._reads: list[ReadState] = []
         self._refused_reads: list[Any] = []
         self._snapshot: SnapshotMeta | None = None
-        self._applying = self.log.applied  # committed entries up to here were handed out
-        self.apply_limit = UNBOUNDED  # entries above it are held back; the caller may set it
-        self.log_time: LogClock | None = None  # the caller may set it
+        self._applying = self.log.applied  # the last committed index handed to the caller
+        self.apply_limit = UNBOUNDED  # set by the caller to hold back the entries above this index
+        self.log_time: LogClock | None = None  # optionally set by the caller
         self.elections = Elections(self, rng)
 
     # --- state, time and proposals ------------------------------------------------------------------------------------
@@ -105,58 +105,58 @@ class Raft:
 
     @property
     def configuration(self) -> Configuration:
-        """Return the configuration in force: the newest in the log (§6)."""
+        """Return the configuration in effect, which is the newest one in the log (§6)."""
         return self.log.configurations.newest
 
     @property
     def is_witness(self) -> bool:
-        """Return whether this node is a witness, or was one until an entry that is not applied yet removed it."""
+        """Return whether this node is a witness, or was one until a removal that is not applied yet."""
         known = self.log.configurations
         return self.id in known.newest.witnesses or self.id in known.at(self.log.applied).witnesses
 
     @property
     def removed(self) -> bool:
-        """Return whether this node was a member and was removed, which is final."""
-        applied = self.log.applied if self._snapshot is None else self._snapshot.index  # installed before all else
+        """Return whether this node has been removed from the group, which is permanent."""
+        applied = self.log.applied if self._snapshot is None else self._snapshot.index  # a snapshot is installed first
         return self._told_removed or self.log.configurations.has_removed(self.id, applied)
 
     @property
     def serves(self) -> bool:
-        """Return whether this leader has applied its no-op, so it knows all that was committed before its term (§8)."""
+        """Return whether this node is the leader and has applied its no-op, and so all earlier terms (§8)."""
         return self.leading is not None and self.log.applied >= self.leading.noop_index
 
     @property
     def transferring(self) -> bool:
-        """Return whether this leader is handing over, so that `propose` would raise TransferInProgress."""
+        """Return whether a leadership transfer is in progress, so `propose` would raise TransferInProgress."""
         return self.leading is not None and self.leading.transfer is not None
 
     @property
     def progress(self) -> dict[NodeId, FollowerProgress]:
-        """Return what the leader knows of the others; empty on every other node."""
+        """Return the leader's progress record for each other node. It is empty unless this node is the leader."""
         return self.leading.progress if self.leading else {}
 
     @property
     def answering(self) -> tuple[NodeId, ...]:
-        """Return the others that the leader has heard from within an election timeout; empty on every other node."""
+        """Return the peers that responded within the last election timeout. It is empty except on the leader."""
         active = self.leading.active() if self.leading else {}
         return tuple(node for node in sorted(active) if active[node] and node != self.id)
 
     @property
     def fresh_as_of(self) -> float:
-        """Return a moment of this node's clock before which everything acknowledged is applied here (-inf: unknown)."""
+        """Return the local time up to which every acknowledged write is applied here, or -inf if unknown."""
         if self.leading is not None and self.leading.established and self.log.applied >= self.log.commit:
             return self.leading.lease_start()
         return self._freshness.as_of(self.log.applied)
 
     @property
     def next_deadline(self) -> float:
-        """Return when `tick` has something to do, unless a message comes first."""
+        """Return when `tick` is next due, unless a message arrives first."""
         if self.leading is not None:
             return self.leading.next_deadline
         return min(self.elections.due, self._forwarded.repeat_at)
 
     def tick(self, now: float) -> None:
-        """Let time pass: a leader's heartbeats and quorum check, or the election timer of any other node."""
+        """Advance the clock, which drives a leader's heartbeats and quorum check, or else the election timer."""
         if now > self.now:
             if self.elections.just_quiesced:
                 self.elections.on_time(now - self.now)
@@ -168,11 +168,11 @@ class Raft:
 
     @property
     def quiesced(self) -> bool:
-        """Return whether the group is idle, so that its leader sends heartbeats seldom."""
+        """Return whether the group is idle and its leader sends heartbeats at the longer interval."""
         return self.elections.quiesced if self.leading is None else self.leading.quiesced
 
     def wake(self) -> None:
-        """Have an idle leader show itself soon: somebody misses it, or needs a newer state."""
+        """Make a quiesced leader send a heartbeat soon, to prove that it is alive or to refresh stale state."""
         if self.leading is not None:
             self.leading.wake()
         elif self.elections.quiesced:
@@ -180,23 +180,23 @@ class Raft:
             self.send(ReadIndexRequest(self.term, self.id, self.leader, NO_READ))
 
     def campaign(self) -> None:
-        """Stand for election now (§5.2), as when the election timer ends."""
+        """Start an election now, as if the election timer had expired (§5.2)."""
         self.elections.campaign()
 
     def propose(self, payloads: Sequence[bytes]) -> int:
-        """Append one COMMAND entry per payload; return the index of the first.
+        """Append one COMMAND entry per payload and return the first index.
 
-        Raise NotLeader; TooMuchUncommitted if the quorum lags behind by `RaftConfig.max_uncommitted_bytes`;
-        TransferInProgress; ValueError without a payload.
+        Raise NotLeader, TransferInProgress, TooMuchUncommitted if the quorum lags by
+        `RaftConfig.max_uncommitted_bytes`, or ValueError if ``payloads`` is empty.
         """
         return self._as_leader().propose(payloads)
 
     def propose_digest(self, data: bytes = b"") -> int:
-        """Append a DIGEST entry; return its index. Raise the exceptions of `propose`."""
+        """Append a DIGEST entry and return its index. Raise the same exceptions as `propose`."""
         return self._as_leader().propose([data], EntryKind.DIGEST)
 
     def propose_repair(self, repair: Repair) -> int:
-        """Append an operator's decision on an earlier entry; return its index. Raise the exceptions of `propose`."""
+        """Append an operator's repair of an earlier entry and return its index. Raise as `propose` does."""
         return self._as_leader().propose([encode_repair(repair)], EntryKind.REPAIR)
 
     def _as_leader(self) -> LeaderRole:
@@ -204,14 +204,14 @@ class Raft:
             raise NotLeader(self.leader)
         return self.leading
 
-    # --- members, leadership ------------------------------------------------------------------------------------------
+    # --- membership and leadership ------------------------------------------------------------------------------------
 
     def propose_changes(self, changes: Sequence[MembershipChange], *, careful: bool = True) -> int:
-        """Append the configuration that ``changes`` make of the one in force; return its index (§6, thesis §4).
+        """Append the configuration that results from ``changes`` and return its index (§6, thesis §4).
 
-        If several voters change, a joint phase comes first, which ends by itself. ``careful`` refuses new voters that
-        have not caught up, and a configuration of which no quorum answers now. Raise NotLeader, ChangeRefused or
-        TransferInProgress.
+        If several voters change, the group passes through joint consensus and leaves it automatically. With
+        ``careful``, reject new voters that have not caught up, and configurations with no responsive quorum. Raise
+        NotLeader, ChangeRefused or TransferInProgress.
         """
         leader, current = self._as_leader(), self.configuration
         check_fresh(current, changes)
@@ -220,26 +220,27 @@ class Raft:
         return leader.propose_configuration(after, careful=careful)
 
     def propose_preferred(self, nodes: Sequence[NodeId]) -> int:
-        """Append who should lead, most preferred first; return the index of the entry.
+        """Append the list of preferred leaders, most preferred first, and return the entry's index.
 
-        Leadership moves to such a node while it is healthy. Raise the exceptions of `propose_changes`.
+        Leadership moves to a preferred node whenever it is healthy. Raise the same exceptions as `propose_changes`.
         """
         return self._as_leader().propose_configuration(prefer(self.configuration, nodes), careful=False)
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Hand over to ``target`` (thesis §3.10): it gets what it lacks, while proposals are refused, and campaigns.
+        """Transfer leadership to ``target`` (thesis §3.10).
 
-        If ``target`` does not lead after an election timeout, this node goes on leading. Raise NotLeader, ChangeRefused
-        if ``target`` cannot lead, or TransferInProgress.
+        The leader rejects proposals, brings ``target`` up to date and tells it to campaign. If ``target`` has not taken
+        over within an election timeout, this node keeps leading. Raise NotLeader, TransferInProgress, or ChangeRefused
+        if ``target`` cannot lead.
         """
         leader = self._as_leader()
         if target != self.id:
             leader.transfer_to(target)
 
     def hand_over(self, avoid: Collection[NodeId] = ()) -> NodeId:
-        """Hand over to the follower whose log is closest to this node's; return it, or 0 if this node cannot hand over.
+        """Transfer leadership to the most up-to-date follower not in ``avoid``. Return its ID, or 0 if none.
 
-        This is for a leader whose disk or machine stalls, or that has no state. Those in ``avoid`` are not chosen.
+        A leader uses this when its disk or machine stalls, or when it has no usable state.
         """
         if self.leading is None or self.leading.transfer is not None:
             return NO_NODE
@@ -251,13 +252,13 @@ class Raft:
     # --- reads (§8, thesis §6.4) --------------------------------------------------------------------------------------
 
     def read_index(self, token: Any) -> None:
-        """Ask for a linearizable read; ``token`` comes back in ``Ready.reads``. Raise NotLeader."""
+        """Request a linearizable read. ``token`` is returned in ``Ready.reads``. Raise NotLeader."""
         self._as_leader().reads.add(token)
 
     def lease_read(self, token: Any) -> None:
-        """Ask for a read as `read_index` does, but without asking a quorum while the lease holds. Raise NotLeader.
+        """Request a read like `read_index`, but skip the quorum round while the lease holds. Raise NotLeader.
 
-        The caller must have passed `tick` a time at or after the arrival of the read: the lease is judged by it.
+        The lease is checked against the last `tick`, whose time must not precede the arrival of the read.
         """
         leader = self._as_leader()
         leader.busy_at = self.now
@@ -267,7 +268,7 @@ class Raft:
             leader.reads.add(token)
 
     def may_read(self, now: float) -> bool:
-        """Return whether a read by lease that arrived by ``now`` (same clock as `tick`) can be answered at once."""
+        """Return whether a lease read that arrived by ``now``, on the clock of `tick`, can be served immediately."""
         leading = self.leading
         if leading is None or self.log.applied < self.log.commit or not leading.holds_lease(now):
             return False
@@ -275,9 +276,9 @@ class Raft:
         return True
 
     def follower_read(self, token: Any) -> None:
-        """Ask for a linearizable read that this node answers from its own state; the leader only gives the index.
+        """Request a linearizable read that this node serves from its own state, at an index from the leader.
 
-        Raise NotLeader while no leader is known.
+        Raise NotLeader if no leader is known.
         """
         if self.leading is not None:
             self.leading.reads.add(token)
@@ -287,16 +288,16 @@ class Raft:
             self._forwarded.add(token)
 
     def answer_reads(self, state: ReadState) -> None:
-        """Take in confirmed reads from `LeaderRole`."""
+        """Queue reads that `LeaderRole` has confirmed."""
         self._reads.append(state)
 
-    # --- news from the transport --------------------------------------------------------------------------------------
+    # --- reports from the transport -----------------------------------------------------------------------------------
 
     def report_down(self, node: NodeId, now: float) -> None:
-        """Take in the news, which came at ``now``, that the process of ``node`` seems to be gone.
+        """Report that the process of ``node`` appeared to be down at time ``now``.
 
-        A false alarm is harmless, because the others refuse the pre-vote. All survivors get the news at about the same
-        time.
+        A false alarm is harmless, because the other nodes reject the pre-vote. After a real crash, all survivors get
+        this report at about the same time.
         """
         self.now = max(self.now, now)
         if self.leading is not None:
@@ -306,18 +307,18 @@ class Raft:
             self.elections.on_leader_gone(node)
 
     def report_reachable(self, node: NodeId) -> None:
-        """Take in the news that there is a way to ``node`` again, or for the first time."""
+        """Report that ``node`` has become reachable."""
         self.elections.on_reachable(node)
 
     def report_unreachable(self, node: NodeId) -> None:
-        """Stop pipelining to ``node`` until it answers, because a message to it was lost."""
+        """Report that a message to ``node`` was lost, which stops pipelining until it responds."""
         progress = self.progress.get(node)
         if self.leading is not None and progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
             self.leading.standbys.hurry()
 
     def snapshot_chunk_received(self, message: InstallSnapshot, held: int) -> None:
-        """Tell the leader that ``held`` bytes of its snapshot are here; a chunk also shows that the leader is alive."""
+        """Acknowledge ``held`` bytes of the leader's snapshot. A chunk also counts as contact with the leader."""
         if message.term < self.term:
             self._on_stale(message)
             return
@@ -327,18 +328,18 @@ class Raft:
         self.admit(InstallSnapshotResponse(self.term, self.id, message.src, message.snapshot.index, held))
 
     def report_snapshot(self, node: NodeId, *, delivered: bool) -> None:
-        """End the sending of a snapshot; if it was not delivered, the follower is probed again after a heartbeat."""
+        """Report the end of a snapshot transfer. After a failure, the follower is probed at the next heartbeat."""
         progress = self.progress.get(node)
         if progress is not None and progress.state is ProgressState.SNAPSHOT:
             if not delivered:
                 progress.snapshot_index = 0
             progress.become_probe()
-            progress.probe_sent = True  # wait for its answer (or a heartbeat's) before sending entries
+            progress.probe_sent = True  # wait for an append or heartbeat response before sending entries
 
-    # --- the work for the caller --------------------------------------------------------------------------------------
+    # --- work for the caller ------------------------------------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Return the work there is now, or None. See `Ready` for its order; call `advance` before the next call."""
+        """Return the pending work, or None. Process it in the order given in `Ready`, then call `advance`."""
         if self.elections.promise_renewed:
             self.elections.give_promise()
         if self.leading is not None:
@@ -357,7 +358,7 @@ class Raft:
         hard_state = None
         if must_write:
             hard_state = self._written = HardState(self.term, self.vote, log.commit)
-        if new_vote or snapshot is not None:  # nothing may admit a term that is not written yet
+        if new_vote or snapshot is not None:  # no message may reveal a term that is not yet persisted
             messages, messages_after = [], messages + messages_after
         must_sync = new_vote or bool(entries)
         self._messages, self._messages_after, self._reads, self._refused_reads, self._snapshot = [], [], [], [], None
@@ -366,7 +367,7 @@ class Raft:
         )
 
     def advance(self, ready: Ready) -> bool:
-        """Note that everything in ``ready`` was done; return whether that led to more work."""
+        """Record that ``ready`` has been fully processed. Return whether there is more work."""
         log, leading, written = self.log, self.leading, self._written
         if ready.snapshot is not None:
             log.applied_to(ready.snapshot.index)
@@ -374,8 +375,8 @@ class Raft:
             last = ready.entries[-1]
             log.stable_to(last.index, last.term)
             if leading is not None:
-                leading.maybe_commit()  # it counts its own copies
-                if log.configurations.newest.witnesses:  # they get only what is durable here
+                leading.maybe_commit()  # the leader's own write counts toward the quorum
+                if log.configurations.newest.witnesses:  # witnesses receive only entries that are durable here
                     leading.replicate()
         if ready.committed:
             log.applied_to(ready.committed[-1].index)
@@ -392,12 +393,12 @@ class Raft:
         )
 
     def _applicable(self) -> int:
-        """Return the last entry that may be applied: it is committed, and so is every repair of it in the log."""
+        """Return the last index that may be applied: the entry and all its repairs must be committed."""
         log, commit = self.log, self.log.commit
         return min(commit if commit < log.repairs.first else log.repairs.commit_for(commit, commit), self.apply_limit)
 
     def _next_committed(self) -> list[Entry]:
-        """Return the next entries to apply, up to a mark: what follows that may be held back (`apply_limit`)."""
+        """Return the next entries to apply. Stop at a digest point, since `apply_limit` may hold back the rest."""
         last = self._applicable()
         if self._snapshot is not None or self._applying >= last:
             return []
@@ -416,8 +417,7 @@ class Raft:
         if term > self.term:
             self.term, self.vote = term, NO_NODE
             self.elections.on_new_term()
-            # The new leader may replace entries that are not written yet: answers that acknowledge them must not be
-            # sent.
+            # The new leader may replace entries that are not yet written, so their acknowledgments must not be sent.
             self._messages_after = [m for m in self._messages_after if not isinstance(m, AppendResponse)]
         self.role, self.leading = Role.FOLLOWER, None
         self.follow(leader)
@@ -425,11 +425,11 @@ class Raft:
         if stepped_down is not None:
             self.elections.reset_timer()
             self._refused_reads.extend(stepped_down.drop_reads())
-            if stepped_down.established:  # for stale reads the state is as fresh as it was
+            if stepped_down.established:  # carry the lease over as the staleness bound for stale reads
                 self._freshness.heard(self.log.commit, stepped_down.lease_start(), self.log.applied)
 
     def follow(self, leader: NodeId) -> None:
-        """Follow ``leader`` from now on (`NO_NODE`: none is known); refuse reads on their way to another one."""
+        """Set the known leader (`NO_NODE` if none), and reject reads that were forwarded to a different one."""
         if leader != self.leader:
             self._refused_reads.extend(self._forwarded.drop_all())
         self.leader = leader
@@ -454,7 +454,7 @@ class Raft:
         self.vote = candidate
 
     def become_leader(self, tails: Mapping[NodeId, tuple[int, int]]) -> None:
-        """Begin to lead, because `Elections` has won. See `LeaderRole` for ``tails``."""
+        """Become the leader after winning an election. See `LeaderRole` for ``tails``."""
         self.role = Role.LEADER
         self.follow(self.id)
         self.leading = LeaderRole(self, tails)
@@ -462,11 +462,11 @@ class Raft:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def step(self, message: AnyMessage) -> None:
-        """Take in one message; it may be late, repeated or out of order, and of any term.
+        """Process one message, which may be delayed, duplicated, reordered or from any term.
 
-        Before the next `ready` the caller must pass `tick` a time at or after the arrival of the message.
+        Before the next `ready`, the caller must call `tick` with a time no earlier than the message's arrival.
         """
-        if message.term == self.term and type(message) is AppendResponse:  # the most frequent ones, and so the first
+        if message.term == self.term and type(message) is AppendResponse:  # the most frequent cases come first
             if self.leading is not None and message.src in self.leading.progress:
                 self.leading.on_append_response(message)
         elif message.term == self.term and type(message) is AppendEntries and message.src == self.leader:
@@ -487,9 +487,10 @@ class Raft:
             self._step_current(message)
 
     def _is_of_removed(self, message: AnyMessage) -> bool:
-        """Return whether a removed node asks for a vote, or answers in a term that is new here.
+        """Return whether a removed node is requesting a vote or responding with a higher term.
 
-        It may do neither (thesis §4.2.3). Messages of a leader are taken in: it may be committing its own removal.
+        It may do neither (thesis §4.2.3). Messages from a leader are accepted, because it may be committing its own
+        removal.
         """
         disturbs = isinstance(message, RequestVote) or (message.term > self.term and isinstance(message, _ANSWERS))
         return disturbs and self.log.configurations.has_removed(message.src, self.log.commit)
@@ -517,9 +518,9 @@ class Raft:
                 self.leading.reads.add(RemoteRead(message.src, message.id))
 
     def _on_stale(self, message: AnyMessage) -> None:
-        """Tell a leader of an older term that there is a newer one, so that it steps down (§5.1).
+        """Send the current term to a stale leader, so that it steps down (§5.1).
 
-        This answer also brings back a node whose term ran ahead while it was cut off.
+        This response also lets a node rejoin after its term ran ahead during a partition.
         """
         if isinstance(message, _OF_LEADERS):
             self.admit(AppendResponse(self.term, self.id, message.src, False, 0))
@@ -536,12 +537,12 @@ class Raft:
             self._told_removed = True
             self.become_follower(self.term, NO_NODE)
 
-    # --- a follower's log (§5.3) --------------------------------------------------------------------------------------
+    # --- follower log (§5.3) ------------------------------------------------------------------------------------------
 
     def _on_append(self, message: AppendEntries) -> None:
         log, prev_index, prev_term, entries = self.log, message.prev_index, message.prev_term, message.entries
         if prev_index < log.commit:
-            # The message is late, or from before a snapshot. What is committed matches (§5.4.3): only the rest counts.
+            # The message is delayed or predates a snapshot. Committed entries always match (§5.4.3), so skip them.
             prev_index, prev_term, entries = log.commit, log.term(log.commit) or 0, entries[log.commit - prev_index :]
         matched = log.accept(prev_index, prev_term, entries)
         if matched is None:
@@ -554,13 +555,13 @@ class Raft:
         self._messages_after.append(AppendResponse(self.term, self.id, leader, True, index))
 
     def _learn_commit(self, leader_commit: int, verified: int) -> None:
-        """Follow the leader's commit index, only as far as this log is verified against the leader's (figure 2)."""
+        """Adopt the leader's commit index, but only as far as this log is known to match (figure 2)."""
         self.log.commit_to(min(leader_commit, verified))
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
-        self.log.commit_to(message.commit)  # the leader sends no more than it knows to match here
+        self.log.commit_to(message.commit)  # the leader caps this at the follower's match index
         if message.age < FOREVER:
-            age = message.age / (1 - (self.config.max_clock_drift or 0.0))  # the leader's clock may be the slower one
+            age = message.age / (1 - (self.config.max_clock_drift or 0.0))  # the leader's clock may run slower
             self._freshness.heard(message.newest, self.time_of(message.echo) - age, self.log.applied)
         if message.silence:
             self.elections.quiesce(message.silence)
@@ -579,11 +580,11 @@ class Raft:
             self._applying = snapshot.index
             self._acknowledge(message.src, snapshot.index)
             return
-        # The log holds all of the snapshot already: only the commit index may be new (§7).
+        # The log already contains everything in the snapshot, so only the commit index may advance (§7).
         self.log.commit_to(snapshot.index)
         self._acknowledge(message.src, self.log.commit)
 
-    # --- a follower's reads (thesis §6.4) -----------------------------------------------------------------------------
+    # --- follower reads (thesis §6.4) ---------------------------------------------------------------------------------
 
     def _forward_reads(self) -> None:
         if self.leader == NO_NODE:
@@ -600,35 +601,35 @@ class Raft:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, message: AnyMessage) -> None:
-        """Send ``message`` at once: it admits nothing that is still to be written."""
+        """Send ``message`` immediately. It must not depend on anything that is not yet persisted."""
         self._messages.append(message)
 
     def admit(self, message: AnyMessage) -> None:
-        """Send ``message`` after the next write: it admits a term, a vote or an entry that must be written first."""
+        """Send ``message`` after the next write, because it depends on a term, vote or entry being persisted."""
         self._messages_after.append(message)
 
     def stamp(self) -> float:
-        """Return this node's clock, in a form that no other process of this node has used."""
+        """Return the current time as a stamp that no other process of this node has used."""
         return floor_to_stamp(self.now) + self._stamp_base
 
     def time_of(self, echo: float) -> float:
-        """Return when this process made the stamp that came back as ``echo``; -inf if it did not make it."""
+        """Convert an echoed stamp back to local time. Return -inf if this process did not issue it."""
         moment = echo - self._stamp_base
         return moment if self._started <= moment <= self.now else NEVER
 
     def check(self) -> None:
-        """Verify the invariants stated at the top that one node can see."""
-        assert self.term >= self._written.term, "1: term never goes back"
+        """Verify the class invariants that can be checked locally."""
+        assert self.term >= self._written.term, "1: term never decreases"
         if self.term == self._written.term:
             assert self._written.vote in (NO_NODE, self.vote), "1: vote changes only with the term"
-        assert (self.leading is not None) == (self.role is Role.LEADER), "3: leading exactly in the role of leader"
+        assert (self.leading is not None) == (self.role is Role.LEADER), "3: leading is set exactly on a leader"
         self.log.check()
         self.elections.check()
         if self.leading is not None:
             self.leading.check()
 
 
-STAMPS_PER_SECOND = 1 << 20  # a power of two, so that sums with stamps are exact and `Raft.time_of` never rounds up
+STAMPS_PER_SECOND = 1 << 20  # A power of two, so that sums of stamps are exact and `Raft.time_of` never rounds up.
 
 
 def floor_to_stamp(moment: float) -> float:

@@ -1,7 +1,7 @@
 """ReadIndex: linearizable reads without a log entry (thesis §6.4).
 
-A read is safe at index ``i`` once a quorum has confirmed, after the read arrived, that the leader still leads and
-``i`` was its commit index then. Reads that arrive together share one round of confirmations.
+A read is safe at the leader's commit index once a quorum has confirmed the leader's authority after the read arrived.
+Reads that arrive together share one confirmation round.
 """
 
 from __future__ import annotations
@@ -14,44 +14,44 @@ import msgspec
 from rayraft.raft.types import NodeId
 
 FOREVER = float("inf")
-NO_READ = 0  # the id of a request that only wants to hear from the leader
+NO_READ = 0  # the ID of a request whose only purpose is to wake the leader
 
 
 class ReadState(msgspec.Struct, frozen=True):
-    """Reads, by their tokens, that may be answered from any state at or after ``index``."""
+    """The tokens of reads that may be served from any state at or after ``index``."""
 
     index: int
     tokens: list[Any]
 
 
 class RemoteRead(msgspec.Struct, frozen=True):
-    """A follower's request for an index, as a token at the leader."""
+    """The leader's token for a follower's ReadIndex request."""
 
     node: NodeId
     id: int
 
 
 class ReadRounds:
-    """A leader's reads that wait for confirmation.
+    """A leader's reads that are waiting for confirmation.
 
-    1. A read joins the next round, never one whose heartbeats were already sent.
-    2. Round ids ascend by one; confirming a round confirms every earlier one.
-    3. At most ``max_open`` rounds are under way, so that under load many reads share each of them.
+    1. A read joins the next round, never one whose heartbeats have already been sent.
+    2. Round IDs are consecutive, and confirming a round confirms all earlier rounds.
+    3. At most ``max_in_flight`` rounds are in flight, so under load many reads share each round.
     """
 
     __slots__ = ("_last_id", "_max_open", "_open", "waiting")
 
     def __init__(self, max_open: int = 2) -> None:
         self._max_open = max_open
-        self.waiting: list[Any] = []  # they have joined no round yet
-        self._open: deque[ReadState] = deque()  # the last one has the id ``_last_id``
+        self.waiting: list[Any] = []  # reads that have not joined a round yet
+        self._open: deque[ReadState] = deque()  # the last round has the ID ``_last_id``
         self._last_id = 0
 
     def add(self, token: Any) -> None:
         self.waiting.append(token)
 
     def begin(self, commit: int) -> int | None:
-        """Open a round at index ``commit`` for the waiting reads; return its id, or None if it cannot start now."""
+        """Start a round at index ``commit`` for the waiting reads. Return its ID, or None if none can start."""
         if not self.waiting or len(self._open) >= self._max_open:
             return None
         self._last_id += 1
@@ -61,18 +61,18 @@ class ReadRounds:
 
     @property
     def pending_id(self) -> int:
-        """Return the newest round that is not confirmed, or 0. Heartbeats repeat it: a lost one only delays reads."""
+        """Return the newest unconfirmed round, or 0. Every heartbeat repeats it, so a lost one only delays reads."""
         return self._last_id if self._open else 0
 
     def confirm(self, upto: int) -> list[ReadState]:
-        """Return the reads of every round up to ``upto``, because a quorum has confirmed them."""
+        """Remove and return the reads of all rounds up to ``upto``, which a quorum has confirmed."""
         confirmed = []
         while self._open and self._last_id - len(self._open) < upto:
             confirmed.append(self._open.popleft())
         return confirmed
 
     def drop_all(self) -> list[Any]:
-        """Return the tokens of all reads, none of which can be confirmed because leadership is gone."""
+        """Drop all reads after leadership is lost, and return their tokens."""
         tokens = [token for round_ in self._open for token in round_.tokens] + self.waiting
         self._open.clear()
         self.waiting = []
@@ -83,17 +83,17 @@ class ReadRounds:
 
 
 class ForwardedReads:
-    """A follower's reads, for which the leader gives the index.
+    """A follower's reads that are waiting for a read index from the leader.
 
-    1. A read waits for the answer to a request that was sent after the read arrived.
-    2. One request is under way at a time, and is repeated until it is answered; reads that arrive meanwhile share the
-       next one.
+    1. A read waits for the response to a request that was sent after the read arrived.
+    2. One request is in flight at a time, and it is resent until the leader responds. Reads that arrive in the meantime
+       share the next request.
     """
 
     __slots__ = ("_last_id", "asked", "repeat_at", "waiting")
 
     def __init__(self, first_id: int) -> None:
-        """``first_id`` must be above every id that an earlier process of this node may have used."""
+        """``first_id`` must exceed every ID that an earlier process of this node may have used."""
         self._last_id = first_id
         self.waiting: list[Any] = []
         self.asked: list[Any] = []
@@ -103,7 +103,7 @@ class ForwardedReads:
         self.waiting.append(token)
 
     def request(self, now: float, patience: float) -> int | None:
-        """Return the id of the request to send now: a new one, or one without an answer for ``patience`` seconds."""
+        """Return the ID of the request to send now, if any. A request is resent after ``timeout`` seconds."""
         if self.asked:
             if now < self.repeat_at:
                 return None
@@ -117,11 +117,11 @@ class ForwardedReads:
 
     def answered(self, id: int, index: int) -> ReadState | None:
         if id != self._last_id or not self.asked:
-            return None  # a repeated answer
+            return None  # a duplicate response
         tokens, self.asked, self.repeat_at = self.asked, [], FOREVER
         return ReadState(index, tokens)
 
     def drop_all(self) -> list[Any]:
-        """Return the tokens of all reads that wait, because the leader is gone."""
+        """Drop all reads after a leader change, and return their tokens."""
         tokens, self.asked, self.waiting, self.repeat_at = self.asked + self.waiting, [], [], FOREVER
         return tokens

@@ -1,4 +1,4 @@
-"""The whole contract between the core and its caller: `RaftConfig` goes in, `Ready` comes out."""
+"""The contract between the Raft core and its caller: `RaftConfig` goes in, and `Ready` comes out."""
 
 from __future__ import annotations
 
@@ -24,47 +24,47 @@ class Role(enum.Enum):
 @between_versions
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """The settings of one node of the algorithm. Times are in seconds, sizes in bytes."""
+    """The Raft settings of one node. Times are in seconds and sizes in bytes."""
 
     node_id: NodeId
-    # A follower campaigns after it has heard nothing for 1 to 2 times this. A shorter timeout finds a partition sooner;
-    # one that is too short takes a pause of the process (garbage collection, a busy machine) for a death. Crashes are
-    # found faster, by `report_down`, and do not wait for it.
+    # A follower campaigns after 1 to 2 times this long without contact from a leader. A shorter timeout detects a
+    # partition sooner, but may mistake a pause (garbage collection, a busy machine) for a failure. Crashes are detected
+    # faster, through `report_down`.
     election_timeout: float = 1.0
-    # How often an idle leader sends heartbeats. A tenth of the election timeout survives the loss of several of them.
+    # How often an idle leader sends heartbeats. A tenth of the election timeout tolerates several lost heartbeats.
     heartbeat_interval: float = 0.1
-    # A leader without work for so long sends heartbeats only every `idle_heartbeat_interval`, once every member has
-    # agreed to wait for them; None: never. Then a silent death of the leader is noticed later by that much, or when
-    # a client asks another node.
+    # After this long without work, and once every member has agreed, the leader sends heartbeats only every
+    # `idle_heartbeat_interval`. None disables quiescence. A silent leader failure is then detected that much later, or
+    # when a client contacts another node.
     idle_after: float | None = None
     idle_heartbeat_interval: float = 2.0
-    # Entries in one AppendEntries. A larger limit costs less per entry; a smaller one keeps the pipeline moving.
+    # The size limit for one AppendEntries. A larger limit costs less per entry; a smaller one keeps the pipeline
+    # moving.
     max_append_bytes: int = 1 << 20
-    # Unanswered AppendEntries per follower, in messages and bytes: the depth of the pipeline.
+    # The pipeline depth: unacknowledged AppendEntries per follower, in messages and in bytes.
     max_inflight_messages: int = 8
     max_inflight_bytes: int = 16 << 20
-    # Proposals are refused while this much is neither committed nor rolled back: memory stays bounded without a quorum.
+    # Proposals are rejected while this much is uncommitted, which bounds memory use when there is no quorum.
     max_uncommitted_bytes: int = 64 << 20
-    # How much of the log is kept in memory; older entries are read from the store.
+    # How much of the log is cached in memory. Older entries are read from the store.
     cache_bytes: int = 16 << 20
-    # Committed entries handed over in one Ready; this bounds the time until the caller can take in new messages.
+    # The size limit for the committed entries in one Ready. It bounds the time until new messages are processed.
     max_apply_bytes: int = 1 << 20
-    # How long the news of a commit may wait for an AppendEntries that takes it along, before a heartbeat is sent for
-    # it; 0 sends it at once.
+    # How long a new commit index waits to piggyback on an AppendEntries before a heartbeat is sent for it. 0 sends it
+    # immediately.
     commit_notice_delay: float = 0.01
-    # How long followers that a quorum does not need wait for their entries, so that many go in one message; 0: nobody
-    # waits ("thrifty" in EPaxos, Moraru et al. 2013). One message costs a processor more than a hundred entries. When a
-    # follower of the quorum stops answering, the entries that wait for it take longer by this much, once.
+    # How long entries are delayed for followers that the quorum does not need, so that more fit in one message
+    # ("thrifty" in EPaxos, Moraru et al. 2013). 0 disables the delay. One message costs more CPU time than a hundred
+    # entries. If a follower in the quorum stops responding, pending commits are delayed once by this much.
     standby_delay: float = 0.0
-    # By how much two clocks may differ in rate, as a fraction (0.01: one per cent), for reads by lease; None: clocks
-    # are not trusted, and such reads ask a quorum like the others. With a bound every node promises not to vote for an
-    # election timeout after it heard the leader, and after a restart. So an election after a crash begins only when
-    # that has passed, not within milliseconds of `report_down`. It must be the same on every node.
+    # The maximum difference between two clock rates for lease reads, as a fraction (0.01 is 1%). With None, clocks are
+    # not trusted and lease reads use a quorum round. With a bound, every node promises not to vote for one election
+    # timeout after contact with the leader and after a restart, so an election after a crash waits for that timeout
+    # instead of starting within milliseconds of `report_down`. The value must be the same on every node.
     max_clock_drift: float | None = None
-    # A learner becomes a voter only if it lacks at most this many entries.
+    # A learner can be promoted to voter only if it is at most this many entries behind.
     max_promotion_lag: int = 1000
-    # After `report_down` the followers campaign one after the other, in the order of their ids, with this much time in
-    # between: so they do not split the vote.
+    # After `report_down`, followers campaign in order of node ID at this interval, which avoids split votes.
     crash_stagger: float = 0.015
 
     def __post_init__(self) -> None:
@@ -72,8 +72,8 @@ class RaftConfig:
             raise BadConfiguration(f"node_id must be at least 1, not {self.node_id}")
         if not 0 < self.heartbeat_interval < self.election_timeout:
             raise BadConfiguration(
-                f"heartbeat_interval ({self.heartbeat_interval} s) must be above 0 and below "
-                f"election_timeout ({self.election_timeout} s)"
+                f"heartbeat_interval ({self.heartbeat_interval} s) must be above 0 and below election_timeout "
+                f"({self.election_timeout} s)"
             )
         if self.idle_after is not None and not (self.idle_after >= 0 and self.idle_heartbeat_interval > 0):
             raise BadConfiguration(
@@ -90,12 +90,12 @@ class RaftConfig:
 
     @property
     def lease_duration(self) -> float:
-        """Return how long, by its own clock, a leader may rely on a quorum's promise; 0 if clocks are not trusted."""
+        """Return how long a leader may rely on a quorum's promise, on its own clock. It is 0 without leases."""
         return 0.0 if self.max_clock_drift is None else self.election_timeout * (1 - self.max_clock_drift)
 
 
 class LogClock(Protocol):
-    """The time that the caller writes into the log. Heartbeats take it along."""
+    """The source of log time, which the caller writes into entries and which heartbeats carry."""
 
     def read(self, now: float) -> int: ...
 
@@ -103,14 +103,14 @@ class LogClock(Protocol):
 
 
 class Ready(msgspec.Struct):
-    """The work for the caller, in this order; after it the caller calls `Raft.advance`.
+    """A batch of work that the caller must do in this order, before it calls `Raft.advance`.
 
-    1. Send ``messages`` at once: nothing in them depends on what is still to be written.
-    2. Install ``snapshot`` if there is one: its bytes become the state and the start of the log.
-    3. Write ``hard_state`` and ``entries`` in one atomic write; make it durable if ``must_sync``.
-    4. Send ``messages_after``: they admit a term, a vote or entries that step 3 made durable.
-    5. Apply ``committed`` in order, then answer ``reads`` from the state. Refuse ``refused_reads`` (their tokens):
-       these must be asked of another leader now.
+    1. Send ``messages`` immediately. They do not depend on anything that is not yet persisted.
+    2. Install ``snapshot``, if any. It replaces the state and becomes the start of the log.
+    3. Write ``hard_state`` and ``entries`` atomically, and sync them if ``must_sync`` is set.
+    4. Send ``messages_after``, which depend on the term, vote or entries persisted in step 3.
+    5. Apply ``committed`` in order, then serve ``reads``. Reject the tokens in ``refused_reads``, which must be retried
+       with another leader.
     """
 
     hard_state: HardState | None = None
@@ -125,24 +125,24 @@ class Ready(msgspec.Struct):
 
 
 class ProposalRefused(Exception):
-    """The core refused a proposal or a read; nothing was logged."""
+    """The core rejected a proposal or a read. Nothing was appended to the log."""
 
 
 class NotLeader(ProposalRefused):
-    """This node does not lead. ``leader`` is the node to ask instead, 0 while none is known."""
+    """This node is not the leader. ``leader`` is the node to contact instead, or 0 if none is known."""
 
     def __init__(self, leader: NodeId) -> None:
-        super().__init__(f"this node is not the leader; the leader is {leader or 'not known'}")
+        super().__init__(f"this node is not the leader; the leader is {leader or 'unknown'}")
         self.leader = leader
 
 
 class TooMuchUncommitted(ProposalRefused):
-    """`RaftConfig.max_uncommitted_bytes` is reached: try again when something has committed."""
+    """`RaftConfig.max_uncommitted_bytes` has been reached. Try again after some entries have committed."""
 
 
 class TransferInProgress(ProposalRefused):
-    """Leadership is being handed to ``target``: propose again when that has succeeded or failed."""
+    """Leadership is being transferred to ``target``. Try again once the transfer has succeeded or failed."""
 
     def __init__(self, target: NodeId) -> None:
-        super().__init__(f"leadership is being handed to node {target}: try again shortly")
+        super().__init__(f"leadership is being transferred to node {target}. Try again shortly")
         self.target = target

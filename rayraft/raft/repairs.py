@@ -1,11 +1,11 @@
-"""Repairs: an operator's decisions, in the log, on how an earlier entry is applied.
+"""Repairs: log entries that record an operator's decision on how to apply an earlier entry.
 
-A repair may come long after its entry, and every node must obey it when it applies the entry. So it counts as soon as
-it is committed, and followers learn that the entry is committed only together with the repair.
+A repair may be appended long after its target, and every node must honor it when applying the target. It therefore
+takes effect as soon as it is committed, and followers learn that the target is committed only together with the repair.
 
       index       16   17        18     19     20
       kind        …    COMMAND   NOOP   NOOP   REPAIR of 17
-                       ^ applied by every node as the repair says
+                       ^ every node applies this as the repair specifies
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from rayraft.raft.types import Entry, EntryKind
 
 
 class Repair(msgspec.Struct, frozen=True, array_like=True):
-    """The data of a REPAIR entry: how to apply the entry at ``index``, which ends the processes that apply it.
+    """The data of a REPAIR entry, which says how to apply the poison entry at ``index``.
 
-    ``skipped`` is the command to leave out: (request, call), counted from 0. ``upgrade`` is a packed class that takes
-    over before the entry is applied.
+    ``skipped`` is the zero-based (request, call) position of the command to skip. ``upgrade`` is a serialized class
+    that replaces the current one before the entry is applied.
     """
 
     index: int
@@ -43,24 +43,24 @@ def decode_repair(data: bytes) -> Repair:
 
 
 class Repairs:
-    """The repairs in one log, in the order of the log.
+    """The repairs in one log, in log order.
 
-    1. ``first`` is the lowest index that any of them is about; `UNBOUNDED` if there is none.
+    1. ``first`` is the lowest index that any repair targets, or `UNBOUNDED` if there are no repairs.
     """
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
-        self._about: dict[int, int] = {}  # the index of each repair -> that of the entry which it is about
+        self._about: dict[int, int] = {}  # repair index -> target index
         self.first = UNBOUNDED
         for entry in entries:
             self.append(entry)
 
     def append(self, entry: Entry) -> None:
-        if entry.kind is EntryKind.REPAIR and entry.data:  # witnesses get it without data
+        if entry.kind is EntryKind.REPAIR and entry.data:  # witnesses store it without data
             self._about[entry.index] = decode_repair(entry.data).index
             self.first = min(self._about.values())
 
     def truncate(self, first: int) -> None:
-        """Forget the repairs from index ``first`` on, because their entries are gone."""
+        """Drop the repairs at index ``first`` and later, whose entries have been truncated."""
         self._about = {at: entry for at, entry in self._about.items() if at < first}
         self.first = min(self._about.values(), default=UNBOUNDED)
 
@@ -69,11 +69,11 @@ class Repairs:
         return [at for at, entry in self._about.items() if entry == index and at <= commit]
 
     def last_of(self, index: int) -> int:
-        """Return the index of the last repair of any entry up to ``index``; 0 if there is none."""
+        """Return the index of the last repair that targets any entry up to ``index``, or 0."""
         return max((at for at, entry in self._about.items() if entry <= index), default=0)
 
     def commit_for(self, commit: int, last: int) -> int:
-        """Return how much of ``commit`` a node with the log up to ``last`` may apply: no entry without its repairs."""
+        """Cap ``commit`` for a node whose log ends at ``last``, so it applies no entry without its repairs."""
         if commit < self.first:
             return commit
         return min([commit, *(entry - 1 for at, entry in self._about.items() if at > last)])

@@ -1,7 +1,8 @@
-"""Standbys: followers that a quorum does not need now, and to which a leader sends entries a little later.
+"""Standbys: followers that the quorum does not currently need, so the leader batches their entries.
 
-A message costs a processor more than a hundred entries. So entries for a standby wait up to `RaftConfig.standby_delay`
-and go together, and a standby is asked to confirm reads only if the other followers do not answer for as long.
+One message costs more CPU time than a hundred entries. Entries for a standby therefore wait up to
+`RaftConfig.standby_delay` and are sent together. A standby is asked to confirm reads only if the other followers do not
+respond within the same delay.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ _NODE = itemgetter(-1)
 
 
 class Standbys:
-    """The standbys of one leader, and how long they wait.
+    """A leader's standbys and their deadlines.
 
-    ``entries_due`` is when the entries that wait for them are sent, and ``reads_due`` is when they too are asked to
-    confirm reads; `FOREVER` while nothing waits.
+    ``entries_due`` is when their delayed entries are sent, and ``reads_due`` is when they are asked to confirm reads.
+    Each is `FOREVER` while nothing is delayed.
 
-    1. While entries wait, the standbys stay the same: ``nodes``, which is empty at other times.
+    1. The set of standbys, ``nodes``, is fixed while entries are delayed, and empty otherwise.
     """
 
     __slots__ = ("_raft", "entries_due", "nodes", "reads_due")
@@ -41,11 +42,11 @@ class Standbys:
         self.reads_due = FOREVER
 
     def choose(self, followers: Collection[FollowerProgress]) -> frozenset[NodeId]:
-        """Return the followers that a quorum does not need.
+        """Return the followers that the quorum does not need.
 
-        A quorum is made of the followers that answered recently, those that hold most first. So a follower that falls
-        behind becomes a standby, and a standby that has got further takes its place. There are no standbys while too
-        few followers for a quorum have answered recently and are known to match.
+        The quorum is filled from the followers that responded recently, highest match index first. A follower that
+        falls behind therefore swaps places with a standby that is further ahead. There are no standbys unless a quorum
+        has responded recently and is known to match.
         """
         raft = self._raft
         if not raft.config.standby_delay:
@@ -67,15 +68,15 @@ class Standbys:
         return NOBODY
 
     def hold_entries(self, nodes: frozenset[NodeId]) -> None:
-        """Note for whom entries wait from now on, for `RaftConfig.standby_delay`; or that none wait any more."""
+        """Delay entries for ``nodes`` by `RaftConfig.standby_delay`. An empty set ends the delay."""
         self.nodes = nodes
         self.entries_due = self._raft.now + self._raft.config.standby_delay if nodes else FOREVER
 
     def hold_reads(self) -> None:
-        """Give the other followers the same time to confirm reads."""
+        """Give the other followers `RaftConfig.standby_delay` to confirm reads before contacting the standbys."""
         self.reads_due = self._raft.now + self._raft.config.standby_delay
 
     def hurry(self) -> None:
-        """Have the entries that wait sent now, because a quorum may need the standbys."""
+        """Make the delayed entries due now, because the quorum may need the standbys."""
         if self.entries_due != FOREVER:
             self.entries_due = self._raft.now

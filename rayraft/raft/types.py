@@ -1,7 +1,7 @@
-"""The records of the algorithm: entries, durable state, configurations and the messages between nodes.
+"""Raft data types: entries, hard state, configurations and the messages between nodes.
 
-Every record is an immutable, slotted ``msgspec.Struct``. With ``array_like`` no field names are sent or stored, and the
-integer tag of a message is its type when it is sent. Indexes and terms start at 1; 0 means "none".
+Every record is an immutable, slotted ``msgspec.Struct``. With ``array_like``, field names are neither sent nor stored,
+and an integer tag identifies a message's type on the wire. Indexes and terms start at 1, and 0 means "none".
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ NO_NODE: NodeId = 0
 
 
 class EntryKind(enum.IntEnum):
-    NOOP = 0  # the first entry of a leader, which commits those of earlier terms (Raft §8)
+    NOOP = 0  # a leader's first entry, which commits the entries of earlier terms (Raft §8)
     COMMAND = 1
     CONFIGURATION = 2
-    # Replicas compare their states here. It has no data, or the digests that were compared (`replica.divergence`).
+    # A state comparison. The data is empty for a digest point, or holds the compared digests (`replica.divergence`).
     DIGEST = 3
-    REPAIR = 4  # an operator's decision on an earlier entry that ends processes (`raft.repairs`)
+    REPAIR = 4  # an operator's decision on an earlier poison entry (`raft.repairs`)
 
 
 RECORD_BYTES = 16
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One entry of the log. The algorithm does not read ``data``, which may carry a whole batch of commands."""
+    """One log entry. ``data`` is opaque to the algorithm and may hold a whole batch of commands."""
 
     index: int
     term: int
@@ -39,12 +39,12 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def size(self) -> int:
-        """Return the bytes that this entry counts against limits: its data plus a small constant for the record."""
+        """Return the size that counts against limits: the data plus a small fixed overhead."""
         return len(self.data) + RECORD_BYTES
 
     @property
     def is_mark(self) -> bool:
-        """Return whether replicas compute digests of their states right after this entry."""
+        """Return whether replicas compute a state digest right after this entry."""
         return self.kind is EntryKind.DIGEST and not self.data
 
 
@@ -52,12 +52,12 @@ _data_of = attrgetter("data")
 
 
 def size_of(entries: Sequence[Entry]) -> int:
-    """Return the sum of their sizes."""
+    """Return the total `Entry.size` of ``entries``."""
     return sum(map(len, map(_data_of, entries))) + RECORD_BYTES * len(entries)
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state that a node must not forget (Raft figure 2), and ``commit``, which must not go back at a restart."""
+    """A node's persistent state (Raft figure 2), plus ``commit``, which must not decrease on restart."""
 
     term: int = 0
     vote: NodeId = NO_NODE
@@ -65,19 +65,19 @@ class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """The members of a group. ``outgoing`` is empty outside joint consensus; learners never count in a quorum.
+    """The members of a group. ``outgoing`` is empty outside joint consensus, and learners never vote.
 
-    `membership` makes one configuration from another and lists the invariants.
+    `membership` implements the transitions between configurations and lists the invariants.
     """
 
     voters: tuple[NodeId, ...] = ()
     outgoing: tuple[NodeId, ...] = ()
     learners: tuple[NodeId, ...] = ()
-    learners_next: tuple[NodeId, ...] = ()  # voters of ``outgoing`` that become learners when the joint phase ends
+    learners_next: tuple[NodeId, ...] = ()  # voters in ``outgoing`` that become learners after joint consensus
     auto_leave: bool = False
-    witnesses: tuple[NodeId, ...] = ()  # voters that store no data: they vote and acknowledge, and never lead
-    highest_id: NodeId = 0  # the highest id that was ever a member; 0 until the first change
-    preferred: tuple[NodeId, ...] = ()  # who should lead, most preferred first
+    witnesses: tuple[NodeId, ...] = ()  # voters that vote and acknowledge entries, but store no data and never lead
+    highest_id: NodeId = 0  # the highest ID of any past or present member; 0 until the first change
+    preferred: tuple[NodeId, ...] = ()  # preferred leaders, most preferred first
 
     @property
     def is_joint(self) -> bool:
@@ -95,7 +95,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
-    """The name of a snapshot: the state after ``index`` was applied, with the configuration in force there."""
+    """Identifies a snapshot of the state after ``index``, with the configuration in effect at that index."""
 
     index: int = 0
     term: int = 0
@@ -103,7 +103,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
-    """The fields of every message: the sender's term, the sender and the receiver."""
+    """The fields common to all messages: the sender's term, the sender and the receiver."""
 
     term: int
     src: NodeId
@@ -111,9 +111,9 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RequestVote(Message, frozen=True, array_like=True, tag=1):
-    """A candidate asks for a vote (§5.2); with ``pre_vote``, ``term`` is the one it would campaign in (thesis §9.6).
+    """A candidate's vote request (§5.2). In a pre-vote, ``term`` is the proposed next term (thesis §9.6).
 
-    With ``transfer`` the leader itself has asked for the election, so promises to that leader do not forbid the vote.
+    ``transfer`` means that the leader requested this election, so promises to that leader do not block the vote.
     """
 
     last_index: int
@@ -123,7 +123,7 @@ class RequestVote(Message, frozen=True, array_like=True, tag=1):
 
 
 class VoteResponse(Message, frozen=True, array_like=True, tag=2):
-    """A voter answers a candidate. It adds its last index and term, so that a new leader need not ask for them."""
+    """The response to a vote request. It includes the voter's last index and term, which saves a probe."""
 
     granted: bool
     pre_vote: bool = False
@@ -132,7 +132,7 @@ class VoteResponse(Message, frozen=True, array_like=True, tag=2):
 
 
 class AppendEntries(Message, frozen=True, array_like=True, tag=3):
-    """The leader replicates entries (§5.3). ``entries`` follow ``prev_index`` without a gap."""
+    """The leader's request to replicate ``entries``, which directly follow ``prev_index`` (§5.3)."""
 
     prev_index: int
     prev_term: int
@@ -141,10 +141,10 @@ class AppendEntries(Message, frozen=True, array_like=True, tag=3):
 
 
 class AppendResponse(Message, frozen=True, array_like=True, tag=4):
-    """A follower answers AppendEntries. ``index`` is the last index known to match, or the refused ``prev_index``.
+    """The response to AppendEntries. ``index`` is the last matching index, or the rejected ``prev_index``.
 
-    A refusal says where to look next: ``conflict_index`` is the first index of ``conflict_term`` in the follower's log,
-    or one past its last index with ``conflict_term`` 0 when the log is too short (§5.3, last paragraph).
+    A rejection carries a hint. ``conflict_index`` is the first index of ``conflict_term`` in the follower's log. If the
+    log is too short, it is one past the last index and ``conflict_term`` is 0 (§5.3, last paragraph).
     """
 
     success: bool
@@ -154,15 +154,17 @@ class AppendResponse(Message, frozen=True, array_like=True, tag=4):
 
 
 class Heartbeat(Message, frozen=True, array_like=True, tag=5):
-    """The leader shows that it leads, without entries. ``commit`` never exceeds what the receiver is known to hold.
+    """The leader's heartbeat. ``commit`` never exceeds the receiver's match index.
 
-    ``read_id`` asks the receiver to confirm the leader for every linearizable read up to that number (thesis §6.4).
-    ``stamp`` is the sender's clock in seconds, ``echo`` the newest stamp it has of the receiver (0: none). If ``age``
-    is finite, the sender was certainly the leader ``age`` seconds before this was sent, and nothing above ``newest``
-    was committed then; the receiver may not hold ``newest`` yet (see `rayraft.raft.lease`).
+    ``read_id`` asks the receiver to confirm the leader for all read rounds up to that ID (thesis §6.4).
 
-    ``silence`` announces for how many seconds more than usual the sender may be silent, because it has nothing to do.
-    ``time`` is the log's time (0: none). The algorithm does not use it: it is for whoever leads next.
+    ``stamp`` is the sender's clock in seconds, and ``echo`` is the newest stamp it has from the receiver, or 0. If
+    ``age`` is finite, then ``age`` seconds before sending, the sender was the leader and nothing above ``newest`` was
+    committed. The receiver may not have ``newest`` yet (see `rayraft.raft.lease`).
+
+    ``silence`` requests quiescence: the idle sender may be silent for this many seconds longer than usual.
+
+    ``time`` is the log time, or 0. The algorithm does not use it; it is passed on for the next leader.
     """
 
     commit: int
@@ -176,7 +178,7 @@ class Heartbeat(Message, frozen=True, array_like=True, tag=5):
 
 
 class HeartbeatResponse(Message, frozen=True, array_like=True, tag=6):
-    """A follower answers a heartbeat; it accepts so much ``silence``."""
+    """The response to a heartbeat. ``silence`` is the quiescent period that the follower accepts."""
 
     read_id: int = 0
     stamp: float = 0.0
@@ -185,10 +187,10 @@ class HeartbeatResponse(Message, frozen=True, array_like=True, tag=6):
 
 
 class InstallSnapshot(Message, frozen=True, array_like=True, tag=7):
-    """The leader sends a snapshot, because the follower's next entry is gone from its log (§7).
+    """A snapshot for a follower whose next entry has been compacted from the leader's log (§7).
 
-    The core sends one message for a whole snapshot, with ``total`` 0 and ``data`` empty. The replica turns it into a
-    series of these messages, each with a chunk at ``offset`` of ``total``.
+    The core emits one message per snapshot, with ``total`` 0 and empty ``data``. The replica expands it into a series
+    of messages, each carrying the chunk at ``offset`` out of ``total`` bytes.
     """
 
     snapshot: SnapshotMeta
@@ -198,37 +200,37 @@ class InstallSnapshot(Message, frozen=True, array_like=True, tag=7):
 
 
 class InstallSnapshotResponse(Message, frozen=True, array_like=True, tag=8):
-    """A follower holds ``offset`` bytes of the snapshot at ``index``: the leader goes on there."""
+    """Reports that the follower has ``offset`` bytes of the snapshot at ``index``. The leader resumes there."""
 
     index: int
     offset: int
 
 
 class TimeoutNow(Message, frozen=True, array_like=True, tag=9):
-    """The leader hands over: the receiver campaigns at once, without a pre-vote (thesis §3.10)."""
+    """Tells the target of a leadership transfer to campaign immediately, without a pre-vote (thesis §3.10)."""
 
 
 class ReadIndexRequest(Message, frozen=True, array_like=True, tag=10):
-    """A follower asks for an index at which its own state may answer the reads that wait there (thesis §6.4)."""
+    """A follower's request for an index at which it may serve its pending reads (thesis §6.4)."""
 
     id: int
 
 
 class ReadIndexResponse(Message, frozen=True, array_like=True, tag=11):
-    """The leader answers the request ``id``, once a quorum has confirmed that it leads."""
+    """The response to request ``id``, sent once a quorum has confirmed the leader."""
 
     id: int
     index: int
 
 
 class Removed(Message, frozen=True, array_like=True, tag=12):
-    """The receiver was removed by a committed configuration. That is final, because ids are never used again."""
+    """Tells the receiver that a committed configuration removed it. This is permanent: IDs are never reused."""
 
 
 class StateDigest(Message, frozen=True, array_like=True, tag=13):
-    """A node reports the digest of its state right after entry ``index``; an empty digest: it has none.
+    """A node's state digest right after entry ``index``. The digest is empty if the node has none.
 
-    The algorithm does not use it: replicas compare their states (`rayraft.replica.divergence`).
+    The Raft core ignores this message. Replicas use it to compare states (`rayraft.replica.divergence_check`).
     """
 
     index: int
@@ -236,20 +238,20 @@ class StateDigest(Message, frozen=True, array_like=True, tag=13):
 
 
 class SnapshotRequest(Message, frozen=True, array_like=True, tag=14):
-    """A node whose state is wrong asks the leader for a snapshot of ``index`` or later."""
+    """A halted node's request for a snapshot at ``index`` or later."""
 
     index: int
 
 
 class StepsRequest(Message, frozen=True, array_like=True, tag=15):
-    """A leader wants to know how long the receiver takes with the entries that come with this message.
+    """Asks a follower to report its latency spans for the entries that accompany this message.
 
-    The algorithm uses neither this nor the report: replicas measure their steps (`rayraft.replica.tracing`).
+    The Raft core ignores this message and the report. Replicas use them for tracing (`rayraft.replica.tracing`).
     """
 
 
 class StepsReport(Message, frozen=True, array_like=True, tag=16):
-    """How many seconds the sender took to take the entries, to write them, and to sync them."""
+    """A follower's latency spans, in seconds: waiting to process the entries, writing them and syncing them."""
 
     turn: float
     write: float

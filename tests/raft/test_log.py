@@ -67,7 +67,7 @@ def test_entries_that_are_there_already_erase_nothing() -> None:
 def test_what_is_committed_is_never_replaced() -> None:
     log = log_with(1, 1)
     log.commit_to(2)
-    with pytest.raises(AssertionError, match="conflicts with a committed one"):
+    with pytest.raises(AssertionError, match="conflicts with a committed entry"):
         log.accept(1, 1, entries(2, 2))
 
 
@@ -76,7 +76,7 @@ def test_the_commit_index_never_passes_the_log_nor_goes_back() -> None:
     assert log.commit_to(2)
     assert not log.commit_to(1)
     assert log.commit == 2
-    with pytest.raises(AssertionError, match="was the log lost"):
+    with pytest.raises(AssertionError, match="Was the log lost"):
         log.commit_to(3)
 
 

@@ -143,7 +143,7 @@ def test_the_known_bug_of_single_server_changes() -> None:
         group.drop(dst=1)
         group.deliver(RequestVote)
         group.deliver(VoteResponse)
-    with pytest.raises(ChangeRefused, match="entry of its term"):
+    with pytest.raises(ChangeRefused, match="entry in its term"):
         group.change(remove(3), at=4, careful=False)
     group.settle()
     change_and_settle(group, remove(3), at=4, careful=False)
@@ -158,7 +158,7 @@ def test_no_change_before_the_leaders_first_commit() -> None:
     group.campaign(2)
     while not group[2].is_leader:
         group.deliver()
-    with pytest.raises(ChangeRefused, match="entry of its term"):
+    with pytest.raises(ChangeRefused, match="entry in its term"):
         group.change(remove(3), at=2)
     group.settle()
     assert group.change(remove(3), at=2)
@@ -253,7 +253,7 @@ def test_a_change_to_voters_that_are_silent_is_refused() -> None:
     group = led_by_1()
     group.isolate(3)
     group.run(1.5)
-    with pytest.raises(ChangeRefused, match=r"silent: \[3\]"):
+    with pytest.raises(ChangeRefused, match=r"unreachable: \[3\]"):
         group.change(remove(2))
     group.change(remove(2), careful=False)
     group.run(0.1)
@@ -265,7 +265,7 @@ def test_a_learner_that_never_answered_does_not_pass_for_alive() -> None:
     group = led_by_1(1)
     group.change(learn(2))
     group.settle()
-    with pytest.raises(ChangeRefused, match=r"silent: \[2\]"):
+    with pytest.raises(ChangeRefused, match=r"unreachable: \[2\]"):
         group.change(add(2))
     group.join(2)
     group.run(0.2)
@@ -277,7 +277,7 @@ def test_a_new_leader_does_not_take_the_dead_for_alive() -> None:
     group = led_by_1(3)
     group.crash(1)
     group.elect(2)
-    with pytest.raises(ChangeRefused, match=r"silent: \[1\]"):
+    with pytest.raises(ChangeRefused, match=r"unreachable: \[1\]"):
         group.change(remove(3))
 
 
@@ -349,7 +349,7 @@ def test_an_explicit_joint_phase_lasts_until_somebody_leaves_it() -> None:
     group.hold_joint(*SWAP)
     group.run(5.0)
     assert group[1].configuration.is_joint
-    with pytest.raises(ChangeRefused, match="leave it first"):
+    with pytest.raises(ChangeRefused, match="Leave it first"):
         group.change(add(6))
     group.end_joint()
     assert group[4].configuration == Configuration(voters=(1, 4, 5), highest_id=5)
@@ -632,14 +632,14 @@ def test_ids_are_never_used_again() -> None:
     group = led_by_1()
     change_and_settle(group, remove(3))
     for change in (add(3), learn(3), MembershipChange(ChangeKind.ADD_WITNESS, 3)):
-        with pytest.raises(ChangeRefused, match="use 4 or higher"):
+        with pytest.raises(ChangeRefused, match="Use 4 or higher"):
             group.change(change)
     group.compact(1)
     group.crash(1)
     group.restart(1)
     group.elect(1)
     group.run(0.1)
-    with pytest.raises(ChangeRefused, match="use 4 or higher"):
+    with pytest.raises(ChangeRefused, match="Use 4 or higher"):
         group.change(learn(3), careful=False)
 
 

@@ -38,9 +38,9 @@ from tests.raft.test_quorum import check_overlap
 # --- the reference library's files ------------------------------------------------------------------------------------
 
 REFUSALS = {
-    "config is already joint": "a joint configuration is in force",
-    "can't apply simple config change in joint config": "a joint configuration is in force",
-    "can't leave a non-joint config": "no joint configuration is in force",
+    "config is already joint": "the group is in a joint configuration",
+    "can't apply simple config change in joint config": "the group is in a joint configuration",
+    "can't leave a non-joint config": "the group is not in a joint configuration",
     "can't make a zero-voter config joint": "there are no voters yet",
     "removed all voters": "no voter would be left",
     "more than one voter changed without entering joint config": "more than one voter would change at once",
@@ -171,11 +171,11 @@ def test_ids_are_never_used_again() -> None:
     group = simple(simple(Configuration((1, 2, 3)), changes_of("v7")), changes_of("r7"))
     assert (group.voters, group.highest_id) == ((1, 2, 3), 7)
     for word in ("v7", "l5", "w4", "v8 v6", "r3 v3"):
-        with pytest.raises(ChangeRefused, match="use 8 or higher"):
+        with pytest.raises(ChangeRefused, match="Use 8 or higher"):
             check_fresh(group, changes_of(word))
     check_fresh(group, changes_of("v8 l9 r1 l2 v2 v0 u4"))
     assert simple(group, changes_of("v9 r9")).highest_id == 9, "also one that was a member only on the way"
-    with pytest.raises(ChangeRefused, match="use 4 or higher"):
+    with pytest.raises(ChangeRefused, match="Use 4 or higher"):
         check_fresh(Configuration((1, 3)), changes_of("v2"))
     check_fresh(Configuration(), changes_of("v1"))
 
@@ -207,7 +207,7 @@ def test_who_comes_during_a_joint_phase_that_ends_by_itself_is_to_ask_again(word
     options = {"auto_leave": True} if " " in words else {}
     for auto_leave, error in ((True, ChangePending), (False, ChangeRefused)):
         joint = enter_joint(Configuration((1, 2, 3)), changes_of("r3 v4"), auto_leave=auto_leave)
-        with pytest.raises(ChangeRefused, match="a joint configuration is in force") as refused:
+        with pytest.raises(ChangeRefused, match="the group is in a joint configuration") as refused:
             change(joint, changes_of(words), **options)
         assert refused.type is error
 
