@@ -1,4 +1,4 @@
-"""One node of a group, without Ray, threads or a clock of its own: see `Replica`."""
+"""One node of a Raft group, independent of Ray, threads and the system clock. See `Replica`."""
 
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.replica import Replica, Transport

@@ -1,6 +1,6 @@
-"""Operators' orders to a leader: change the members or the leader, or get past an entry that ends processes.
+"""Admin requests: change the membership or the leader, or get past a poison entry.
 
-Each order is answered when it is done, or cannot be done.
+Each request gets its reply once it has completed or failed.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from rayraft.replica.health import StateHealth
 
 
 class ChangeMembers(msgspec.Struct, frozen=True, tag=1):
-    """Make all ``changes`` at once, jointly if that is needed (Raft §6)."""
+    """Apply all ``changes`` atomically, through joint consensus if necessary (Raft §6)."""
 
     changes: list[MembershipChange]
-    members: list[NodeId] = []  # the order is refused if one of these is not a member
+    members: list[NodeId] = []  # the request is rejected unless all of these nodes are members
 
 
 class PreferLeaders(msgspec.Struct, frozen=True, tag=2):
@@ -37,13 +37,13 @@ class TransferLeadership(msgspec.Struct, frozen=True, tag=3):
 
 
 class RepairEntry(msgspec.Struct, frozen=True, tag=4):
-    """Have all nodes apply an entry at which they are stuck as ``repair`` says."""
+    """Make all nodes apply the entry at which they are stuck as ``repair`` specifies."""
 
     repair: Repair
 
 
 class TryAgain(msgspec.Struct, frozen=True, tag=5):
-    """Have the node that gets this, leader or not, apply the entry at ``index`` again: the cause has been removed."""
+    """Make the receiving node, leader or not, retry the entry at ``index`` after the cause has been fixed."""
 
     index: int
 
@@ -61,21 +61,22 @@ def encode_order(order: Order) -> bytes:
 @dataclass(slots=True)
 class OpenOrder:
     order: Order
-    index: int  # of the entry that the order made; 0 if it made none
+    index: int  # index of the entry that the request appended, or 0
     answer: Answer
 
 
 class Administration:
-    """The orders that a leader is carrying out.
+    """The admin requests that a leader is processing.
 
-    1. Each is answered exactly once: OK when it is done, REFUSED when the core refuses it, BUSY when the core will take
-       it shortly, NOT_LEADER when leadership was lost meanwhile: then the operator must check whether it was done.
+    1. Each request gets exactly one reply: OK when it has completed, REFUSED if the core rejects it, BUSY if it should
+       be retried shortly, or NOT_LEADER if leadership was lost. After NOT_LEADER, the operator must check whether it
+       took effect.
     """
 
     def __init__(self, raft: Raft, applying: Applying, health: StateHealth) -> None:
         self._raft, self._health = raft, health
         self._applying = applying
-        self.orders: list[OpenOrder] = []  # that are not done yet
+        self.orders: list[OpenOrder] = []
 
     def submit(self, data: bytes, answer: Answer) -> None:
         raft = self._raft
@@ -95,7 +96,7 @@ class Administration:
         if isinstance(order, ChangeMembers):
             if gone := set(order.members) - set(self._raft.log.configurations.newest.members()):
                 raise ProposalRefused(
-                    f"nodes {sorted(gone)} are not members: somebody else has changed the group. Check who is in it"
+                    f"nodes {sorted(gone)} are not members, so the group was changed concurrently. Check its membership"
                 )
             return self._raft.propose_changes(order.changes)
         if isinstance(order, PreferLeaders):
@@ -110,18 +111,19 @@ class Administration:
         return 0
 
     def _repair(self, repair: Repair) -> int:
-        """Propose a repair: one at a time, and only of an entry that this leader has not applied."""
+        """Propose a repair. Only one may be uncommitted, and its target must not be applied on this leader."""
         stuck, log, leads = self._health.stuck, self._raft.log, self._raft.is_leader
         if leads and (stuck is None or stuck.index > repair.index):
-            raise ProposalRefused(f"the leader has applied entry {repair.index}: there is nothing to repair")
+            raise ProposalRefused(f"the leader has applied entry {repair.index}, so there is nothing to repair")
         if log.repairs.last_of(repair.index) > log.commit:
-            raise ChangePending(f"a repair of entry {repair.index} is not committed yet: ask again shortly")
+            raise ChangePending(f"a repair of entry {repair.index} is not committed yet. Try again shortly")
         if leads and repair in self._applying.repairs_of(repair.index):
-            return log.commit  # once is enough: a snapshot may lie between two, and the second would overrule its state
+            # Do not append a duplicate. If a snapshot fell between the two, the second would invalidate its state.
+            return log.commit
         return self._raft.propose_repair(repair)
 
     def answer_finished(self) -> None:
-        """Answer the orders that are done; call this after every turn as long as there are ``orders``."""
+        """Reply to the requests that have finished. Call this after every turn while any are pending."""
         still_open = []
         for item in self.orders:
             data = self._outcome(item)
@@ -139,7 +141,7 @@ class Administration:
             if raft.leader == item.order.target:
                 return reply(Status.OK)
             if raft.is_leader and not raft.transferring:
-                return reply(Status.REFUSED, b"the target did not take over within an election timeout: is it healthy?")
+                return reply(Status.REFUSED, b"the target did not take over within an election timeout. Is it healthy?")
             return None if raft.is_leader or not raft.leader else not_leader(raft.leader, raft.term)
         if not raft.is_leader:
             return not_leader(raft.leader, raft.term)

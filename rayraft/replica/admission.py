@@ -1,4 +1,4 @@
-"""The door to the leader's log: it decides which requests may enter now, and knows who waits for which reply."""
+"""Admission control for the leader's log: orders and deduplicates requests, and tracks their callers."""
 
 from __future__ import annotations
 
@@ -11,24 +11,23 @@ from rayraft.machine.sessions import SessionTable
 
 Answer: TypeAlias = Callable[[bytes], None]
 
-MAX_EARLY = 64  # requests of one session that may wait for an earlier one: more than any client keeps in flight
+MAX_EARLY = 64  # out-of-order requests held per session; more than any client keeps in flight
 
 
 class Admission:
-    """The requests under way at the leader, and the callers that wait for replies.
+    """The requests in flight at the leader, and the callers waiting for their replies.
 
-    1. Requests of a session enter the log in the order of their numbers, each once in this leadership.
-    2. All callers with the same key get the same reply, exactly once; after `refuse_all` nobody waits.
-    3. At most `MAX_EARLY` requests of a session wait for an earlier one.
+    1. A session's requests enter the log in sequence order, each at most once per leadership term.
+    2. All callers with the same key get the same reply, exactly once. After `reject_all`, no caller is waiting.
+    3. At most `MAX_OUT_OF_ORDER` requests per session wait for an earlier one.
 
-    The table of applied sessions has the last word (`SessionTable`); this class only keeps out of the log what the
-    table would refuse.
+    The `SessionTable` is authoritative. This class only keeps requests that the table would reject out of the log.
     """
 
     def __init__(self, sessions: SessionTable) -> None:
         self._sessions = sessions
         self.waiting: dict[RequestKey, list[Answer]] = {}  # empty on a follower
-        self._proposed: dict[int, int] = {}  # session -> the highest number given to the log in this leadership
+        self._proposed: dict[int, int] = {}  # session -> highest sequence number proposed in this term
         self._early: dict[int, dict[int, tuple[bytes, Answer]]] = {}
 
     @property
@@ -36,7 +35,7 @@ class Admission:
         return len(self.waiting)
 
     def admit(self, request: bytes, answer: Answer) -> list[bytes]:
-        """Return the requests that may enter the log now, in order: this one if it is next, and any waiting for it."""
+        """Return the requests that may enter the log now: this one if it is next, and any held behind it."""
         try:
             header = request_header(request)
         except struct.error:
@@ -44,13 +43,13 @@ class Admission:
             return []
         session, number, _ = header
         waiting = self.waiting.get((session, number))
-        if waiting is not None:  # a retry of a request that is under way
+        if waiting is not None:  # a retry of an in-flight request
             waiting.append(answer)
             return []
         applied = self._sessions.applied(session)
         if applied is None or session == NEW_SESSION or number == LAST:
-            # Only the log can show that a session is gone: a leader that does not know yet that it was deposed does not
-            # know the newest sessions.
+            # Only the log can prove that a session has expired, because a deposed leader may not know the newest
+            # sessions.
             self.waiting[session, number] = [answer]
             return [request]
         last = max(applied, self._proposed.get(session, 0))  # the highest number known to be in the log
@@ -75,7 +74,7 @@ class Admission:
         early[header.number] = (request, answer)
 
     def _next_ones(self, session: int, number: int) -> Iterator[bytes]:
-        """Let those in that have waited for the request ``number``."""
+        """Admit the held requests that directly follow request ``number``."""
         early = self._early[session]
         while number + 1 in early:
             number += 1
@@ -87,12 +86,12 @@ class Admission:
             del self._early[session]
 
     def answered(self, key: RequestKey, data: bytes) -> None:
-        """Answer the callers that wait here for the request ``key``, which was applied."""
+        """Send the reply to every caller waiting for the applied request ``key``."""
         for answer in self.waiting.pop(key, ()):
             answer(data)
 
     def refuse_all(self, data: bytes) -> None:
-        """Answer everyone who waits with ``data``: leadership is gone or has just begun, so they must ask again."""
+        """Reply with ``data`` to all waiting callers, who must retry because leadership has changed."""
         waiting, early = self.waiting, self._early
         self.waiting, self._early, self._proposed = {}, {}, {}
         for answers in waiting.values():
@@ -103,9 +102,9 @@ class Admission:
                 answer(data)
 
     def prune(self) -> None:
-        """Forget the numbers of sessions that have nothing under way: the table of applied sessions knows them.
+        """Drop the sequence numbers of sessions with nothing in flight, since the session table has them.
 
-        Requests that wait for an earlier one are refused if their session is gone.
+        Held requests are rejected if their session has expired.
         """
         done = [
             session for session, number in self._proposed.items() if self._sessions.applied(session) in (None, number)

@@ -1,4 +1,4 @@
-"""Applying entries to one node's state, with care if an entry has ended the process or was repaired."""
+"""Applying committed entries to the state, with special handling for poison and repaired entries."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from rayraft.storage.deaths import Deaths
 
 Replies: TypeAlias = list[tuple[RequestKey, bytes]]
 
-_DIGEST = EntryKind.DIGEST  # looking up a member of an enum class costs a call in Python 3.11
-MAX_DEATHS = 3  # of processes at one entry; after the second the fatal call is known
+_DIGEST = EntryKind.DIGEST  # an enum member lookup costs a function call in Python 3.11
+MAX_DEATHS = 3  # process crashes allowed per entry; the second one identifies the poison call
 
 
 class Applying:
-    """The step from the log to the object.
+    """Applies log entries to the replicated object.
 
-    1. An entry at which the process has ended `MAX_DEATHS` times is not applied again until something has changed: it
-       was repaired, an operator wants it tried again, or a later state has come from another node.
-    2. An entry is applied as all its repairs in the log say; the core holds it back until these are committed.
-    3. A node that comes to a repair, but has applied the repaired entry without it, has a wrong state.
-    4. After an entry has halted the node, nothing is applied before `restore` or `try_resume`.
+    1. An entry that has crashed the process `MAX_CRASHES` times is not applied again until it is repaired, an operator
+       requests a retry, or a later state arrives from another node.
+    2. An entry is applied as all its repairs in the log specify. The core holds it back until they are committed.
+    3. If a node reaches a repair after applying its target without it, the node's state is incorrect.
+    4. After an entry has halted the node, nothing is applied until `restore` or `try_resume`.
     """
 
     def __init__(
@@ -44,10 +44,10 @@ class Applying:
         self._log, self._machine, self._health = log, machine, health
         self._state_check, self._halt = state_check, halt
         self._deaths = deaths
-        self._honoured: set[Repair] = set()  # since the state was restored
+        self._honoured: set[Repair] = set()  # repairs applied since the state was restored
 
     def restore(self, state: BinaryIO, index: int) -> None:
-        """Replace the state by that of a snapshot of ``index``."""
+        """Replace the state with that of a snapshot at ``index``."""
         self._machine.restore(state)
         self._honoured.clear()
         self._health.stuck = None
@@ -55,20 +55,20 @@ class Applying:
             self._deaths.acquit()
 
     def apply(self, entry: Entry) -> Replies:
-        """Take in the next committed entry, also on a node that is halted; return the replies to its requests."""
+        """Process the next committed entry, even on a halted node. Return the replies to its requests."""
         replies = self.execute(entry) if self._health.halted is None else []
         if entry.kind is _DIGEST:
             self._state_check.on_entry(entry)
         return replies
 
     def execute(self, entry: Entry) -> Replies:
-        """Apply the next entry to the state, or halt the node if it must not be applied."""
+        """Apply the next entry to the state, or halt the node if the entry must not be applied."""
         index, notes = entry.index, self._deaths.notes
         notes.applying = index
         try:
             usual = index != notes.suspect and index < self._log.repairs.first
             outcome = self._machine.apply(entry) if usual else self._apply_with_care(entry)
-        except Exception:  # the entry has not ended the process: this does not count as a death
+        except Exception:  # the process survived, so this does not count as a crash
             self._deaths.note_refused()
             raise
         if isinstance(outcome, HaltReason):
@@ -103,7 +103,7 @@ class Applying:
         return replies
 
     def repairs_of(self, index: int) -> list[Repair]:
-        """Return the repairs of the entry at ``index``, each once: an operator may have repeated an order."""
+        """Return the repairs of the entry at ``index``, without the duplicates from repeated admin requests."""
         indexes = self._log.repairs.of(index, self._log.commit)
         return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
 
@@ -113,17 +113,17 @@ class Applying:
 
     def _why_stuck(self, entry: Entry) -> Stuck:
         position = self._deaths.position
-        command = "a command (which one is not known)" if position is None else format_call(call_at(entry, position))
+        command = "an unidentified command" if position is None else format_call(call_at(entry, position))
         return Stuck(entry.index, position, command, self._deaths.count, self._deaths.reached)
 
-    # --- going on -----------------------------------------------------------------------------------------------------
+    # --- resuming -----------------------------------------------------------------------------------------------------
 
     def try_resume(self) -> bool:
-        """Stop being stuck if there is a new reason to apply the entry; return whether there is one."""
+        """Clear the stuck state if there is a new reason to apply the entry. Return whether it was cleared."""
         if self._health.stuck is None:
             return False
         index, commit = self._health.stuck.index, self._log.commit
-        if self._log.repairs.commit_for(commit, commit) < index:  # one is not committed yet
+        if self._log.repairs.commit_for(commit, commit) < index:  # a repair is not committed yet
             return False
         if self._deaths.count < MAX_DEATHS or self._deaths.is_news(len(self.repairs_of(index))):
             self._health.stuck = None
@@ -133,7 +133,7 @@ class Applying:
         self._deaths.close()
 
     def try_again(self, index: int) -> bool:
-        """Allow the entry at ``index`` to be applied again, for an operator; return whether this node was stuck."""
+        """Allow an operator's retry of the entry at ``index``. Return whether this node was stuck there."""
         if self._health.stuck is None or self._health.stuck.index != index:
             return False
         self._deaths.forgive()
@@ -141,10 +141,10 @@ class Applying:
 
     @property
     def settled(self) -> bool:
-        """Return whether the state may be saved.
+        """Return whether a snapshot of the state may be taken.
 
-        It may not between a repaired entry and its repair: a node that started from there would not know that it has
-        applied the entry as the repair says.
+        It may not be taken between a repaired entry and its repair, because a node that started from that snapshot
+        would not know that the repair was already honored.
         """
         if not self._honoured:
             return True

@@ -1,4 +1,4 @@
-"""Log compaction (§7): the state is saved now and then, and the entries before it are deleted from the log."""
+"""Log compaction (§7): take periodic snapshots and delete the entries that they cover."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ from rayraft.replica.transfer import SnapshotSender
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 log = logging.getLogger("rayraft")
-LARGE_SNAPSHOT = 8 << 20  # bytes; from here on, freeing the old state first is worth a full garbage collection
+LARGE_SNAPSHOT = 8 << 20  # bytes; at this size, freeing the old state first is worth a full garbage collection
 
 
 class Compaction:
-    """The snapshots that one node's log begins with: its own, and those that came from other nodes.
+    """Manages the snapshots at the start of a node's log, both its own and those received from other nodes.
 
-    1. Entries are deleted only when a later snapshot is durable and the log's store has recorded it; only then is the
+    1. Entries are deleted only after a later snapshot is durable and recorded in the log store. Only then is the
        previous snapshot deleted.
-    2. No snapshot is taken of a state that is known to be wrong.
-    3. If states are compared, a snapshot is recorded, and so sent to others, only after a comparison at its index or
-       later has confirmed this node's state (`StateCheck.checked`). So a wrong state does not spread, a restart begins
-       from a right one, and the log has everything since. The exception: the next snapshot is due and there was no
-       verdict yet.
-    4. One snapshot is saved at a time, or one waits to be recorded: recording it deletes all others.
+    2. No snapshot is taken of a state that is known to be incorrect.
+    3. If states are compared, a snapshot is recorded, and so becomes available to other nodes, only after a comparison
+       at or after its index has confirmed this node's state (`StateCheck.checked`). An incorrect state therefore cannot
+       spread, a restart begins from a correct one, and the log has everything since. The exception is when the next
+       snapshot falls due before there is a verdict.
+    4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others.
     """
 
     def __init__(
@@ -59,22 +59,22 @@ class Compaction:
         self._store, self._snapshots, self._snapshotter = store, snapshots, snapshotter
         self._health, self._pause, self._applying, self._state_check = health, pause, applying, state_check
         self._sender, self._admission, self._counters = sender, admission, counters
-        # The sizes of the last applied entries, which follow one another up to the last one.
+        # The sizes of the most recently applied entries, in log order.
         self._sizes = deque[int](maxlen=config.snapshot_trailing)
         self._due_after, self._bytes_since = self._staggered_start()
-        # The index of the last attempt to save the state, or of the snapshot that it came from.
+        # The index of the last snapshot attempt, or of the snapshot that the state was restored from.
         self._tried_at = store.snapshot().index
         self._ordered = False
-        self._handed_over = False  # it has tried to, for the snapshot that is due
-        self._keep_from = 0  # the log's first index once the snapshot that is being saved is durable
-        self._candidate: SnapshotMeta | None = None  # durable, and recorded only when it is checked
-        self.has_work = True  # whether `compact_if_due` may have something to do
-        self.error = ""  # why the last snapshot could not be saved, or received from another node
+        self._handed_over = False  # whether a leadership transfer was attempted for the snapshot that is due
+        self._keep_from = 0  # the first log index to keep once the snapshot in progress is durable
+        self._candidate: SnapshotMeta | None = None  # durable, but not recorded until it is verified
+        self.has_work = True  # whether `compact_if_due` may have work to do
+        self.error = ""  # why the last snapshot could not be saved or received
 
     def _staggered_start(self) -> tuple[int, int]:
-        """Return after how many entries the first snapshot is due, and how many bytes count as applied already.
+        """Return the number of entries until the first snapshot, and the byte count to start from.
 
-        Each member begins at another point of the interval, so that they do not all save their states at one moment.
+        Each member starts at a different point in the interval, so that members do not all take snapshots at once.
         """
         config, members = self._config, sorted(self._raft.configuration.members())
         if self._raft.id not in members:
@@ -82,10 +82,10 @@ class Compaction:
         share = members.index(self._raft.id) / len(members)
         return max(1, round((1 - share) * config.snapshot_entries)), int(share * config.snapshot_bytes)
 
-    # --- news from the replica ----------------------------------------------------------------------------------------
+    # --- notifications from the replica -------------------------------------------------------------------------------
 
     def applied(self, entries: Sequence[Entry]) -> None:
-        """Count the next entries, which were applied."""
+        """Count newly applied entries toward the next snapshot."""
         for entry in entries:
             size = len(entry.data) + RECORD_BYTES
             self._bytes_since += size
@@ -95,17 +95,17 @@ class Compaction:
             self.has_work = True
 
     def replaced(self, index: int) -> None:
-        """Note that the state now comes from a snapshot of ``index`` and the entries after it."""
+        """Record that the state was rebuilt from a snapshot at ``index`` and the entries after it."""
         self._tried_at, self.has_work = max(self._tried_at, index), True
 
     def drop_unrecorded(self) -> None:
-        """Drop a snapshot that is not recorded yet, because the state is wrong."""
+        """Drop any unrecorded or requested snapshot, because the state is incorrect."""
         self._candidate, self._ordered = None, False
 
-    # --- snapshots from which the state comes -------------------------------------------------------------------------
+    # --- restoring from a snapshot ------------------------------------------------------------------------------------
 
     def load(self, snapshot: SnapshotMeta) -> None:
-        """Replace the state by that of ``snapshot``, which is recorded, and delete all others."""
+        """Restore the state from the recorded ``snapshot``, and delete all other snapshots."""
         if snapshot.index:
             state = self._snapshots.load(snapshot)
             self._pause.wait()
@@ -116,16 +116,16 @@ class Compaction:
         self._snapshots.discard_except(snapshot)
 
     def adopt(self, snapshot: SnapshotMeta) -> None:
-        """Replace the state by another node's ``snapshot``. The log has its entries, and stays."""
+        """Restore the state from another node's ``snapshot``. The log already covers it and is kept."""
         keep_from = snapshot.index + 1 - self._config.snapshot_trailing
         self._store.compact(snapshot, max(self._store.first_index(), keep_from))
         self.load(snapshot)
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState, *, bare: bool) -> None:
-        """Replace state and log by the leader's ``snapshot``. A ``bare`` one, for a witness, came without data."""
+        """Replace the state and the log with the leader's ``snapshot``. A witness's is ``bare`` (no data)."""
         if bare:
-            self._snapshots.save(snapshot, self._machine.save)  # an empty state: a restart loads the snapshot
-        # Entries after the snapshot may be committed already, but they are written later: until then the stored commit
+            self._snapshots.save(snapshot, self._machine.save)  # an empty state for a restart to load
+        # Entries after the snapshot may already be committed, but they are written later. Until then, the stored commit
         # index must not include them.
         self._store.install(snapshot, HardState(hard_state.term, hard_state.vote, snapshot.index))
         if bare:
@@ -136,7 +136,7 @@ class Compaction:
         self._sizes.clear()
         self._counters.snapshots_installed += 1
 
-    # --- when a snapshot is due ---------------------------------------------------------------------------------------
+    # --- deciding when to take a snapshot -----------------------------------------------------------------------------
 
     @property
     def saving(self) -> bool:
@@ -144,12 +144,12 @@ class Compaction:
 
     @property
     def busy(self) -> bool:
-        """Return whether `compact_if_due` has something to do soon, even if nothing comes in."""
+        """Return whether `compact_if_due` has work to do soon, even without any input."""
         return self.has_work and (self._snapshotter.busy or self._wants())
 
     @property
     def unchecked(self) -> int:
-        """Return the index of the snapshot that waits for a comparison of states; 0 if none does."""
+        """Return the index of the snapshot that is waiting for a state comparison, or 0."""
         return self._candidate.index if self._candidate is not None else 0
 
     def _due(self) -> bool:
@@ -160,14 +160,15 @@ class Compaction:
         return self._health.halted is None and (self._ordered or self._due())
 
     def _may_save(self) -> bool:
-        """Return whether saving can begin. A leader prepares first, because everyone waits while it is copied."""
+        """Return whether a snapshot can start. A leader prepares first, because its fork stalls every client."""
         free = not self._snapshotter.busy and self._raft.apply_limit == UNBOUNDED
         return free and (not self._raft.is_leader or (not self._hands_over() and self._snapshotter.prepare()))
 
     def _hands_over(self) -> bool:
-        """Transfer leadership before a long pause, once per snapshot; return whether that is under way.
+        """Transfer leadership before a long pause, once per snapshot. Return whether a transfer is in progress.
 
-        Not for a snapshot that was ordered: a node may wait for the leader's, and all may have got the same order.
+        Requested snapshots are exempt, because a node may be waiting for the leader's snapshot, and every node may have
+        received the same request.
         """
         snapshotter = self._snapshotter
         may = not (self._handed_over or self._ordered)
@@ -179,28 +180,28 @@ class Compaction:
     # --- taking and recording snapshots -------------------------------------------------------------------------------
 
     def order(self) -> None:
-        """Have a snapshot taken as soon as that is prepared."""
+        """Request a snapshot as soon as one can be taken."""
         self._ordered, self.has_work = self._health.halted is None, True
 
     def compact_if_due(self) -> None:
-        """Save the state when that is due, and cut the log when that is done."""
+        """Take a snapshot if one is due, and compact the log once it is complete."""
         try:
             if self._snapshotter.busy or self._candidate is not None:
                 self._record_if_checked()
             if self._wants() and self._may_save():
                 if self._due():
-                    self._record()  # without a verdict for so long: the log must not grow for ever
+                    self._record()  # there is still no verdict, and the log must not grow forever
                 self.begin_snapshot()
         except RetryWithoutFork:
             self._tried_at, self._due_after = self._store.snapshot().index, 1
-        except SnapshotNotSaved as error:  # the log is complete without it; the next attempt is when one is due
+        except SnapshotNotSaved as error:  # the log is still complete, so retry when the next snapshot is due
             if not self.error:
                 log.warning("node %d: %s", self._raft.id, error)
             self.error = str(error)
         self.has_work = self._ordered or self._candidate is not None or self._snapshotter.busy or self._due()
 
     def begin_snapshot(self) -> None:
-        """Begin to save the state as it is. Raise SnapshotNotSaved."""
+        """Start a snapshot of the current state. Raise SnapshotNotSaved on failure."""
         self._ordered, self._handed_over, self.has_work = False, False, True
         index = self._raft.log.applied
         term = self._raft.log.term(index)
@@ -209,7 +210,7 @@ class Compaction:
             return
         if term is None or index <= self._store.snapshot().index or index == self.unchecked:
             return
-        if not members.voters:  # a node that has just joined must first learn the members from the log
+        if not members.voters:  # a node that has just joined must first learn the membership from the log
             return
         self._candidate = None
         self._bytes_since, self._tried_at = 0, index
@@ -219,7 +220,7 @@ class Compaction:
         self._pause.during(reader, index)
 
     def _trailing(self) -> int:
-        """Return how many entries stay in the log, so that a follower a little behind needs no snapshot."""
+        """Return how many entries to keep in the log, so that a slightly lagging follower needs no snapshot."""
         count, room = 0, self._config.snapshot_trailing_bytes
         for size in reversed(self._sizes):
             room -= size
@@ -229,7 +230,7 @@ class Compaction:
         return count
 
     def _record_if_checked(self) -> None:
-        """Record a snapshot that is durable and checked."""
+        """Record the pending snapshot once it is durable and verified."""
         done = self._snapshotter.poll() if self._snapshotter.busy else None
         if done is not None and self._health.halted is None:
             self._candidate = done
@@ -237,20 +238,21 @@ class Compaction:
             self._record()
 
     def record_for(self, index: int) -> None:
-        """Record the snapshot that waits, for a node that needs one of ``index`` or later.
+        """Record the pending snapshot for a node that needs one at ``index`` or later.
 
-        The comparison found too few equal states to confirm it, but it did not find this node wrong.
+        This applies when the comparison had too few matching states to confirm the snapshot, but did not show this node
+        to be incorrect.
         """
         if index <= self.unchecked <= self._state_check.settled:
             self._record()
 
     def _record(self) -> None:
-        """Record the snapshot that waits, and cut the log."""
+        """Record the pending snapshot and compact the log."""
         done, self._candidate = self._candidate, None
         if done is None or done.index <= self._store.snapshot().index:
             return
         self._store.compact(done, max(self._store.first_index(), min(self._keep_from, done.index + 1)))
-        if not self._sender.outgoing:  # else a slow follower would never get a whole one
+        if not self._sender.outgoing:  # otherwise a slow follower might never receive a complete snapshot
             self._snapshots.discard_except(done)
         self._counters.snapshots += 1
         self._admission.prune()

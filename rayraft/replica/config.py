@@ -15,29 +15,31 @@ class ReplicaConfig:
     """The settings of one node. Sizes are in bytes, times in seconds."""
 
     raft: RaftConfig
-    # A snapshot is taken after this many entries or bytes were applied since the last one, whichever comes first. Rare
-    # snapshots cost a longer replay at a restart and more disk; each snapshot costs a pass over the whole state.
+    # A snapshot is taken after this many entries or bytes have been applied since the last one, whichever comes first.
+    # Infrequent snapshots mean a longer replay on restart and more disk usage, while each snapshot costs a pass over
+    # the whole state.
     snapshot_entries: int = 100_000
     snapshot_bytes: int = 256 << 20
-    # This many entries or bytes before a snapshot stay in the log, whichever is less, so that a follower that is a
-    # little behind needs no snapshot.
+    # This many entries or bytes before a snapshot, whichever is less, are kept in the log so that a slightly lagging
+    # follower needs no snapshot.
     snapshot_trailing: int = 1_000
     snapshot_trailing_bytes: int = 64 << 20
-    # Bytes per second that the snapshots to all followers may take of the network together; 0: no limit.
+    # The combined bandwidth limit for snapshot transfers to all followers. 0 means no limit.
     snapshot_bytes_per_second: int = 128 << 20
-    # Replicas compare digests of their states after this many entries, in a young group sooner (`StateCheck`), and
-    # before a snapshot replaces a part of the log; 0: never. A digest is a pass over the whole state in a forked
-    # process, which takes longer than pickling it. Frequent comparisons find a command that is not deterministic
-    # sooner, and cost more.
+    # Replicas compare state digests after this many entries, sooner in a new group (`StateCheck`), and before a
+    # snapshot replaces part of the log. 0 disables comparisons. A digest is a pass over the whole state in a forked
+    # child and takes longer than pickling. Frequent comparisons detect a nondeterministic command sooner, but cost
+    # more.
     digest_entries: int = 0
-    # A leader hands over to another node when three of its turns within ten election timeouts took longer than this
-    # part of an election timeout. A smaller value reacts to a failing disk sooner; one that is too small takes a large
-    # command for a failing disk.
+    # A leader transfers leadership when three of its event-loop iterations within ten election timeouts each take
+    # longer than this fraction of an election timeout. A smaller value reacts to a failing disk sooner, but may mistake
+    # a large command for one.
     slow_turn: float = 0.3
-    # A process that nobody can ask about is taken for dead after so long without a sign. A holder of a lock that hears
-    # nothing of the group knows a tenth of that time before that it may lose it.
+    # The liveness timeout: a process whose status cannot be checked is declared dead after this long without a
+    # keepalive. A lock holder that has lost contact with the group learns that it may lose the lock a tenth of this
+    # time earlier.
     silence: float = 90.0
-    # Requests that wait when a turn begins are put together into entries of at most this size.
+    # Requests that are waiting when a turn starts are batched into entries of at most this size.
     max_entry_bytes: int = 1 << 20
 
     def __post_init__(self) -> None:

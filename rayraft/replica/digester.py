@@ -1,4 +1,4 @@
-"""Computing the digest of a state in a forked copy of the process, or in a thread if no copy fits."""
+"""Computing a state digest in a forked child, or in a thread if there is not enough memory to fork."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from rayraft.replica.headroom import headroom, state_bytes
 from rayraft.replica.hugepages import LargePages
 from rayraft.replica.pausing import Reader
 
-QUERIES = 0  # instead of an index: the search for queries that change the state
+QUERIES = 0  # a pseudo-index that identifies the search for queries that modify the state
 
 
 class Digester:
-    """Computes one digest at a time; a new one takes the place of one that is under way.
+    """Computes one digest at a time. A new digest replaces the one in progress.
 
-    This one computes at once, and so always gives the same run: for the simulator and for small states.
+    This base class computes synchronously, so it is deterministic. It suits the simulator and small states.
     """
 
     def __init__(self) -> None:
@@ -26,44 +26,44 @@ class Digester:
         self._digest = b""
 
     def prepare(self) -> bool:
-        """Prepare the process, so that `begin` takes little time; return whether that is done, else call it again."""
+        """Prepare the process so that `begin` is fast. Call this repeatedly until it returns True."""
         return True
 
     def pauses(self) -> bool:
-        """Return whether a digest that begins now would pause the node."""
+        """Return whether starting a digest now would pause the node."""
         return False
 
     def has_headroom(self, copies: int, extra: int) -> bool:
-        """Return whether so many more copies of the state, and ``extra`` bytes, fit into memory."""
+        """Return whether ``copies`` more copies of the state, plus ``extra`` bytes, fit in memory."""
         return True
 
     def begin(self, index: int, digest: Callable[[], bytes]) -> Reader | None:
-        """Start on the digest of the state as it is now, after entry ``index``.
+        """Start a digest of the current state, which is at entry ``index``.
 
-        If this returns a reader, the state must not change until it ends.
+        If this returns a reader, the state must not change until the reader has finished.
         """
         self.busy, self._index, self._digest = True, index, digest()
         return None
 
     def poll(self) -> tuple[int, bytes] | None:
-        """Return (index, digest) if one has ended since the last call; the digest is empty if it failed."""
+        """Return (index, digest) if a digest has finished since the last call. A failed digest is empty."""
         if not self.busy:
             return None
         self.close()
         return self._index, self._digest
 
     def close(self) -> None:
-        """Give up the digest that is under way."""
+        """Cancel the digest in progress."""
         self.busy = False
 
 
 class ForkDigester(Digester):
-    """Computes in a child process that shares the memory copy-on-write, so that the parent stops only for the fork.
+    """Computes digests in a copy-on-write child process, so the parent pauses only for the fork.
 
-    A child that does not end within ``timeout`` seconds (a lock was held at the moment of the fork) is killed, and
-    there is no digest of that index. Nor is there one if no child can be started, or if it runs out of headroom.
+    A child that does not finish within ``timeout`` seconds (for example, because a lock was held during the fork) is
+    killed, and that index gets no digest. The same applies if the child cannot start or runs out of headroom.
 
-    Without headroom for a child, a thread computes while the node pauses (`rayraft.replica.pausing`).
+    If there is no headroom for a child, a thread computes the digest while the node pauses (`rayraft.replica.pausing`).
     """
 
     def __init__(self, *, timeout: float = 300.0) -> None:
@@ -89,7 +89,7 @@ class ForkDigester(Digester):
         if fork_fits():
             with suppress(OSError):
                 self._child = fork(digest)
-        elif index != QUERIES:  # that search changes the state, so it needs a copy
+        elif index != QUERIES:  # that search modifies the state, so it requires a fork
             self._reader = Reader(digest)
         self._deadline = time.monotonic() + self._timeout
         return self._reader

@@ -13,20 +13,20 @@ from rayraft.versions import between_versions
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
-    """The digests at the mark ``index``, and the ``voters`` that keep the state: a majority of these decides."""
+    """The digests at the digest point ``index``. A majority of ``voters``, which store the state, decides."""
 
     index: int
     voters: tuple[NodeId, ...]
     digests: dict[NodeId, bytes]
 
     def agreed(self) -> bytes | None:
-        """Return the digest that a majority of the voters has, if there is one."""
+        """Return the digest that a majority of the voters share, or None."""
         votes = Counter(self.digests[node] for node in self.voters if node in self.digests)
         digest, count = max(votes.items(), key=lambda item: item[1], default=(None, 0))
         return digest if count >= majority(len(self.voters)) else None
 
     def suspects(self) -> tuple[NodeId, ...]:
-        """Return the nodes that differ from the majority, or else from the largest group, or all if groups tie."""
+        """Return the nodes that differ from the majority or the largest group. On a tie, return all nodes."""
         groups = Counter(self.digests.values()).most_common(2)
         tied = len(groups) == 2 and groups[0][1] == groups[1][1]
         right = self.agreed() or (None if tied or not groups else groups[0][0])
@@ -36,14 +36,14 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
 @between_versions
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """A difference between states: at which index, on which nodes, and by which command once that is known."""
+    """A mismatch between replica states: its index, the nodes involved and, once known, the cause (``culprit``)."""
 
     index: int
     nodes: tuple[NodeId, ...]
-    by_majority: bool  # a majority agrees, so the ``nodes`` are known to be wrong
+    by_majority: bool  # whether a majority agrees, so ``nodes`` are known to be incorrect
     culprit: str = ""
-    over: bool = False  # a later comparison found all states equal
-    by_query: bool = False  # ``culprit`` names a query that changes the object
+    over: bool = False  # whether it is resolved: a later comparison found all states equal
+    by_query: bool = False  # whether ``culprit`` names a query that modifies the object
 
     def __str__(self) -> str:
         names = " and ".join(map(str, self.nodes))
@@ -52,6 +52,6 @@ class Divergence:
         if not self.by_majority:
             is_was = "differed" if self.over else "differ"
             who = f"the states {is_was} at index {self.index} and no majority agreed (suspected: node {names})"
-        why = self.culprit or "the command that caused it is not known (yet)"
-        rule = "" if self.by_query else ". A command must depend on nothing but the state and its arguments"
+        why = self.culprit or "the command that caused it is not known yet"
+        rule = "" if self.by_query else ". A command must depend only on the state and its arguments"
         return f"{who}; {why}{rule}"

@@ -1,8 +1,8 @@
-"""Comparing the states of replicas at equal index: this finds commands that are not deterministic, and broken memory.
+"""Comparing replica states at the same index, to detect nondeterministic commands and memory corruption.
 
-Now and then the leader logs a *mark*, a DIGEST entry without data. Every node that keeps the state computes its digest
-right after that entry and reports it to the leader. Then the leader logs the *verdict*, a DIGEST entry with the
-reported digests. So all nodes judge by the same figures, and each judges itself by its own digest.
+The leader periodically appends a *digest point*, a DIGEST entry without data. Every node that stores the state computes
+its digest right after that entry and reports it to the leader. The leader then appends the *verdict*, a DIGEST entry
+with the reported digests. All nodes therefore see the same results, and each checks its own digest against them.
 """
 
 from __future__ import annotations
@@ -27,14 +27,16 @@ from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.status import Counters
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
-MAX_EVIDENCE = 256 << 20  # bytes of the snapshot, and of the entries after it, that are searched for a bad command
-PATIENCE = 10  # election timeouts that the leader waits for the digest of a node that answers messages
-STAGGER = 0.15  # s between turns: forking 400 MB stops a node for 30 ms, or for 60 if two do it on two processors
-FAR_BEHIND = 100  # entries; a node so far behind reaches a mark later than the others, and needs no turn
-TENFOLD = 10  # a young group compares after this many entries, then after this many times as many
-AT_LEAST_EVERY = 60.0  # s, while anything changes
-SHARE = 0.002  # the part of its time that a node spends at most on digests that are due only because of that
-PAUSED_SHARE = 0.1  # of its time, at most, that a leader without headroom for a fork pauses for counted digests
+MAX_EVIDENCE = 256 << 20  # size limit for the snapshot, and for the entries after it, when searching for the cause
+PATIENCE = 10  # election timeouts that the leader waits for the digest of a responsive node
+# Seconds between the nodes' digests. Forking 400 MB stalls a node for 30 ms, or 60 ms if two fork on two cores.
+STAGGER = 0.15
+FAR_BEHIND = 100  # entries; a node this far behind reaches a digest point late anyway, so it does not wait
+TENFOLD = 10  # a new group compares states at each power of this number of entries
+AT_LEAST_EVERY = 60.0  # seconds between comparisons while the state keeps changing
+SHARE = 0.002  # maximum fraction of a node's time spent on digests triggered by that interval
+# Maximum fraction of its time that a leader with no headroom to fork pauses for digests triggered by entry count.
+PAUSED_SHARE = 0.1
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -43,28 +45,28 @@ _decoder = msgspec.msgpack.Decoder(Verdict)
 
 @dataclass(slots=True)
 class Comparison:
-    """One node's view of the comparison at the mark ``index``, which it reached at the time ``began``."""
+    """One node's view of the comparison at the digest point ``index``, which it reached at time ``began``."""
 
     index: int
     began: float
-    turn: float | None = None  # when this node may begin with its digest; None: it has begun, or has no state
-    # The digests known here: this node's own, and on the leader those that were reported. None: that node has none.
+    turn: float | None = None  # when this node may start its digest; None once started, or without a state
+    # This node's digest and, on the leader, the reported ones. None means that the node has no digest.
     digests: dict[NodeId, bytes | None] = field(default_factory=dict)
-    ready_at: float | None = None  # when the leader had its own digest
-    verdict: tuple[int, Verdict] | None = None  # with its index, if it came before this node's own digest
-    reported: tuple[NodeId, float] | None = None  # to which leader this node has last sent its digest, and when
+    ready_at: float | None = None  # when the leader's own digest finished
+    verdict: tuple[int, Verdict] | None = None  # a verdict that arrived before this node's digest, with its index
+    reported: tuple[NodeId, float] | None = None  # the leader that this node last sent its digest to, and when
 
 
 class StateCheck:
-    """One node's part in the comparisons.
+    """One node's role in the state comparisons.
 
-    1. A digest is of the state right after the mark, without anything of later entries, however late it is computed.
-    2. A node is judged by a digest that this very process computed of the state it still has: `forget` must follow
-       every replacement of the state.
-    3. ``checked`` is the highest mark at which a majority had this node's state. A snapshot of a later index may be of
-       a wrong state: the replica neither records nor sends it.
-    4. Witnesses take no part, because they have no state. A new witness may not know yet that it is one: so the leader
-       ignores its reports, and no node judges itself before it knows that it is a member.
+    1. A digest reflects the state right after the digest point and no later entry, however late it is computed.
+    2. A node is evaluated only by a digest that this process computed from the state it still has, so `reset` must
+       follow every replacement of the state.
+    3. ``checked`` is the highest digest point at which a majority shared this node's state. A snapshot at a later index
+       may be incorrect, so the replica neither records nor sends it.
+    4. Witnesses have no state and do not take part. A new witness may not know its role yet, so the leader ignores its
+       reports, and no node evaluates itself before it knows that it is a member.
     """
 
     def __init__(
@@ -87,19 +89,19 @@ class StateCheck:
         self._send, self._halt = send, halt
         self.digester = digester
         self._on_divergence = on_divergence
-        self._every = config.digest_entries  # entries between two marks; 0: never
+        self._every = config.digest_entries  # entries between digest points; 0 disables them
         snapshot_index = store.snapshot().index
-        self._took = 0.0  # s, the newest digest of this node as the leader
-        self._paused = False  # whether this node paused for its newest digest
+        self._took = 0.0  # duration of this node's last digest as the leader, in seconds
+        self._paused = False  # whether this node paused for its last digest
         self._newest = Comparison(snapshot_index, raft.now)
-        self._proposed = (0, 0)  # (term, index) of the DIGEST entry that this node logged last
-        self.settled = snapshot_index  # marks up to here have their verdict
-        self.has_work = False  # whether something is compared or reported now; if not, a leader logs the next mark ...
-        self.due_at = UNBOUNDED  # ... when it has applied so much, ...
-        self.due = FOREVER  # ... or at this time
+        self._proposed = (0, 0)  # (term, index) of the last DIGEST entry that this node proposed
+        self.settled = snapshot_index  # digest points up to this index have a verdict
+        self.has_work = False  # whether a comparison or report is in progress
+        self.due_at = UNBOUNDED  # the applied index at which the next digest point is due
+        self.due = FOREVER  # the time at which the next digest point is due
         self._count_from(snapshot_index)
         self.checked = snapshot_index
-        self._investigated = 0  # the index of the divergence that was last investigated
+        self._investigated = 0  # index of the last divergence that was investigated
 
     @property
     def found(self) -> Divergence | None:
@@ -108,12 +110,12 @@ class StateCheck:
 
     @property
     def marked(self) -> int:
-        """Return the index of the newest mark."""
+        """Return the index of the newest digest point."""
         return self._newest.index
 
     @property
     def apply_limit(self) -> int:
-        """Return the last entry that may be applied before this node has begun with its digest."""
+        """Return the last index that may be applied until this node has started its digest."""
         return UNBOUNDED if self._newest.turn is None else self.marked
 
     def compare(self) -> None:
@@ -124,17 +126,18 @@ class StateCheck:
             self._investigate(found)
 
     def send_digest(self) -> None:
-        """Begin with this node's digest or report it, and note whether there is more to do soon."""
+        """Start or report this node's digest, and update ``has_work``."""
         self._begin_if_its_turn()
         if (report := self._report()) is not None:
             self._send([report])
-        waits = self._newest.turn is not None or self.marked > self.settled  # for this node's turn, or for the verdict
+        waits = self._newest.turn is not None or self.marked > self.settled  # for this node's slot or for the verdict
         self.has_work = waits or self.digester.busy or self._health.divergence is not None
 
     def _count_from(self, index: int) -> None:
-        """Count the entries until the next mark from ``index``, that of the last DIGEST entry.
+        """Schedule the next digest point, counting from the last DIGEST entry at ``index``.
 
-        A young group compares early, because one with few commands would get to `_every` entries only after months.
+        A new group compares early, because one with few commands could take months to reach `_interval_entries`
+        entries.
         """
         early = TENFOLD ** len(str(index))  # the next power of ten
         self._counted_from = index
@@ -142,23 +145,23 @@ class StateCheck:
             self.due_at = min(index + self._every, early if early < self._every else UNBOUNDED)
             self.due = self._newest.began + max(AT_LEAST_EVERY, self._took / SHARE)
 
-    # --- the log's side -----------------------------------------------------------------------------------------------
+    # --- log entries --------------------------------------------------------------------------------------------------
 
     def on_entry(self, entry: Entry) -> None:
-        """Take in a DIGEST entry that is committed."""
+        """Process a committed DIGEST entry."""
         if self._raft.is_witness:
             return
         self.has_work = True
         if entry.data:
             self._count_from(entry.index)
             verdict = _decoder.decode(entry.data)
-            if verdict.index > self.settled:  # else two leaders have logged a verdict for the same mark
+            if verdict.index > self.settled:  # otherwise a second leader has appended a verdict for the same point
                 self.settled = verdict.index
                 self._judge(entry.index, verdict)
             return
         self._newest = Comparison(entry.index, self._raft.now)
         self._count_from(entry.index)
-        # A node that paused at every mark of a backlog might never catch up.
+        # A node that paused at every digest point in a backlog might never catch up.
         skips = self._raft.log.commit - entry.index > self._every and self.digester.pauses()
         if self._health.halted is None and not skips:
             self._wait(self._turns_before() * STAGGER)
@@ -167,7 +170,7 @@ class StateCheck:
             self._newest.digests[self._raft.id] = None
 
     def _turns_before(self) -> int:
-        """Return how many turns at the newest mark come before this node's."""
+        """Return the number of stagger slots before this node's at the newest digest point."""
         raft, configuration = self._raft, self._raft.configuration
         if raft.leader in (NO_NODE, raft.id) or raft.id not in configuration.members():
             return 0
@@ -185,7 +188,7 @@ class StateCheck:
         self._newest.turn, self._raft.apply_limit = None, self._pause.limit
 
     def _begin_if_its_turn(self) -> None:
-        """Begin with the digest if it is this node's turn. A node that has just won an election does not wait."""
+        """Start the digest once this node's slot has come. A newly elected leader does not wait."""
         turn = self._newest.turn
         if turn is not None and (self._raft.now >= turn or self._raft.is_leader):
             self._release_apply()
@@ -194,7 +197,7 @@ class StateCheck:
             self._pause.during(reader, self.marked)
 
     def _poll(self) -> None:
-        """Take in a digest that is ready, and judge this node if the verdict has waited for it."""
+        """Collect a finished digest, and evaluate any verdict that was waiting for it."""
         if (done := self.digester.poll()) is None:
             return
         index, digest = done
@@ -216,7 +219,7 @@ class StateCheck:
             self._health.divergence = replace(self._health.divergence, culprit=told, by_query=True)
 
     def _judge(self, index: int, verdict: Verdict) -> None:
-        """Judge this node by the ``verdict`` at ``index``, and halt it if its state is wrong."""
+        """Check this node against the ``verdict`` at ``index``, and halt it if its state is incorrect."""
         newest, id, trusted = self._newest, self._raft.id, self._health.halted is None
         own = None
         if verdict.index == newest.index and id in self._raft.configuration.members():
@@ -235,22 +238,20 @@ class StateCheck:
             self._investigate(self._health.divergence)
         elif suspects:
             known, by_majority = self._health.divergence, agreed is not None
-            if known is None or known.over or known.by_majority:  # that one was repaired: another command is to blame
+            # That divergence was repaired, so this one has a new cause.
+            if known is None or known.over or known.by_majority:
                 known = Divergence(0, (), False)
             self._health.divergence = replace(
                 known, index=verdict.index, nodes=suspects, by_majority=by_majority, over=False
             )
-        elif agreed is not None and self._health.divergence is not None and trusted:
+        elif agreed is not None and (known := self._health.divergence) is not None and trusted:
             absent = set(self._raft.configuration.members()) - verdict.digests.keys()
-            self._health.divergence = replace(
-                self._health.divergence,
-                over=self._health.divergence.over or absent.isdisjoint(self._health.divergence.nodes),
-            )
+            self._health.divergence = replace(known, over=known.over or absent.isdisjoint(known.nodes))
         if trusted and own is not None and own == agreed:
             self.checked = max(self.checked, verdict.index)
 
     def forget(self, index: int) -> None:
-        """Start over, because the state was replaced by that of a snapshot of ``index``, which others have checked."""
+        """Start over after the state was replaced from a snapshot at ``index`` that other nodes have verified."""
         self.digester.close()
         self._release_apply()
         newest = self._newest
@@ -263,12 +264,13 @@ class StateCheck:
             self.digester.begin(QUERIES, self._machine.guard.find_culprits)
         self.has_work = True
 
-    # --- the cause ----------------------------------------------------------------------------------------------------
+    # --- finding the cause --------------------------------------------------------------------------------------------
 
     def _investigate(self, found: Divergence) -> None:
-        """Hand out the last checked state and the entries after it, once for each divergence.
+        """Pass the last verified state and the entries after it to the callback, once per divergence.
 
-        Entries beyond `MAX_EVIDENCE` bytes are left out. Both are read at once, because the rebuilding replaces them.
+        Entries beyond `MAX_EVIDENCE_BYTES` are omitted. Everything is read immediately, because the rebuild replaces
+        it.
         """
         if self._on_divergence is None or found.index == self._investigated:
             return
@@ -280,9 +282,9 @@ class StateCheck:
             return
         entries, size = list[Entry](), 0
         while (low := snapshot.index + 1 + len(entries)) <= found.index and size < MAX_EVIDENCE:
-            # Two processes rebuild the state. Each holds the evidence, and this one holds it twice.
+            # Two processes replay the state. Each holds the evidence, and this process holds it twice.
             if not self.digester.has_headroom(copies=2, extra=4 * (stored + size)):
-                self.name("there is not enough free memory to search for the command: try rayraft.check_determinism")
+                self.name("there is not enough free memory to search for the command. Try rayraft.check_determinism")
                 return
             more = self._raft.log.entries(low, self._raft.config.max_apply_bytes, found.index + 1)
             entries += more
@@ -290,11 +292,11 @@ class StateCheck:
         self._on_divergence(Evidence(snapshots.load(snapshot).read() if snapshot.index else b"", entries))
 
     def name(self, culprit: str) -> None:
-        """Note which command has caused the divergence."""
+        """Record which command caused the divergence."""
         if self._health.divergence is not None and not self._health.divergence.by_query:
             self._health.divergence = replace(self._health.divergence, culprit=culprit)
 
-    # --- the leader's side --------------------------------------------------------------------------------------------
+    # --- leader -------------------------------------------------------------------------------------------------------
 
     def propose(self, unchecked: int) -> bool:
         """Propose a digest point or a verdict if one is due. Return whether an entry was proposed.
@@ -304,7 +306,7 @@ class StateCheck:
         """
         raft, newest = self._raft, self._newest
         term, index = self._proposed
-        if term == raft.term and index > raft.log.applied:  # the last one is under way
+        if term == raft.term and index > raft.log.applied:  # the previous entry is still in flight
             return False
         if newest.index > self.settled:
             if not self._have_enough():
@@ -312,7 +314,7 @@ class StateCheck:
             voters = tuple(sorted(raft.configuration.all_voters() - set(raft.configuration.witnesses)))
             known = {node: digest for node, digest in sorted(newest.digests.items()) if digest is not None}
             data = _encoder.encode(Verdict(newest.index, voters, known))
-        elif self._mark_due(unchecked) and self.digester.prepare():  # everyone waits while the leader forks
+        elif self._mark_due(unchecked) and self.digester.prepare():  # the leader's fork stalls every client
             data = b""
         else:
             return False
@@ -330,7 +332,7 @@ class StateCheck:
         return self._raft.now >= self.due and applied > self._counted_from
 
     def _have_enough(self) -> bool:
-        """Return whether all nodes that can report have done so. Silent ones get about as long as a digest takes."""
+        """Return whether every node that can report has done so, or the grace period has passed."""
         raft = self._raft
         now, timeout = raft.now, raft.config.election_timeout
         newest = self._newest
@@ -357,10 +359,10 @@ class StateCheck:
         if message.index == self.marked and progress is not None and not progress.witness:
             self._newest.digests[message.src] = message.digest or None
 
-    # --- a follower's side --------------------------------------------------------------------------------------------
+    # --- follower -----------------------------------------------------------------------------------------------------
 
     def _report(self) -> StateDigest | None:
-        """Return this node's digest for the leader, again and again until there is a verdict: a message may be lost."""
+        """Return this node's report when it is due. It is resent until there is a verdict, in case it is lost."""
         raft, newest = self._raft, self._newest
         if newest.index <= self.settled or raft.leader in (NO_NODE, raft.id) or raft.id not in newest.digests:
             return None

@@ -1,4 +1,4 @@
-"""Has a leader log the calls that are due: those that commands have ordered with `rayraft.after` and `after_end`."""
+"""Proposes the calls scheduled with `rayraft.after` and `rayraft.on_process_exit` when they fall due."""
 
 from __future__ import annotations
 
@@ -11,15 +11,16 @@ from rayraft.replica.clock import TurnClock
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 
-KEPT_SECONDS = 10.0  # a restart of all nodes sets the log's time back by no more than this while calls are to come
+KEPT_SECONDS = 10.0  # while timers are pending, a restart of all nodes sets log time back by at most this much
 
 
 class DueCalls:
-    """The leader's part in calls that are made later.
+    """The leader's handling of scheduled calls.
 
-    1. A call is made by an entry of the log, so on every node at the same place, and by no entry of a deposed leader.
-    2. One such entry is under way at a time.
-    3. The command that orders a call at the end of a process may come after the news of that end.
+    1. A call is made by a log entry, so it runs at the same index on every node, and never from a deposed leader's
+       entry.
+    2. At most one such entry is in flight.
+    3. The command that schedules a call for a process's exit may arrive after the exit was reported.
     """
 
     def __init__(
@@ -28,22 +29,22 @@ class DueCalls:
         self._raft, self._machine, self._clock = raft, machine, clock
         self._log_time, self._liveness = log_time, liveness
         self.timers = machine.services.timers
-        self._entry = 0  # the last one of this kind
-        self._nothing_at = (0, 0)  # `Timers.orders` and `Liveness.news` when nothing was due
+        self._entry = 0  # index of the last entry proposed here
+        self._nothing_at = (0, 0)  # `Timers.orders` and `Liveness.news` at the last check that found nothing due
         self.next_due = FOREVER  # when to call `propose` again
 
     @property
     def awaited(self) -> list[str]:
-        """The processes at whose end a call is to be made, as far as these are not known to be over."""
+        """The processes that have an exit callback and are not known to be dead."""
         return [one for one in self.timers.ends if one not in self._liveness.over]
 
     def process_shows(self, process: str, *, asks: bool) -> None:
-        """Record a keepalive from ``process``. ``asks`` is whether it came with a long poll."""
+        """Record a keepalive from ``process``. ``polling`` is whether it came with a long poll."""
         self._liveness.tick(self._raft.term, self._clock.read())
         self._liveness.show(process, awaited=process in self.timers.ends, asks=asks)
 
     def propose(self) -> None:
-        """Log what is due now, or note when something will be. Call this only on a leader that may propose."""
+        """Propose the calls that are due, or set ``next_due``. Call this only on a leader that may propose."""
         raft, now, timers = self._raft, self._clock.turn_start, self.timers
         if raft.log.applied < self._entry <= raft.log.last:
             return

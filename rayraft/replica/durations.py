@@ -1,4 +1,4 @@
-"""How long the steps of a replica take, counted in buckets. That is cheap enough to be done at every step."""
+"""Latency histograms for a replica. They are cheap enough to update on every operation."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ BOUNDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1
 
 
 class Durations:
-    """``counts`` has one number for each of `BOUNDS`, of the durations up to it, and one for those that are longer.
+    """A histogram with one bucket per upper bound in `BOUNDS`, plus an overflow bucket.
 
-    Each duration is counted in one place only.
+    The buckets are not cumulative, so each duration is counted once.
     """
 
     __slots__ = ("counts", "sum")
@@ -29,7 +29,7 @@ class Durations:
 
 
 def quantile(counts: Sequence[int], share: float) -> float:
-    """Return the seconds within which this share of the durations lies, as far as the buckets tell; NaN without any."""
+    """Estimate the ``share`` quantile in seconds from the bucket counts. Return NaN if they are all zero."""
     wanted = share * sum(counts)
     below = 0.0
     for bound, count in zip((*BOUNDS, BOUNDS[-1]), counts, strict=True):
@@ -41,10 +41,10 @@ def quantile(counts: Sequence[int], share: float) -> float:
 
 
 class Timing:
-    """What commits, syncs and turns of applying have taken since this process started.
+    """The commit, sync and apply latencies since this process started.
 
-    1. A commit lasts from the turn in which the leader takes requests until it has applied them. Those that were under
-       way when leadership was lost are not counted.
+    1. Commit latency runs from the turn in which the leader proposes a request until it has applied it. Requests that
+       were in flight when leadership was lost are not counted.
     """
 
     __slots__ = ("_clock", "apply", "commit", "sync", "under_way")
@@ -52,11 +52,11 @@ class Timing:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.commit, self.sync, self.apply = Durations(), Durations(), Durations()
-        # What was proposed and is not applied yet: the last index of some requests, when, how many.
+        # Proposals that are not applied yet, as (last index, time proposed, request count).
         self.under_way: deque[tuple[int, float, int]] = deque()
 
     def applied(self, index: int, begin: float) -> None:
-        """Note that all entries up to ``index`` are applied, which was begun at ``begin``."""
+        """Record that the entries up to ``index`` have been applied, starting at time ``begin``."""
         now = self._clock()
         self.apply.add(now - begin)
         waiting = self.under_way
@@ -65,5 +65,5 @@ class Timing:
             self.commit.add(now - since, requests)
 
     def forget(self) -> None:
-        """Forget the requests that are under way."""
+        """Discard the in-flight requests."""
         self.under_way.clear()

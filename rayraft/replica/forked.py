@@ -1,12 +1,12 @@
-"""Forked copies of a node's process, made so that they disturb neither the node nor its neighbours.
+"""Forked children of a node's process, isolated so that they disturb neither the node nor its neighbors.
 
-1. A copy ends with its node, whatever it is doing, even if it hangs on a lock that was held at the moment of the fork.
-2. It holds nothing that was open in the node. Otherwise the node's connections would stay open after its end, and the
-   other nodes and Ray would take it for a node that is slow to answer.
-3. In the background it gets the processor last, and one such copy on a machine works at a time.
-4. Its result and its failures come through its pipe, never from its exit status. If SIGCHLD is ignored, which Ray may
-   leave so, the kernel reaps the copy, and its process id may already belong to another process.
-5. It gives up before its pages exhaust the memory, and is the OOM killer's first choice if that comes too late.
+1. A child exits with its node, even if it is blocked on a lock that was held during the fork.
+2. It keeps none of the node's open files. Otherwise the node's connections would outlive the node, and Ray and the
+   other nodes would mistake it for a slow one.
+3. A background child runs at low priority, and only one runs per machine at a time.
+4. Its result or failure is reported through its pipe, never through its exit status. If SIGCHLD is ignored, as Ray may
+   leave it, the kernel reaps the child and its PID may already belong to another process.
+5. It aborts before its pages exhaust memory, and is the OOM killer's first choice if that comes too late.
 """
 
 from __future__ import annotations
@@ -29,48 +29,48 @@ from typing import Final
 
 from rayraft.replica.headroom import headroom, heap_bytes
 
-NICENESS = 5  # added to the parent's: a third of its share if both want a processor, so that the copy ends in time
-LONGEST_WAIT = 60.0  # s that a copy waits for others on the machine; one that hangs must not stop the rest
-POLL_EVERY = 0.02  # s
-COPY_RATE = 4 << 30  # bytes per second at which the headroom may shrink between two checks
-MAX_RESULT: Final = 4095  # bytes; a pipe takes them and `_DONE` at once, without a reader
+NICENESS = 5  # added to the parent's; under contention the child gets a third of its share, enough to finish in time
+LONGEST_WAIT = 60.0  # seconds to wait for other children on the machine, so a hung one cannot block the rest
+POLL_EVERY = 0.02  # seconds
+COPY_RATE = 4 << 30  # the assumed maximum rate, in bytes per second, at which headroom shrinks
+MAX_RESULT: Final = 4095  # bytes; together with `_DONE`, this fits in a pipe without blocking
 
-_DONE: Final = b"+"  # precedes the result; any other byte precedes the reason of a failure
+_DONE: Final = b"+"  # prefixes a result; any other byte prefixes a failure reason
 _FAILED: Final = b"-"
 _NO_HEADROOM: Final = b"m"
-_copies: set[Copy] = set()  # copies of this process that may not have ended yet
+_copies: set[Copy] = set()  # children that may still be running
 _made = 0
 _SET_PARENT_DEATH_SIGNAL = 1  # Linux: PR_SET_PDEATHSIG
-_prctl = getattr(ctypes.CDLL(None), "prctl", None)  # looked up here: a copy must not wait for the loader's lock
+_prctl = getattr(ctypes.CDLL(None), "prctl", None)  # resolved early, since a child must not wait for the loader lock
 
 
 class Orphaned(Exception):
-    """The node has ended, so nobody needs the copy's work."""
+    """The node has exited, so the child's work is no longer needed."""
 
 
 class CopyFailed(Exception):
-    """A copy has ended without a result."""
+    """A forked child exited without a result."""
 
 
 class OutOfHeadroom(CopyFailed):
-    """A copy has given up because memory ran low. The work may still fit without a fork."""
+    """A forked child aborted because memory ran low. The work may still fit without a fork."""
 
 
 class Copy:
-    """A copy of this process that works, or has ended."""
+    """A handle to a forked child, which may be running or finished."""
 
     def __init__(self, pid: int, pipe: int) -> None:
         self.pid = pid
-        self.pipe = pipe  # where the result comes out
-        self._reaped = False  # by `waitpid`, after which the pid may stand for another process
-        self._handle: int | None = None  # unlike the pid, it never stands for another process
-        with contextlib.suppress(AttributeError, OSError):  # not on every system
+        self.pipe = pipe  # the read end of the result pipe
+        self._reaped = False  # once `waitpid` has reaped the child, its PID may be reused
+        self._handle: int | None = None  # a pidfd, which unlike the PID is never reused
+        with contextlib.suppress(AttributeError, OSError):  # not available on every system
             self._handle = os.pidfd_open(pid)
             weakref.finalize(self, os.close, self._handle)
 
     def result(self) -> bytes | None:
-        """Return what the copy's work returned, or None while it goes on. Raise CopyFailed."""
-        ended = self.has_ended()  # checked before reading: then the whole result is in the pipe
+        """Return the child's result, or None while it is running. Raise ChildFailed if it failed."""
+        ended = self.has_ended()  # checked before reading, so a finished child's result is complete
         try:
             said = os.read(self.pipe, len(_DONE) + MAX_RESULT)
         except BlockingIOError:
@@ -78,13 +78,15 @@ class Copy:
                 return None
             said = b""  # another process has inherited the pipe
         if said[:1] == _NO_HEADROOM:
-            raise OutOfHeadroom("memory ran low, so its forked process gave up")
+            raise OutOfHeadroom("memory ran low, so its forked process aborted")
         if said[:1] != _DONE:
-            raise CopyFailed(said[1:].decode(errors="replace") or "its process ended without a word: was it killed?")
+            raise CopyFailed(
+                said[1:].decode(errors="replace") or "its process exited without a result and may have been killed"
+            )
         return said[1:]
 
     def wait(self, seconds: float) -> bytes:
-        """Wait for the result and end the copy. Raise CopyFailed, also if it takes longer than ``seconds``."""
+        """Wait for the result and stop the child. Raise ChildFailed on failure or after ``seconds``."""
         said = select.poll()
         said.register(self.pipe, select.POLLIN)
         try:
@@ -93,19 +95,19 @@ class Copy:
         finally:
             self.end()
         if result is None:
-            raise CopyFailed(f"its process was not done within {seconds} s")
+            raise CopyFailed(f"its process did not finish within {seconds} s")
         return result
 
     def has_ended(self) -> bool:
         try:
             return self._wait(block=False)
-        except ChildProcessError:  # it was reaped too
+        except ChildProcessError:  # already reaped
             return True
 
     def end(self) -> None:
-        """Kill the copy, unless it has ended.
+        """Kill the child if it is still running.
 
-        A thread waits for its end, because the kernel takes 0.1 s to free what a large copy has written.
+        A thread reaps it, because the kernel takes 0.1 s to free the pages that a large child has written.
         """
         os.close(self.pipe)
         with contextlib.suppress(ProcessLookupError):
@@ -113,7 +115,7 @@ class Copy:
                 signal.pidfd_send_signal(self._handle, signal.SIGKILL)
             elif not self.has_ended():
                 os.kill(self.pid, signal.SIGKILL)
-        with contextlib.suppress(RuntimeError):  # no thread can be started: the copy stays as a zombie
+        with contextlib.suppress(RuntimeError):  # without a thread, the child remains a zombie
             threading.Thread(target=self._reap, name="rayraft-reap", daemon=True).start()
 
     def _reap(self) -> None:
@@ -122,7 +124,7 @@ class Copy:
         _copies.discard(self)
 
     def _wait(self, *, block: bool) -> bool:
-        """Return whether the copy has ended. Only ``block`` reaps it, where the system allows that."""
+        """Return whether the child has exited. Where the system allows, only ``block`` reaps it."""
         if not hasattr(os, "waitid"):  # macOS
             if not self._reaped and os.waitpid(self.pid, 0 if block else os.WNOHANG)[0]:
                 self._reaped = True
@@ -134,20 +136,19 @@ class Copy:
 
 
 def fork_fits(extra: int = 0) -> bool:
-    """Return whether there is headroom for a copy that allocates ``extra`` bytes.
+    """Return whether there is headroom for a child that allocates ``extra`` bytes.
 
-    Reading a Python object writes its reference count, so a pass over the state may duplicate every page.
+    Reading a Python object updates its reference count, so a pass over the state may duplicate every page.
     """
     return heap_bytes() + extra <= headroom()
 
 
 def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool = True) -> Copy:
-    """Fork a copy of this process that calls ``work``, which returns at most `MAX_RESULT` bytes.
+    """Fork a child that calls ``work``, which must return at most `MAX_RESULT_BYTES` bytes.
 
-    The copy has the state of this moment, however late it begins (`LONGEST_WAIT`), but none of the open files. It exits
-    without any clean-up, and ends when the calling thread does. Raise OSError.
-
-    ``keep`` is a file descriptor that stays open. A copy that a caller waits for is not in the ``background``.
+    The child sees the state as of this call, however late it starts (`MAX_LOCK_WAIT_SECONDS`), but has none of the open
+    files except the descriptor ``keep``. It exits without cleanup, and is killed when the calling thread ends. Turn off
+    ``background`` if a caller is waiting for the result. Raise OSError if the fork fails.
     """
     global _made
     node = os.getpid()
@@ -159,7 +160,7 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
         os.close(pipe_end)
         raise
     if pid == 0:
-        answering = threading.Lock()  # never released: the headroom guard must not append to a result
+        answering = threading.Lock()  # never released, so the headroom guard cannot append to a result
 
         def answer(said: bytes) -> None:
             answering.acquire()
@@ -171,11 +172,11 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
         try:
             _end_with(node)
             _close_all_but({pipe_end} if keep is None else {pipe_end, keep})
-            gc.disable()  # a collection writes to every object that it visits, and so copies shared pages
+            gc.disable()  # a collection writes to every object it visits, which copies shared pages
             os.nice(NICENESS if background else 0)
             _guard_headroom(lambda: answer(_NO_HEADROOM))
             with machine_turn(lambda: _check_parent(node)) if background else contextlib.nullcontext():
-                answer(_DONE + work())  # exits while it holds the turn: the next copy needs this one's memory
+                answer(_DONE + work())  # exit while holding the lock, since the next child needs this memory
         except BaseException as error:
             answer(_FAILED + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT])
         finally:
@@ -185,17 +186,17 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
     copy = Copy(pid, pipe)
     _made += 1
     _copies.add(copy)
-    any_copy()  # forgets those that have ended
+    any_copy()  # drops the children that have exited
     return copy
 
 
 def copies_made() -> int:
-    """Return how often this process was copied."""
+    """Return how many times this process has forked."""
     return _made
 
 
 def any_copy() -> bool:
-    """Return whether a copy of this process shares its memory now."""
+    """Return whether a forked child currently shares this process's memory."""
     for copy in list(_copies):
         if copy.has_ended():
             _copies.discard(copy)
@@ -207,7 +208,7 @@ def _end_with(node: int) -> None:
         _prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
     else:
         threading.Thread(target=_exit_when_orphaned, args=(node,), name="rayraft-orphan", daemon=True).start()
-    _check_parent(node)  # it may have ended before that took effect
+    _check_parent(node)  # the parent may have exited before that took effect
 
 
 def _exit_when_orphaned(node: int) -> None:
@@ -222,7 +223,7 @@ def _check_parent(node: int) -> None:
 
 
 def _guard_headroom(give_up: Callable[[], None]) -> None:
-    """End this copy when the headroom is used up: the node and its neighbours may grow after the fork."""
+    """Abort this child when headroom runs out, since the node and its neighbors may grow after the fork."""
 
     def watch() -> None:
         while (left := headroom()) >= 0:
@@ -236,7 +237,7 @@ def _guard_headroom(give_up: Callable[[], None]) -> None:
 
 
 def _close_all_but(kept: set[int]) -> None:
-    """Close everything but ``kept`` and the standard streams: sockets, and the files of the database."""
+    """Close every descriptor, such as sockets and database files, except ``keep`` and the standard streams."""
     highest = max(map(int, os.listdir("/dev/fd")))
     for below, above in itertools.pairwise([2, *sorted(kept), highest + 1]):
         os.closerange(max(below + 1, 3), above)
@@ -244,13 +245,13 @@ def _close_all_but(kept: set[int]) -> None:
 
 @contextlib.contextmanager
 def machine_turn(check: Callable[[], None]) -> Iterator[None]:
-    """Wait until no other copy works on this machine: many at once leave no processor for commits, and no memory.
+    """Wait until no other child is working on this machine, to leave CPU and memory for commits.
 
     ``check`` is called while waiting, and may raise.
     """
     with contextlib.ExitStack() as held:
-        with contextlib.suppress(OSError):  # correctness does not depend on taking turns
-            lock = os.open(tempfile.gettempdir(), os.O_RDONLY)  # every copy finds this
+        with contextlib.suppress(OSError):  # correctness does not depend on this lock
+            lock = os.open(tempfile.gettempdir(), os.O_RDONLY)  # a path that every child shares
             held.callback(os.close, lock)
             deadline = time.monotonic() + LONGEST_WAIT
             while time.monotonic() < deadline:

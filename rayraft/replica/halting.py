@@ -1,7 +1,7 @@
-"""What a node does when its state is wrong or stuck: it halts, makes way as a leader, and rebuilds the state.
+"""Recovery of a node whose state is incorrect or stuck: it halts, gives up leadership and rebuilds its state.
 
-The new state is that of another node's snapshot and the entries after it from this node's log. The log is as good as
-any: the node goes on to vote, to acknowledge entries and, if it must, to lead. But it does not serve.
+The new state comes from another node's snapshot plus the later entries in this node's log. The log itself is sound, so
+the node still votes, acknowledges entries and, if necessary, leads. It does not serve clients.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from rayraft.replica.applying import Applying
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.health import Halt, HaltReason, StateHealth
 
-HEAR_TIMEOUTS = 3  # election timeouts in which a stuck leader learns who else is stuck
+HEAR_TIMEOUTS = 3  # election timeouts that a stuck leader waits to learn which other nodes are stuck
 
 
 class Recovery:
@@ -42,7 +42,7 @@ class Recovery:
         """Make progress on the recovery. Return whether the state has caught up with the log."""
         if self._raft.is_leader:
             self._make_way(halt)
-        if halt.reason is HaltReason.STUCK and self._applying.try_resume():  # not if found wrong since
+        if halt.reason is HaltReason.STUCK and self._applying.try_resume():  # unless it has since diverged
             halt.reason, halt.resumed = HaltReason.BEHIND, True
         if halt.reason is not HaltReason.BEHIND:
             if halt.source is None:
@@ -55,26 +55,26 @@ class Recovery:
         return self._catch_up(halt)
 
     def _request_snapshot(self, halt: Halt) -> None:
-        """Ask the leader for a snapshot, once per election timeout."""
+        """Request a snapshot from the leader, at most once per election timeout."""
         raft = self._raft
         if raft.now - halt.requested_at >= raft.config.election_timeout and raft.leader not in (NO_NODE, raft.id):
             halt.requested_at = raft.now
             self._send([SnapshotRequest(raft.term, raft.id, raft.leader, halt.index)])
 
     def _catch_up(self, halt: Halt) -> bool:
-        """Apply some entries of the log; return whether the state is as new as the log now."""
+        """Apply the next batch of entries. Return whether the state has caught up with the log."""
         log = self._raft.log
         for entry in log.entries(halt.next_index, self._raft.config.max_apply_bytes, log.applied + 1):
-            self._applying.execute(entry)  # nobody waits for the replies: all were refused when this began
-            if self._health.halted is not halt:  # the entry has halted the node anew
+            self._applying.execute(entry)  # the replies are unused, since the halt rejected all callers
+            if self._health.halted is not halt:  # the entry has halted the node again
                 return False
             halt.next_index = entry.index + 1
         return halt.next_index == log.applied + 1
 
     def _make_way(self, halt: Halt) -> None:
-        """Hand over to a healthy node, because this leader has no state. Its log is right: until then it may lead.
+        """Transfer leadership to a healthy node. The log is sound, so this node may lead until then.
 
-        A stuck leader first learns whether only some nodes are stuck: a stuck node keeps asking it for a state.
+        A stuck leader first waits to learn which other nodes are stuck, since those keep requesting a snapshot from it.
         """
         raft, found = self._raft, self._health.divergence
         unfit = set(found.nodes if found is not None else ())

@@ -1,7 +1,7 @@
-"""How much more memory this process may allocate before Ray's memory monitor or the kernel kills something.
+"""Memory headroom: how much this process can allocate before Ray's memory monitor or the kernel kills something.
 
-Every cgroup above the process (v1 or v2) may set a limit, and so does the machine. Usage is that of the whole cgroup,
-so it includes other nodes in the same container. The page cache is reclaimable and does not count.
+The machine and every cgroup above the process (v1 or v2) may impose a limit. Usage is measured for the whole cgroup, so
+it includes other nodes in the same container. The page cache is reclaimable and does not count.
 """
 
 from __future__ import annotations
@@ -17,34 +17,34 @@ from typing import Final, NamedTuple
 PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
 RAY_THRESHOLD: Final = 0.95  # the default of RAY_memory_usage_threshold
-RESERVE: Final = 0.02  # of the limit, left for commands and connections
+RESERVE: Final = 0.02  # fraction of the limit reserved for commands and connections
 MIN_RESERVE: Final = 32 << 20
 MAX_RESERVE: Final = 512 << 20
 UNLIMITED: Final = sys.maxsize
-MEMO_SLOT: Final = 16  # bytes in the hash table of the C pickler's memo
+MEMO_SLOT: Final = 16  # bytes per slot in the C pickler's memo table
 
 
 class Usage(NamedTuple):
-    """One memory limit and what counts against it, in bytes."""
+    """One memory limit and the usage that counts against it, in bytes."""
 
     used: int
     limit: int
 
     @property
     def threshold(self) -> int:
-        """The usage at which Ray's memory monitor kills workers. They inherit its settings from the raylet."""
+        """The usage at which Ray's memory monitor kills workers, which inherit its settings from the raylet."""
         by_share = int(self.limit * min(1.0, _setting("RAY_memory_usage_threshold", RAY_THRESHOLD)))
         free = int(_setting("RAY_min_memory_free_bytes", -1))
         return by_share if free < 0 else max(by_share, self.limit - free)
 
     @property
     def headroom(self) -> int:
-        """What may still be allocated; negative once the reserve below the threshold is in use."""
+        """The bytes that can still be allocated. It is negative once the reserve below the threshold is in use."""
         return self.threshold - self.used - min(max(int(self.limit * RESERVE), MIN_RESERVE), MAX_RESERVE)
 
 
 def usage() -> Usage | None:
-    """Return the limit with the least headroom, or None where the system reports none."""
+    """Return the limit with the least headroom, or None if the system reports no limit."""
     machine = _numbers(PROC / "meminfo")
     total = machine.get("MemTotal:", UNLIMITED >> 10) << 10
     found = [Usage(total - (machine["MemAvailable:"] << 10), total)] if "MemAvailable:" in machine else []
@@ -60,7 +60,7 @@ def headroom() -> int:
 
 
 def heap_bytes() -> int:
-    """Return the anonymous resident memory of this process: the most that copy-on-write can duplicate."""
+    """Return this process's anonymous resident memory, which is the most that copy-on-write can duplicate."""
     try:
         _, resident, shared, *_ = map(int, (PROC / "self/statm").read_text().split())
     except (OSError, ValueError):
@@ -72,14 +72,14 @@ _AT_IMPORT: Final = heap_bytes()
 
 
 def state_bytes() -> int:
-    """Return an upper estimate of the replicated object's size: what the heap has grown by since the node started."""
+    """Return an upper estimate of the replicated object's size: the heap growth since the node started."""
     return max(0, heap_bytes() - _AT_IMPORT)
 
 
 def memo_bytes() -> int:
-    """Estimate the peak size of the C pickler's memo if it meets every object of this process.
+    """Estimate the peak size of the C pickler's memo if it visits every object in this process.
 
-    The table is at most two thirds full and doubles, and the old one is still allocated while it does.
+    The table is at most two-thirds full and grows by doubling, during which the old table is still allocated.
     """
     slots = 1 << (sys.getallocatedblocks() * 3 // 2).bit_length()
     return MEMO_SLOT * slots * 3 // 2
@@ -99,7 +99,7 @@ def megabytes(size: float) -> str:
 def _cgroups() -> Iterator[Path]:
     """Yield the memory cgroups of this process, innermost first.
 
-    A container may see its own cgroup at the root of the mount, and then the directories below do not exist.
+    A container may see its own cgroup at the root of the mount, in which case the subdirectories do not exist.
     """
     paths = {"": "", "memory": ""}  # by mount: v2, v1
     with contextlib.suppress(OSError, ValueError):
@@ -113,7 +113,7 @@ def _cgroups() -> Iterator[Path]:
 
 
 def _usage_of(cgroup: Path, total: int) -> Usage | None:
-    """Return the usage of a cgroup, if it is limited to less than the ``total`` of the machine."""
+    """Return the usage of a cgroup, or None unless its limit is below the machine's ``total``."""
     if (used := _number(cgroup / "memory.current")) is not None:
         limits, prefix = [_number(cgroup / "memory.max"), _number(cgroup / "memory.high")], ""
     elif (used := _number(cgroup / "memory.usage_in_bytes")) is not None:
@@ -129,7 +129,7 @@ def _usage_of(cgroup: Path, total: int) -> Usage | None:
 def _number(file: Path) -> int | None:
     try:
         return int(file.read_bytes())
-    except (OSError, ValueError):  # "max" is no limit
+    except (OSError, ValueError):  # "max" means no limit
         return None
 
 

@@ -15,12 +15,12 @@ from rayraft.replica.status import Stuck
 
 
 class HaltReason(enum.Enum):
-    """Why a node has no state from which it could answer."""
+    """Why a node cannot serve from its state."""
 
     DIVERGED = "its state differs from that of the majority"
-    STUCK = "the next entry ends its process"  # the state is right, and goes on when that has changed
+    STUCK = "the next entry crashes its process"  # the state is correct and can resume once that is resolved
     OVERRULED = "it has applied a command that an operator has skipped"
-    BEHIND = "its new state is not as new as the log yet"
+    BEHIND = "its new state has not caught up with the log yet"
 
 
 @dataclass(slots=True, eq=False)

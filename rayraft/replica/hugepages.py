@@ -1,8 +1,7 @@
-"""Large pages: memory is gathered into them before a process is forked, so that the fork stops it for less time.
+"""Collapsing memory into huge pages before a fork, which shortens the pause that the fork causes.
 
-During a fork the kernel goes through the pages of the process: 30 ms for 400 MB in pages of 4 KiB, 10 ms in pages of 2
-MiB. Linux splits a large page in place when parent or child writes to it, so nothing more is copied later (from 5.8
-on).
+A fork walks the page tables of the process. For 400 MB, that takes 30 ms with 4 KiB pages and 10 ms with 2 MiB pages.
+Since Linux 5.8, a write by the parent or the child splits a huge page in place, so no extra memory is copied later.
 """
 
 from __future__ import annotations
@@ -21,21 +20,21 @@ from typing import Final, NamedTuple
 from rayraft.replica.forked import any_copy, copies_made
 
 LARGE: Final = 2 << 20
-USED: Final = 15 / 16  # Python leaves the end of each of its arenas of 1 MiB unused
+USED: Final = 15 / 16  # Python leaves the end of each 1 MiB arena unused
 NICENESS: Final = 10
-PAUSE: Final = 0.001  # s after each page: a thread that first touches memory waits while a page is gathered
-REFUSALS: Final = 16  # in a row; after these the rest of a region is not tried
-FRESH: Final = 10.0  # s between two calls of `prepare`, after which memory is gathered anew
+PAUSE: Final = 0.001  # seconds to sleep after each page, since page faults in other threads block during a collapse
+REFUSALS: Final = 16  # consecutive failures after which the rest of a region is skipped
+FRESH: Final = 10.0  # seconds between calls to `prepare` after which memory is collapsed again
 SETTING: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 
-_MADV_COLLAPSE: Final = 25  # from Linux 6.1 on
-# Private memory that belongs to no file, and how much of it is resident.
+_MADV_COLLAPSE: Final = 25  # requires Linux 6.1
+# Matches a private anonymous mapping and its resident size.
 _REGION: Final = re.compile(rb"^(\w+)-(\w+) rw-p \w+ \w+:\w+ 0 *(?:\[heap\])?\n(?:.*\n)*?Rss: +(\d+) kB$", re.MULTILINE)
 _libc = ctypes.CDLL(None)
 
 
 class Region(NamedTuple):
-    """A range of addresses, and how many of its bytes are in memory."""
+    """An address range and the number of its bytes that are resident."""
 
     start: int
     end: int
@@ -43,19 +42,19 @@ class Region(NamedTuple):
 
 
 class LargePages:
-    """Gathers the memory of this process when asked to, in a thread of its own.
+    """Collapses this process's memory into huge pages on request, in a background thread.
 
-    1. It takes hardly any more memory: only ranges of which 15/16 are in use are gathered.
-    2. It stops while there is a copy of this process, because gathered memory is no longer shared with that.
+    1. It uses almost no extra memory, because it collapses only ranges that are at least 15/16 in use.
+    2. It stops while a forked child exists, because collapsed memory is no longer shared with the child.
     """
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
-        self._copies = 0  # `copies_made` when it began: writes after a copy was made split large pages again
+        self._copies = 0  # `copies_made` at the last start; writes after a fork split huge pages again
         self._asked = 0.0
 
     def prepare(self) -> bool:
-        """Start to gather, if that was not done lately; return whether it is done."""
+        """Start collapsing memory unless that was done recently. Return whether it has finished."""
         now = time.monotonic()
         stale = self._copies != copies_made() or now - self._asked > FRESH
         self._asked = now
@@ -64,14 +63,14 @@ class LargePages:
             self._thread = threading.Thread(target=gather, name="rayraft-pages", daemon=True)
             try:
                 self._thread.start()
-            except RuntimeError:  # no thread can be started: the memory stays as it is
+            except RuntimeError:  # no thread can be started, so skip the optimization
                 self._thread = None
                 return True
         return not self._thread.is_alive()
 
 
 def gather() -> None:
-    """Gather as much of this process's memory as can be gathered."""
+    """Collapse as much of this process's memory as possible into huge pages."""
     with contextlib.suppress(OSError):
         if "[never]" in SETTING.read_text():
             return
@@ -98,7 +97,7 @@ def _regions() -> Iterator[Region]:
 
 
 def _in_use(region: Region) -> Iterator[int]:
-    """Yield the addresses of those large pages that are nearly all in memory."""
+    """Yield the addresses of the huge-page ranges that are almost entirely resident."""
     first = -(-region.start // LARGE) * LARGE
     count = (region.end - first) // LARGE
     if count <= 0:
@@ -106,10 +105,10 @@ def _in_use(region: Region) -> Iterator[int]:
     small = LARGE // mmap.PAGESIZE
     resident = (ctypes.c_ubyte * (count * small))()
     if _libc.mincore(ctypes.c_void_p(first), ctypes.c_size_t(count * LARGE), resident) != 0:
-        return  # the region was freed meanwhile
+        return  # the region has been unmapped
     found = bytes(resident)
     if region.resident < USED * found.count(1) * mmap.PAGESIZE:
-        return  # much of it was read but never written, which takes no memory
+        return  # much of the region was read but never written, so it uses no memory
     for number in range(count):
         if found.count(1, number * small, (number + 1) * small) >= USED * small:
             yield first + number * LARGE

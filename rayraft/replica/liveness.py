@@ -1,43 +1,46 @@
-"""Which processes of programs a leader takes for alive: those whose end the object waits for (`rayraft.after_end`)."""
+"""The leader's liveness tracking for client processes that have a `rayraft.on_process_exit` callback."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-TRUST = 0.9  # of the silence, for which the process itself may trust: so much may two clocks differ in speed
-STILL = 0.1  # of the silence: a leader that was busy or stood still for longer does not count the rest
-SIGNS = 9  # in that time
-KEPT = 3  # times the silence, for which the last sign is remembered
-MAX_ENDED = 1_000  # processes; the one that has ended first is forgotten first
+TRUST = 0.9  # fraction of the timeout that a process may rely on; the rest allows for clock drift
+STILL = 0.1  # fraction of the timeout; the part of a leader stall beyond this is not counted
+SIGNS = 9  # keepalives per timeout
+KEPT = 3  # how long the last keepalive is remembered, in multiples of the timeout
+MAX_ENDED = 1_000  # dead processes to remember; the oldest are dropped first
 
 
 class Liveness:
-    """What one leader knows of processes. No two living ones ever believe that they have the same lock:
+    """One leader's view of which client processes are alive.
 
-    1. A process has **ended** only if its machine says so. A connection that was closed proves nothing.
-    2. It is **given up** only if nobody can say whether it lives, and the leader has had no sign of it for ``silence``
-       seconds: since it leads, and without the time for which it stood still.
-    3. Whoever asks a leader for news shows a sign, and learns for how long from its question it is certainly not given
-       up (`trust`): `TRUST` of that time, less the time for which the leader cannot know whether another one leads. A
-       process that gets no answer for so long takes what it has for lost. So it does before anybody else gets it.
-    4. One that was given up is not trusted before the calls for its end are made. Then it begins anew.
+    These rules ensure that no two live processes ever believe that they hold the same lock:
+
+    1. A process has **exited** only if its machine confirms it. A closed connection proves nothing.
+    2. A process is **declared dead** only if its status cannot be checked and the leader has had no keepalive from it
+       for ``silence`` seconds, counted within this leadership and excluding the leader's own stalls.
+    3. A long poll counts as a keepalive. Its response grants a lease, counted from the request, during which the
+       process will not be declared dead (`lease_seconds`). The lease is `LEASE_FRACTION` of the timeout, minus the time
+       since the leader was last confirmed. A process whose lease expires treats its locks as lost, before any other
+       process can acquire them.
+    4. A process that was declared dead gets no lease until its exit callbacks have run. It then starts afresh.
     """
 
     def __init__(self, silence: float) -> None:
         self.silence = silence
-        self.sign_every = silence / SIGNS  # seconds between the signs of a process that waits for news
-        self.over: dict[str, bool] = {}  # the processes that have ended (True) or were given up in this term
-        self.news = 0  # how often one was added
-        # When each has last shown itself, the latest one at the end, and whether it asks for news.
+        self.sign_every = silence / SIGNS  # seconds between the keepalives of a polling process
+        self.over: dict[str, bool] = {}  # processes that exited (True) or were declared dead in this term (False)
+        self.news = 0  # incremented whenever a process is added
+        # For each process, the time of its last keepalive and whether it is polling. The most recent comes last.
         self._signs: dict[str, tuple[float, bool]] = {}
         self._term = 0
-        self._since = 0.0  # when this node began to lead
+        self._since = 0.0  # when this node became the leader
         self._before = 0.0  # the time of the last `tick`
-        self._stalled = 0.0  # for how long this node has stood still in all
-        self._seen = 0.0  # the time without that, by which signs are dated
+        self._stalled = 0.0  # total time that this node has been stalled
+        self._seen = 0.0  # the current time excluding stalls, used to timestamp keepalives
 
     def tick(self, term: int, now: float) -> None:
-        """Note that this node leads in ``term`` and works. Call this often."""
+        """Record that this node is running and leads in ``term``. Call this frequently."""
         if now - self._before > STILL * self.silence:
             self._stalled += now - self._before - STILL * self.silence
         self._before = now
@@ -48,7 +51,7 @@ class Liveness:
             self._signs.clear()
 
     def have_ended(self, processes: Iterable[str]) -> None:
-        """Note what the machines of these processes say."""
+        """Record that the machines of ``processes`` have confirmed their exit."""
         for process in processes:
             self._add(process, ended=True)
 
@@ -59,7 +62,7 @@ class Liveness:
             del self.over[next(iter(self.over))]
 
     def show(self, process: str, *, awaited: bool, asks: bool) -> None:
-        """Note a sign of a process. ``awaited``: there are calls to be made at its end. ``asks``: it asks for news."""
+        """Record a keepalive. ``awaited`` means the process has exit callbacks, and ``polling`` that it long-polls."""
         if self.over.get(process) is False and not awaited:
             del self.over[process]
         self._signs.pop(process, None)
@@ -68,22 +71,22 @@ class Liveness:
             del self._signs[oldest]
 
     def trust(self, process: str, unsure: float) -> float:
-        """Return for how many seconds from its question a process may trust that it is not given up.
+        """Return how long after its request a process can be sure that it has not been declared dead.
 
-        ``unsure`` is for how long this node cannot know whether another one leads.
+        ``unconfirmed_for`` is the time since this node was last known to be the only leader.
         """
         return 0.0 if process in self.over else max(0.0, TRUST * self.silence - unsure)
 
     def silent_for(self, process: str) -> float:
-        """Return how long this leader has had no sign of a process."""
+        """Return the time since this leader last received a keepalive from ``process``."""
         return self._seen - max(self._since, self._signs.get(process, (0.0, False))[0])
 
     def is_overdue(self, process: str) -> bool:
-        """Return whether a process has not asked for news as usual: only a proxy may still be there."""
+        """Return whether a polling process has missed its usual polls, so perhaps only a proxy is still connected."""
         return self._signs.get(process, (0.0, False))[1] and self.silent_for(process) > 2 * self.sign_every
 
     def give_up(self, processes: Iterable[str]) -> None:
-        """Give up those of the ``processes`` that were silent for long enough. Nobody can say whether they live."""
+        """Declare dead those ``processes`` that have timed out. Pass only processes whose status is unknown."""
         for process in processes:
             if process not in self.over and self.silent_for(process) >= self.silence:
                 self._add(process, ended=False)

@@ -1,4 +1,4 @@
-"""The time that a leader writes into the log: sessions, times to live and later calls go by it."""
+"""Log time: the timestamp that a leader writes into entries, which drives sessions, TTLs and timers."""
 
 from __future__ import annotations
 
@@ -11,15 +11,16 @@ from rayraft.replica.health import StateHealth
 
 
 class LogTime:
-    """The log's time, in ms.
+    """The log time, in milliseconds.
 
-    1. It begins with the time of day at which the group was founded. A time of day that is wrong or jumps changes
-       nothing.
-    2. A leader carries it on by its own clock, and its heartbeats tell it. The next leader goes on from the last one
-       that it heard, by its own clock. So a change of leader loses only what that heartbeat took to arrive.
-    3. It goes on from the newest time in the log if this node has not heard who wrote that, as after a restart of all
-       nodes. Then what ends by the log's time lives longer. It never lives shorter than by the clocks that carried it.
-    4. A halted leader, whose state lacks a part of the log, does not know that time, and tells none.
+    1. It starts at the wall-clock time at which the group was bootstrapped. After that, a wrong or jumping wall clock
+       has no effect.
+    2. A leader advances it by its own clock and sends it in heartbeats. The next leader continues from the last value
+       it received, so a leader change loses only that heartbeat's transit time.
+    3. If this node has had no heartbeat from the leader that wrote the newest time in the log, as after a restart of
+       all nodes, it continues from that time. Expiry is then delayed. Nothing ever expires earlier than it should by
+       the clocks that advanced log time.
+    4. A halted leader, whose state lacks part of the log, does not know the log time and sends none.
     """
 
     def __init__(
@@ -32,14 +33,14 @@ class LogTime:
         founded: int,
     ) -> None:
         self._raft, self._machine, self._health, self._clock = raft, machine, health, clock
-        self.founded = founded  # see `founded_at`; it stands beside the time in each entry
+        self.founded = founded  # the bootstrap time (see `founded_at`), stored next to the time in each entry
         self._time_of_day = time_of_day
-        self._term = 0  # the leadership, of this node or another one, in which the time was ``_time`` ...
+        self._term = 0  # the term in which the log time was ``_time``
         self._time = 0
-        self._at = 0.0  # ... at this moment of the node's clock
+        self._at = 0.0  # the local clock reading that corresponds to ``_time``
 
     def read(self, now: float) -> int:
-        """Return the time at ``now`` of this node's clock, or 0 (4). Call this only on a leader that serves."""
+        """Return the log time at local time ``now``, or 0 (invariant 4). Call this only on a serving leader."""
         if self._raft.term != self._term:
             if self._health.halted is not None:
                 return 0
@@ -49,13 +50,13 @@ class LogTime:
     def _begin(self, now: float) -> None:
         going_on = self._time + int((now - self._at) * 1000) if self._time and self._knows_the_newest() else 0
         self._term = self._raft.term
-        if going_on < self._machine.time or not going_on:  # else it goes on, without being rounded once more
+        if going_on < self._machine.time or not going_on:  # otherwise keep the base, to avoid rounding again
             self._time, self._at = self._machine.time or int(self._time_of_day() * 1000), now
 
     def _knows_the_newest(self) -> bool:
-        """Return whether no later leader than the one that was heard last has written a time into this log.
+        """Return whether this log has no time from a leader later than the one whose heartbeat was last received.
 
-        A later one may have begun with an earlier time, so that what was ordered in its term would end too early.
+        A later leader may have started from an earlier time, so timers set in its term would expire too early.
         """
         log = self._raft.log
         index = log.last_index()
@@ -66,6 +67,6 @@ class LogTime:
         return term == self._term
 
     def on_heartbeat(self, time: int) -> None:
-        """Note the time that the leader's heartbeat tells, if this log is known to be a part of the leader's."""
+        """Adopt the time from the leader's heartbeat, if this log is known to be a prefix of the leader's."""
         if self._raft.log.last_term() == self._raft.term:
             self._term, self._time, self._at = self._raft.term, time, self._clock()

@@ -18,18 +18,18 @@ from rayraft.storage.protocol import SnapshotStore
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-FAST_SHARE: Final = 0.7  # of the headroom for the C pickler; the rest is for a second attempt with the compact memo
-HARMLESS: Final = 16 << 20  # bytes that saving may always allocate: a small state is not the cause of any pressure
+FAST_SHARE: Final = 0.7  # share of the headroom for the C pickler; the rest is for a retry with the compact memo
+HARMLESS: Final = 16 << 20  # bytes that a save may always allocate, since a small state causes no memory pressure
 
 
 class Cancelled(MemoryError):
-    """Nobody needs the snapshot any more. As a MemoryError it is not blamed on the state."""
+    """The snapshot is no longer needed. This is a MemoryError so that it is not blamed on the state."""
 
 
 def save_in_process(
     store: SnapshotStore, meta: SnapshotMeta, save: Callable[[BinaryIO], None], cancelled: threading.Event
 ) -> None:
-    """Save with the C pickler if its memo fits, else with the slower compact one. Raise MemoryError if neither fits."""
+    """Save with the C pickler if its memo fits, or else the compact one. Raise MemoryError if neither fits."""
 
     def check_cancelled() -> None:
         if cancelled.is_set():
@@ -47,13 +47,13 @@ def save_in_process(
         if memo_bytes() <= budget:
             try:
                 return attempt(budget, compact=False)
-            except MemoryError:  # it also caches the UTF-8 form of each non-ASCII string, which no estimate shows
+            except MemoryError:  # the pickler also caches non-ASCII strings as UTF-8, which the estimate misses
                 check_cancelled()
         return attempt(UNLIMITED, compact=True)
 
 
 class _Metered(io.RawIOBase):
-    """Passes writes on to ``target``, and raises MemoryError once the writer exceeds its budget or the headroom."""
+    """Forwards writes to ``target``, and raises MemoryError once the writer exceeds its budget or the headroom."""
 
     def __init__(self, target: BinaryIO, budget: int, check_cancelled: Callable[[], None]) -> None:
         super().__init__()

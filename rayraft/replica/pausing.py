@@ -1,7 +1,7 @@
-"""Reading the whole state without a fork: a thread reads it while the node applies nothing.
+"""Reading the whole state without a fork: a thread reads it while the node pauses applying entries.
 
-This needs no second copy of the state. The node still sends heartbeats, votes and stores entries, so a leader keeps
-its term and a follower still counts for the majority.
+This needs no second copy of the state. The node still sends heartbeats, votes and stores entries, so a leader keeps its
+term and a follower still counts toward the quorum.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from rayraft.replica.forked import CopyFailed
 
 
 class Reader:
-    """A thread that reads the state, with the interface of a forked `Copy`. Pass it to `ApplyPause.during` at once."""
+    """A thread that reads the state, with the interface of a `ForkedChild`. Pass it to `ApplyPause.during` at once."""
 
     def __init__(self, work: Callable[[], bytes]) -> None:
-        self._outcome: bytes | str | None = None  # the result, or why there is none
+        self._outcome: bytes | str | None = None  # the result, or an error message
         self._thread = threading.Thread(target=self._run, args=(work,), name="rayraft-reader", daemon=True)
         try:
             self._thread.start()
@@ -35,7 +35,7 @@ class Reader:
         return self._outcome is not None
 
     def result(self) -> bytes | None:
-        """Return what the work returned, or None while it goes on. Raise CopyFailed."""
+        """Return the result, or None while the thread is running. Raise ChildFailed if it failed."""
         if isinstance(outcome := self._outcome, str):
             raise CopyFailed(outcome)
         return outcome
@@ -45,28 +45,28 @@ class Reader:
             self._thread.join(seconds)
 
     def wait(self, seconds: float) -> bytes:
-        """Wait for the result. Raise CopyFailed, also if it takes longer than ``seconds``."""
+        """Wait for the result. Raise ChildFailed on failure or after ``seconds``."""
         self.join(seconds)
         if (result := self.result()) is None:
-            raise CopyFailed(f"it was not done within {seconds} s")
+            raise CopyFailed(f"it did not finish within {seconds} s")
         return result
 
 
 class ApplyPause:
-    """Keeps one node's state unchanged while there are ``readers``.
+    """Keeps a node's state unchanged while any ``readers`` are running.
 
-    1. No entry is applied, and no query runs: a query may fill a cache or a defaultdict.
-    2. Whatever replaces the state calls `wait` first.
+    1. No entry is applied and no query runs, because even a query may fill a cache or a defaultdict.
+    2. Any code that replaces the state calls `wait` first.
     """
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self.readers: list[Reader] = []
-        self.limit = UNBOUNDED  # the last entry that may be applied
-        self.count = 0  # pauses so far
+        self.limit = UNBOUNDED  # the last index that may be applied
+        self.count = 0  # number of pauses so far
 
     def during(self, reader: Reader | None, index: int) -> None:
-        """Keep the state as it is after entry ``index`` until ``reader``, if there is one, has ended."""
+        """Hold the state at entry ``index`` until ``reader`` has finished. Do nothing if it is None."""
         if reader is not None:
             self.readers.append(reader)
             self.limit = self._raft.apply_limit = index
@@ -81,6 +81,6 @@ class ApplyPause:
         return True
 
     def wait(self) -> None:
-        """Block until the readers have ended. The end of the turn resumes."""
+        """Block until all readers have finished. Applying resumes at the end of the turn."""
         for reader in self.readers:
             reader.join()

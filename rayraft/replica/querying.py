@@ -1,4 +1,4 @@
-"""Running queries so that none holds up the node: a slow or large one is deferred, and runs beside the node's work."""
+"""Running queries without stalling the node. A slow or large query is deferred and runs in the background."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ from rayraft.replica.health import StateHealth
 from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.spool import Spool
 
-INLINE_SHARE = 0.2  # of the election timeout, for one packet: less than what makes a leader hand over
-MAX_SPOOLS = 4  # deferred queries that run or are being fetched; others wait
-ABANDONED_SECONDS = 10.0  # without a fetch, after which a query is given up
-UNFETCHED_SECONDS = 60.0  # the same for a client that takes no pieces, and so gives no sign
-PAUSED_SECONDS = 10.0  # for which a query may keep commands waiting where it cannot run in a forked process
-CLEARED_SECONDS = 10.0  # for which a method that was quick in a forked process is not suspected again
+INLINE_SHARE = 0.2  # fraction of the election timeout per packet; below the watchdog's threshold
+MAX_SPOOLS = 4  # deferred queries that may be running or being fetched at once
+ABANDONED_SECONDS = 10.0  # time without a fetch after which a query is dropped
+UNFETCHED_SECONDS = 60.0  # the same limit for a client that does not fetch in pieces
+PAUSED_SECONDS = 10.0  # how long a query that cannot be forked may block commands
+CLEARED_SECONDS = 10.0  # how long a method that was fast in a forked child is not suspected again
 POLL_SECONDS = 0.005
-FORK_UNSAFE = ("polars", "torch", "duckdb", "jax", "tensorflow")  # their thread pools hang in a forked process
+FORK_UNSAFE = ("polars", "torch", "duckdb", "jax", "tensorflow")  # their thread pools hang after a fork
 _SLOW, _QUICK, _NOT_RUN = b"slow", b"quick", b""
 _OK = reply(Status.OK)
 _SIZE = struct.Struct(">I")
 
 
 class Question(msgspec.Struct):
-    """A packet of queries, and how to answer it."""
+    """A packet of queries and the format of its reply."""
 
     packet: bytes
-    elsewhere: Status = Status.ELSEWHERE  # if another group has the keys
-    around: tuple[bytes, bytes] | None = None  # what precedes the size of the results, and what follows them
+    elsewhere: Status = Status.ELSEWHERE  # the status to return if another shard owns the keys
+    around: tuple[bytes, bytes] | None = None  # the bytes before the size of the results, and after the results
 
     def reply(self, results: bytes) -> bytes:
         if self.around is None:
@@ -57,34 +57,35 @@ class Question(msgspec.Struct):
         return b"".join((_OK, self.around[0], _SIZE.pack(len(results)), results, self.around[1]))
 
 
-Ask: TypeAlias = Callable[[], Question | bytes]  # returns the question for the present state, or the reply
+Ask: TypeAlias = Callable[[], Question | bytes]  # builds the query for the current state, or returns the reply
 
 
 @dataclass(slots=True, eq=False)
 class DeferredQuery:
     ask: Ask
-    pieces: bool  # whether its client fetches pieces
+    pieces: bool  # whether the client fetches the reply in pieces
     resent: bool
-    answer: Answer | None = None  # of the call or the fetch that is being held
-    heard: float = 0.0  # when that arrived
+    answer: Answer | None = None  # callback of the call or fetch that is being held
+    heard: float = 0.0  # when that call or fetch arrived
     ticket: int = 0
     oversized: bool = False
     slow: bool = False
     methods: frozenset[str] = frozenset()
-    question: Question | None = None  # set when it starts, as is ``spool``
+    question: Question | None = None  # set together with ``spool`` when the query starts
     spool: Spool | None = None
-    reply: bytes | None = None  # if it needs no pieces after all
+    reply: bytes | None = None  # set if the reply needs no pieces after all
 
 
 class Querying:
-    """Runs the queries whose turn has come.
+    """Runs the queries that are ready to be served.
 
-    1. A packet runs in the node's thread until it exceeds its time or its `Budget`. Then it is deferred. So are
-       the packets that follow it in a turn whose time for queries is used up.
-    2. All results of a packet come from one state: a forked process has its own copy, and a thread pauses the node.
-    3. A method that was slow does not run in the node's thread again until it has been quick. Nor does a query of a
-       user's class that another node has failed to answer: it may have stalled or crashed that node.
-    4. A query that has started survives a change of leader. It ends when its client stops fetching.
+    1. A packet runs on the node's thread until it exceeds its time limit or its `Budget`, and is then deferred. Once a
+       turn has used up its time for queries, the remaining packets are deferred too.
+    2. All results of a packet come from one state, because a forked child has its own copy and a thread pauses the
+       node.
+    3. A method that was slow does not run on the node's thread again until it has been fast. Neither does a query of a
+       user class that another node failed to answer, because it may have stalled or crashed that node.
+    4. A query that has started survives a leader change. It is dropped when its client stops fetching.
     """
 
     def __init__(
@@ -97,21 +98,21 @@ class Querying:
         *,
         forks: bool,
     ) -> None:
-        """Without ``forks`` nothing is interrupted, and a large reply is written while the node pauses."""
+        """Without ``forks``, queries are never interrupted, and a large reply is written while the node pauses."""
         self._raft, self._machine, self._clock = raft, machine, clock
         self._health, self._pause, self._forks = health, pause, forks
         self._limit = INLINE_SHARE * raft.config.election_timeout
-        self._turn = self._spent = 0.0  # when the last turn began, and for how long queries have run since
+        self._turn = self._spent = 0.0  # the start of the last turn, and the time spent on queries in it
         self._slow: set[str] = set()
-        self._cleared: dict[str, float] = {}  # until when
-        self.jobs: dict[int, DeferredQuery] = {}  # by ticket, oldest first; while there are any, call `advance`
+        self._cleared: dict[str, float] = {}  # method -> time until which it is not suspected
+        self.jobs: dict[int, DeferredQuery] = {}  # by ticket, oldest first; call `advance` while not empty
 
     @property
     def next_due(self) -> float:
         return self._clock.turn_start + POLL_SECONDS
 
     def run(self, ask: Ask, answer: Answer, *, pieces: bool, resent: bool = False) -> None:
-        """Answer a question, at once if that is cheap."""
+        """Run a query, and reply immediately if it is cheap."""
         job = DeferredQuery(ask, pieces, resent)
         if (found := self._attempt_in_turn(job, may_pause=False)) is not None:
             answer(found)
@@ -124,7 +125,7 @@ class Querying:
             job.answer = answer
 
     def _attempt_in_turn(self, job: DeferredQuery, *, may_pause: bool) -> bytes | None:
-        """Do as `_attempt`, unless the node is paused or the queries of this turn have used up their time."""
+        """Call `_attempt`, unless the node is paused or this turn has used up its time for queries."""
         if self._turn != self._clock.turn_start:
             self._turn, self._spent = self._clock.turn_start, 0.0
         if self._pause.readers or (self._forks and self._spent > self._limit):
@@ -135,7 +136,7 @@ class Querying:
         return found
 
     def _attempt(self, job: DeferredQuery, *, may_pause: bool) -> bytes | None:
-        """Return the reply, or None if the job has started beside the node or must wait."""
+        """Return the reply, or None if the job has started in the background or must wait."""
         question = job.ask()
         if isinstance(question, bytes):
             return question
@@ -179,12 +180,12 @@ class Querying:
         return sum(job.spool is not None for job in self.jobs.values()) < MAX_SPOOLS
 
     def _start(self, job: DeferredQuery, question: Question, results: list[Any] | None, *, may_pause: bool) -> None:
-        """Start to write the reply, if there is room. Without ``results`` the queries have yet to run."""
+        """Start writing the reply if a spool is free. If ``results`` is None, the queries still have to run."""
         if not self._has_room():
             return
         is_safe = results is not None or self._machine.guard is None or sys.modules.keys().isdisjoint(FORK_UNSAFE)
         forks = self._forks and is_safe and fork_fits()
-        if not (forks or may_pause):  # in the middle of a turn the applied index lags behind the state
+        if not (forks or may_pause):  # in the middle of a turn, the applied index lags behind the state
             return
         job.question, job.spool = question, Spool()
         if forks:
@@ -194,7 +195,7 @@ class Querying:
             self._pause.during(reader, self._raft.log.applied)
 
     def _write(self, question: Question, results: list[Any] | None, seconds: float | None, stream: BinaryIO) -> bytes:
-        """Write the body of the reply, and report how long the queries took. This runs beside the node's thread."""
+        """Write the reply body and report whether the queries were slow. This runs off the node's thread."""
         machine, report = self._machine.machine, _NOT_RUN
         if results is None:
             began = time.monotonic()
@@ -202,7 +203,9 @@ class Querying:
             try:
                 results = run() if seconds is None else machine.interrupter.within(seconds, run)
             except Overtime:
-                raise TimeoutError(f"it kept commands waiting for {seconds} s, and could not run in a fork") from None
+                raise TimeoutError(
+                    f"it blocked commands for {seconds} s and could not run in a forked process"
+                ) from None
             report = _SLOW if time.monotonic() - began > self._limit else _QUICK
         if question.around is None:
             write_results(results, machine.tracebacks, stream)
@@ -219,7 +222,7 @@ class Querying:
     # --- deferred queries ---------------------------------------------------------------------------------------------
 
     def fetch(self, request: bytes, answer: Answer) -> None:
-        """Answer with the next piece, when it is ready."""
+        """Reply with the next piece once it is ready."""
         ticket, offset = decode_fetch(request)
         job = self.jobs.get(ticket)
         if job is None:
@@ -230,7 +233,7 @@ class Querying:
         self._deliver(job, offset)
 
     def advance(self) -> None:
-        """Start what waits, deliver what is ready, and drop what nobody fetches. Call this at the end of a turn."""
+        """Start waiting jobs, deliver finished ones and drop abandoned ones. Call this at the end of a turn."""
         now = self._clock.read()
         for job in list(self.jobs.values()):
             if now - job.heard > (ABANDONED_SECONDS if job.pieces else UNFETCHED_SECONDS):
@@ -264,7 +267,7 @@ class Querying:
 
     def _learn(self, methods: frozenset[str], report: bytes) -> None:
         methods = methods.intersection(self._machine.machine.methods)
-        if report == _SLOW and len(methods) == 1:  # among several, the cheap ones must not be blamed
+        if report == _SLOW and len(methods) == 1:  # with several methods, a fast one might be blamed
             self._slow |= methods
         elif report == _QUICK:
             self._slow -= methods
@@ -280,7 +283,7 @@ class Querying:
             (self._end if offset + PIECE_BYTES >= size else self._release)(job, piece)
 
     def _release(self, job: DeferredQuery, data: bytes) -> None:
-        """Answer the call that is being held, if there is one."""
+        """Reply to the call that is being held, if any."""
         answer, job.answer = job.answer, None
         if answer is not None:
             answer(data)
@@ -296,7 +299,7 @@ class Querying:
         self._release(job, data)
 
     def refuse_all(self, data: bytes) -> None:
-        """Refuse the queries that have not started. If the node only stops leading, the others go on."""
+        """Reject the deferred queries. If the node has only lost leadership, those that have started continue."""
         for job in list(self.jobs.values()):
             if job.spool is None or data[0] != Status.NOT_LEADER:
                 self._end(job, data)
@@ -306,7 +309,7 @@ class Querying:
 
 
 def _aborted(question: Question, why: str) -> bytes:
-    error = Raised.of(QueryAborted(f"the node gave up this query, which is slow or has a large reply: {why}. {ADVICE}"))
+    error = Raised.of(QueryAborted(f"the node aborted this query, which is slow or has a large reply: {why}. {ADVICE}"))
     return question.reply(encode_results([error] * len(unpack(question.packet))))
 
 
@@ -315,7 +318,7 @@ def _methods_in(packet: bytes) -> frozenset[str]:
     names = set()
     for call in unpack(packet):
         name = ""
-        with suppress(Exception):  # it is malformed, and running it says so
+        with suppress(Exception):  # a malformed call is reported when it runs
             item = decode_item(call)
             item = decode_item(item[2]) if type(item) is list and item[0] == EVERY else item
             strings = (value for _, value, _ in pickletools.genops(item)) if type(item) is bytes else item

@@ -1,4 +1,4 @@
-"""Reads on their way through a replica: first to the core, which confirms them, then to the object (thesis §6.4)."""
+"""The read path of a replica: the Raft core confirms a read, and then the object serves it (thesis §6.4)."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ class PendingRead:
 
 
 class Reading:
-    """The reads that wait for an answer.
+    """The reads that are waiting for a reply.
 
-    1. Each is answered exactly once.
-    2. A read is answered from a state at or after the index at which the core confirmed it; a stale read from a state
-       that is no older than its caller allows.
-    3. A node that is halted refuses them all.
-    4. None runs while the node is paused.
+    1. Each read gets exactly one reply.
+    2. A read is served from a state at or after the index at which the core confirmed it. A stale read is served from a
+       state no older than its caller allows.
+    3. A halted node rejects all reads.
+    4. No read runs while the node is paused.
     """
 
     def __init__(
@@ -48,12 +48,12 @@ class Reading:
     ) -> None:
         self._raft, self._querying, self._health = raft, querying, health
         self._pause, self._counters = pause, counters
-        self.arrived: list[PendingRead] = []  # `begin` has not passed them on yet
-        self.confirmed: list[ReadState] = []  # by the core, at an index that may not be applied yet
-        self._open: dict[PendingRead, None] = {}  # all that wait, here or in the core, in order
+        self.arrived: list[PendingRead] = []  # not yet passed to the core
+        self.confirmed: list[ReadState] = []  # confirmed at an index that may not be applied yet
+        self._open: dict[PendingRead, None] = {}  # all pending reads, here or in the core, in arrival order
 
     def is_ready(self, queries: bytes, now: float) -> bool:
-        """Return whether there is nothing to wait for: then `run` the queries, else `submit` them."""
+        """Return whether the queries can be served now. If so, `run` them; otherwise `submit` them."""
         if self._health.halted is not None or self._pause.readers:
             return False
         kind = consistency_of(queries)
@@ -67,7 +67,7 @@ class Reading:
         self.arrived.append(pending)
 
     def begin(self) -> None:
-        """Pass the reads that have arrived to the core; stale reads are answered at once."""
+        """Pass newly arrived reads to the core. Stale reads get their reply immediately."""
         if self._health.halted is not None:
             self.refuse_all(self._health.refusal())
         arrived, self.arrived = self.arrived, []
@@ -89,13 +89,13 @@ class Reading:
                 self._answer(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
 
     def _answer_stale(self, pending: PendingRead) -> None:
-        if self._pause.readers and self._raft.is_leader:  # no other node is fresher, so wait
+        if self._pause.readers and self._raft.is_leader:  # no other node is fresher, so wait here
             self._raft.read_index(pending)
             return
         if self.is_ready(pending.queries, self._raft.now):
             self._run_pending(pending)
         else:
-            self._raft.wake()  # heartbeats make the state fresher
+            self._raft.wake()  # heartbeats tighten the staleness bound
             self._answer(pending, reply(Status.TOO_STALE))
 
     def refused(self, tokens: list[PendingRead]) -> None:
@@ -103,7 +103,7 @@ class Reading:
             self._answer(pending, not_leader(self._raft.leader, self._raft.term))
 
     def answer_ready(self) -> None:
-        """Answer the reads whose index is applied."""
+        """Serve the reads whose index has been applied."""
         if self._pause.readers:
             return
         applied = self._raft.log.applied
@@ -115,26 +115,26 @@ class Reading:
                     self._run_pending(pending)
 
     def _run_pending(self, pending: PendingRead) -> None:
-        if pending in self._open:  # else it was refused while the core was confirming it
+        if pending in self._open:  # otherwise it was rejected while the core was confirming it
             del self._open[pending]
             self.run(pending.queries, pending.answer)
 
     def run(self, queries: bytes, answer: Answer) -> None:
-        """Answer from the present state, or from a later one if the queries are deferred."""
-        self._counters.reads += not is_of_screen(queries)  # without those that are only shown
+        """Serve the queries from the current state, or from a later one if they are deferred."""
+        self._counters.reads += not is_of_screen(queries)  # monitoring queries are not counted
         ask = partial(self._question, queries)
         self._querying.run(ask, answer, pieces=takes_pieces(queries), resent=is_resent(queries))
 
     def _question(self, queries: bytes) -> Question | bytes:
         raft = self._raft
-        if raft.is_witness or (raft.removed and not raft.is_leader):  # a witness may learn late that it is a witness
-            return reply(Status.FAILED, b"this node stores no data: ask another one")
-        # A follower with an older state may not have got the keys yet.
+        if raft.is_witness or (raft.removed and not raft.is_leader):  # a witness may learn its role late
+            return reply(Status.FAILED, b"this node stores no data. Query another node")
+        # A follower with a stale state may not have received the keys yet.
         is_old = queries[0] == Consistency.STALE and not raft.is_leader
         return Question(query_packet(queries), Status.TOO_STALE if is_old else Status.ELSEWHERE)
 
     def _answer(self, pending: PendingRead, data: bytes) -> None:
-        if pending in self._open:  # else it was refused while the core was confirming it
+        if pending in self._open:  # otherwise it was rejected while the core was confirming it
             del self._open[pending]
             pending.answer(data)
 

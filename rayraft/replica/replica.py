@@ -1,7 +1,7 @@
-"""One node of a group: connects the core with its storage, the user's object and the transport.
+"""One node of a group, which connects the Raft core to storage, the user's object and the transport.
 
-It has no thread, no clock and no Ray: the caller passes in requests and messages, then calls `turn`. The same code runs
-in a Ray actor on RocksDB and in the simulator.
+It has no thread or clock of its own and does not depend on Ray. The caller passes in requests and messages, and then
+calls `turn` to run one event-loop iteration. The same code runs in a Ray actor on RocksDB and in the simulator.
 """
 
 from __future__ import annotations
@@ -61,23 +61,25 @@ from rayraft.storage.protocol import LogStore, SnapshotStore
 
 class Transport(Protocol):
     def send(self, messages: list[AnyMessage]) -> None:
-        """Try to deliver ``messages``. They may be lost, repeated and reordered, but this must not block."""
+        """Send ``messages`` without blocking. They may be lost, duplicated or reordered."""
 
 
 class Replica:
     """One node, driven by its caller.
 
-    Invariants (beyond those of `Raft`):
+    Invariants (in addition to those of `Raft`):
 
-    1. The effects of a `Ready` happen in its order; a message that admits a term, vote or entry leaves after the write
-       of it.
-    2. Entries are applied in order, each once in the life of this object; ``applied`` starts at the snapshot's index.
-    3. Every request, read and order that was taken in is answered exactly once.
+    1. The effects of a `Ready` happen in order. A message that depends on a term, vote or entry is sent only after that
+       has been persisted.
+    2. Entries are applied in order, each once in the lifetime of this object. ``applied`` starts at the snapshot's
+       index.
+    3. Every accepted command, read and admin request gets exactly one reply.
     4. After `turn` has raised `DiskFailed`, this object is not used again.
-    5. Nobody waits for an answer from a node that is ``halted``.
+    5. No caller waits for a reply from a ``halted`` node.
 
-    A command goes through `submit`, `turn`, `_serve`, `_propose_requests`, `_process` and `_apply`. Everything else is
-    done by parts. Each part is given the parts that it needs, never this object; the only call back into it is `halt`.
+    The write path is `submit`, `turn`, `_serve`, `_propose_requests`, `_process` and `_apply`. Everything else is
+    delegated to components. Each is given the components it needs, never this object, and their only callback into it
+    is `halt`.
     """
 
     def __init__(
@@ -99,12 +101,12 @@ class Replica:
         cluster_id: str = "",
         fork_queries: bool = False,
     ) -> None:
-        """Start from what ``store`` and ``snapshots`` hold.
+        """Start from the contents of ``store`` and ``snapshots``.
 
-        ``now`` must come from ``clock``, which measures how long the work of a turn takes. ``on_divergence`` gets the
-        evidence from which to find the command that is not deterministic; pass that command to `StateCheck.name`.
-        ``deaths`` knows at which entry earlier processes of this node have ended. ``cluster_id`` is that of the node's
-        identity. With ``fork_queries`` slow queries are interrupted, and they and large ones run in forked processes.
+        ``now`` must come from ``clock``, which also measures the duration of each turn. ``on_divergence`` receives the
+        evidence needed to find a nondeterministic command; report that command with `StateCheck.name`. ``deaths``
+        records the entry at which earlier processes of this node crashed. ``cluster_id`` comes from the node's
+        identity. With ``fork_queries``, slow queries are interrupted, and slow or large queries run in forked children.
         """
         self.config = config
         self.raft = raft = Raft(config.raft, store, rng, now)
@@ -116,8 +118,8 @@ class Replica:
         self.counters = counters = Counters()
         self.timing = Timing(clock)
         self._store = store
-        self._requests: list[tuple[bytes, Answer]] = []  # arrived for the next turn
-        self._upgrade = 0  # the last entry of this leader that replaces the class
+        self._requests: list[tuple[bytes, Answer]] = []  # queued for the next turn
+        self._upgrade = 0  # index of the last class upgrade that this leader proposed
         self._was_leader = False
 
         self.pause = pause = ApplyPause(raft)
@@ -166,11 +168,11 @@ class Replica:
         }
         self.compaction.load(store.snapshot())
 
-    # --- requests, orders and messages --------------------------------------------------------------------------------
+    # --- requests and messages ----------------------------------------------------------------------------------------
 
     @property
     def next_deadline(self) -> float:
-        """Return when the next `turn` is due even if nothing comes in (same clock as its ``now``)."""
+        """Return when the next `turn` is due if there is no input, on the clock that `turn` uses."""
         raft, leading, compaction = self.raft, self.raft.leading, self.compaction
         deadline = raft.next_deadline if leading is None else leading.next_deadline
         deadline = min(deadline, self._due_calls.next_due, self._watching.next_end)
@@ -179,11 +181,8 @@ class Replica:
             deadline = min(deadline, self._turn_clock.turn_start + 0.02, self.sender.next_chunk)
         if self.querying.jobs:
             deadline = min(deadline, self.querying.next_due)
-        behind = (
-            self._health.halted is not None
-            and self._health.halted.reason is HaltReason.BEHIND
-            and not self.pause.readers
-        )
+        halt = self._health.halted
+        behind = halt is not None and halt.reason is HaltReason.BEHIND and not self.pause.readers
         return self._turn_clock.turn_start if behind else deadline
 
     def status(self) -> ReplicaStatus:
@@ -223,30 +222,30 @@ class Replica:
 
     @property
     def stuck(self) -> Stuck | None:
-        """Return the entry that this node does not apply again, because its process has ended there too often."""
+        """Return the poison entry that this node has stopped applying after repeated crashes, if any."""
         return self._health.stuck
 
     def sample_steps(self, every_s: float) -> None:
-        """Measure the steps of one request in so many seconds, for the status of this node while it leads."""
+        """Trace one request every ``every_s`` seconds while leading, for the latency spans in the status."""
         self._tracing.sample_every, self._tracing.next_sample = every_s, 0.0
 
     @property
     def recorded_snapshot(self) -> SnapshotMeta:
-        """Return the snapshot that a restart begins from; its index is 0 if there is none yet."""
+        """Return the snapshot that a restart would begin from. Its index is 0 if there is none yet."""
         return self._store.snapshot()
 
     def submit(self, request: bytes, answer: Answer) -> None:
-        """Take in an encoded request (`rayraft.machine.requests`); ``answer`` gets the reply in a later `turn`."""
+        """Queue an encoded request (`rayraft.machine.requests`). ``answer`` gets the reply in a later `turn`."""
         if self._turn_clock.turn_start >= self._tracing.next_sample and self.may_propose:
             answer = self._tracing.trace(answer, sample=True)
         self._requests.append((request, answer))
 
     def submit_traced(self, request: bytes, answer: Answer) -> None:
-        """Do as `submit`, and begin the answer with the steps that led to it (`rayraft.machine.steps`)."""
+        """Queue a request like `submit`, and prefix the reply with its latency spans (`rayraft.machine.steps`)."""
         self._requests.append((request, self._tracing.trace(answer)))
 
     def query(self, queries: bytes, answer: Answer) -> None:
-        """Take in encoded queries, which say how consistent the answer must be. It may come before this returns."""
+        """Accept encoded queries, which specify their consistency. The reply may come before this returns."""
         if is_fetch(queries):
             self.querying.fetch(queries, answer)
         elif self._reading.is_ready(queries, max(self._turn_clock.turn_start, self.clock())):
@@ -255,7 +254,7 @@ class Replica:
             self._reading.submit(queries, answer)
 
     def watch(self, poll: bytes, answer: Answer, link: object = None) -> None:
-        """Take in an encoded `Poll` of the feed. ``link`` is the connection that it came over, for `forget_link`."""
+        """Accept an encoded `Poll` of the feed. ``link`` identifies its connection for `forget_link`."""
         if self._holding():
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:
@@ -266,56 +265,56 @@ class Replica:
             self._watching.subscribe(poll, answer, link)
 
     def forget_link(self, link: object) -> None:
-        """Drop the polls that came over a connection which has ended."""
+        """Drop the polls that arrived over a connection that has closed."""
         self._watching.forget(link)
 
     @property
     def open_requests(self) -> int:
-        """How many requests wait to be applied."""
+        """The number of requests waiting to be applied."""
         return self.admission.open_requests
 
     @property
     def open_polls(self) -> int:
-        """How many clients wait for events of the feed."""
+        """The number of clients waiting for feed events."""
         return self._watching.count
 
     @property
     def awaited_processes(self) -> list[str]:
-        """The processes at whose end a call is to be made (`rayraft.after_end`)."""
+        """The processes that have a `rayraft.on_process_exit` callback."""
         return self._due_calls.awaited
 
     def processes_ended(self, processes: Collection[str]) -> None:
-        """Note that the processes of these names have certainly ended (`rayraft.client.identity`)."""
+        """Record that the named processes are confirmed to have exited (`rayraft.client.identity`)."""
         self.liveness.have_ended(processes)
 
     def process_shows(self, process: str, *, asks: bool = False) -> None:
-        """Note that the process of this name lives at this moment. ``asks``: it asks for news."""
+        """Record a keepalive from the named process. ``polling`` is whether it came with a long poll."""
         self._due_calls.process_shows(process, asks=asks)
 
     def order(self, order: bytes, answer: Answer) -> None:
-        """Take in an operator's order (`rayraft.replica.administration`)."""
+        """Accept an encoded admin request (`rayraft.replica.administration`). The event loop calls this by name."""
         self._administration.submit(order, answer)
 
     def receive(self, message: AnyMessage) -> None:
-        """Take in a message from another node. Most are for the core."""
+        """Process a message from another node. Most messages go to the Raft core."""
         self._handlers.get(type(message), self.raft.step)(message)
 
-    # --- the turn -----------------------------------------------------------------------------------------------------
+    # --- the event-loop iteration -------------------------------------------------------------------------------------
 
     def turn(self, now: float) -> None:
-        """Do everything there is to do: propose, write, send, apply, answer. Raise DiskFailed."""
+        """Run one event-loop iteration: propose, write, send, apply and reply. Raise DiskFailed if the disk fails."""
         raft, due_calls, clock = self.raft, self._due_calls, self._turn_clock
         if now > clock.turn_start:
             clock.turn_start = now
         raft.tick(clock.turn_start)
-        due_calls.next_due = FOREVER  # a leader has a turn at each heartbeat anyway
+        due_calls.next_due = FOREVER  # a leader has a turn at every heartbeat anyway
         if raft.leading is not None and due_calls.timers.waiting and self.may_propose:
             due_calls.propose()
         self._serve()
         self._housekeeping()
 
     def _serve(self) -> None:
-        """Do all that requests, queries and messages have brought."""
+        """Process all pending requests, queries and messages."""
         reading, more = self._reading, True
         while more or self._requests or reading.arrived:
             if self._requests:
@@ -329,7 +328,7 @@ class Replica:
             more = self._process(ready, self._store) if usual else self._process_unusual(ready)
 
     def _propose_requests(self) -> None:
-        """Put the requests that have arrived into the log."""
+        """Propose the queued requests."""
         leading = self.raft.leading
         if leading is None or not self.may_propose:
             self._hold_or_refuse_requests()
@@ -349,7 +348,7 @@ class Replica:
                 self.machine.upgrading, self._upgrade = False, self.raft.log.last
 
     def _batches(self, requests: list[bytes]) -> list[bytes]:
-        """Put the requests into as few entries as the size allows."""
+        """Pack the requests into as few entries as the size limit allows."""
         time, founded = self.log_time.read(self.clock()), self.log_time.founded
         batches: list[bytes] = []
         batch: list[bytes] = []
@@ -364,7 +363,7 @@ class Replica:
         return batches
 
     def _process(self, ready: Ready, store: LogStore | Tracing) -> bool:
-        """Do what ``ready`` says, in its order; return whether that led to more work for the core."""
+        """Carry out ``ready`` in order. Return whether the core has more work."""
         if ready.messages:
             self._send(ready.messages)
         if ready.hard_state is not None or ready.entries:
@@ -398,7 +397,7 @@ class Replica:
             self.transport.send(messages)
 
     def _apply(self, entries: list[Entry]) -> None:
-        """Apply committed entries, and answer those who wait for them."""
+        """Apply committed entries and reply to their callers."""
         begin = self.clock()
         for entry in entries:
             replies = self.applying.apply(entry)
@@ -412,18 +411,18 @@ class Replica:
             self._watching.publish()
         self.timing.applied(entries[-1].index, begin)
 
-    # --- off the usual way --------------------------------------------------------------------------------------------
+    # --- slow paths ---------------------------------------------------------------------------------------------------
 
     def _process_unusual(self, ready: Ready) -> bool:
-        """Do as `_process` if there is a snapshot to install, or steps are measured."""
-        if ready.snapshot is not None:  # no message is to be sent before it
+        """Run `_process` when there is a snapshot to install or requests are being traced."""
+        if ready.snapshot is not None:  # it must be installed before any message is sent
             self._exchange.install(ready)
             self.state_replaced(ready.snapshot.index)
         return self._process(ready, self._tracing.store_for(ready))
 
     @property
     def may_propose(self) -> bool:
-        """Whether this node can put something into the log now."""
+        """Whether this node can append to the log now."""
         leading = self.raft.leading
         return leading is not None and not (
             leading.uncommitted.full or self._health.halted is not None or self._holding()
@@ -433,8 +432,9 @@ class Replica:
         """Return whether requests must wait.
 
         A new leader does not know what its predecessor left in the log until its no-op is applied (§8). A leader that
-        hands over proposes nothing more (thesis §3.10): requests wait for the next leader, or for this one if that
-        fails. While the class is replaced, the leader cannot tell what the new one will be able to open.
+        is transferring leadership stops proposing (thesis §3.10), so requests wait for the next leader, or for this one
+        if the transfer fails. During a class upgrade, the leader cannot tell what the new class will be able to
+        unpickle.
         """
         leading, log = self.raft.leading, self.raft.log
         return leading is not None and (
@@ -459,25 +459,25 @@ class Replica:
             answer(data)
 
     def halt(self, reason: HaltReason, index: int) -> None:
-        """Answer nothing any more, and ask for a state of ``index`` or later. The log goes on meanwhile."""
+        """Stop serving and seek a state at ``index`` or later. Log replication continues in the meantime."""
         self._health.halted = Halt(reason, index, since=self.raft.now, next_index=index)
         self.compaction.drop_unrecorded()
         self.refuse_all(self._health.refusal())
 
     def state_replaced(self, index: int) -> None:
-        """Go on with a state that comes from a checked snapshot of ``index`` and the log after it."""
+        """Resume with a state rebuilt from a verified snapshot at ``index`` and the entries after it."""
         self.state_check.forget(index)
         self.compaction.replaced(index)
         if self._health.halted is not None:
             self.counters.rebuilt += not self._health.halted.resumed
             self._health.halted = None
 
-    # --- after the answers --------------------------------------------------------------------------------------------
+    # --- housekeeping -------------------------------------------------------------------------------------------------
 
     def _housekeeping(self) -> None:
-        """Do what can wait until all answers that are ready were given.
+        """Do the work that can wait until all available replies have been sent.
 
-        What has nothing to do is not even called: each call takes about a thousandth of the time of a command.
+        Idle components are not called at all, because each call costs about 0.1% of a command's latency.
         """
         raft, check, compaction = self.raft, self.state_check, self.compaction
         if self.pause.readers and self.pause.end_if_done(check.apply_limit):
@@ -509,7 +509,7 @@ class Replica:
             self._watch_over_itself()
 
     def _follow_role(self) -> None:
-        """Refuse everyone who waits when leadership is lost: what was logged may still commit, or be rolled back."""
+        """Handle a role change. Losing leadership rejects all callers, though their entries may still commit."""
         self._was_leader = self.raft.is_leader
         if self._was_leader:
             if self._health.halted is not None:
@@ -521,7 +521,7 @@ class Replica:
             self.sender.stop_all()
 
     def _watch_over_itself(self) -> None:
-        """Hand over if this leader's disk or machine is too slow."""
+        """Transfer leadership if this leader's disk or machine is too slow."""
         now = self.clock()
         self._watchdog.turned(now, now - self._turn_clock.turn_start)
         if self._was_leader and self._watchdog.unfit(now) and self.raft.hand_over():
@@ -529,7 +529,7 @@ class Replica:
             self.counters.handed_over += 1
 
     def refuse_all(self, data: bytes) -> None:
-        """Answer everyone who waits with ``data``."""
+        """Reply with ``data`` to every waiting caller."""
         self.admission.refuse_all(data)
         self._administration.refuse_all(data)
         self._reading.refuse_all(data)
@@ -538,15 +538,15 @@ class Replica:
         self._refuse_requests(data)
 
     def check(self) -> None:
-        """Raise AssertionError unless the invariants of its parts hold. Call it between two turns."""
+        """Raise AssertionError if a component's invariants are violated. Call this between turns."""
         self.raft.check()
         self.machine.sessions.check()
         assert self._health.halted is None or not (self.open_requests or self.open_polls), (
-            "5: somebody waits at a halted node"
+            "5: a caller is waiting at a halted node"
         )
 
     def close(self) -> None:
-        """Stop the work that goes on between turns, and release the disk."""
+        """Stop all background work and release the disk."""
         self.querying.close()
         self.compaction.close()
         self.state_check.digester.close()

@@ -1,4 +1,4 @@
-"""Snapshots between nodes (§7): when the leader sends one, and what a follower does with it."""
+"""Snapshot exchange between nodes (§7): when the leader sends one, and how a follower handles it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rayraft.storage.protocol import LogStore, SnapshotStore
 
 
 class SnapshotExchange:
-    """Connects the chunks of `rayraft.replica.transfer` with the core, the log and the state."""
+    """Connects the chunked transfers of `rayraft.replica.transfer` to the core, the log and the state."""
 
     def __init__(
         self,
@@ -32,30 +32,30 @@ class SnapshotExchange:
         self._raft, self._sender, self._compaction = raft, sender, compaction
         self._store, self._snapshots = store, snapshots
         self._health, self._counters, self._send = health, counters, send
-        self._bare_snapshot: SnapshotMeta | None = None  # the last snapshot that came without data
+        self._bare_snapshot: SnapshotMeta | None = None  # the last snapshot received without data
 
-    # --- the leader ---------------------------------------------------------------------------------------------------
+    # --- leader -------------------------------------------------------------------------------------------------------
 
     def begin_ordered(self, messages: list[AnyMessage]) -> list[AnyMessage]:
-        """Begin a transfer for each InstallSnapshot among the core's messages. Return the other ones."""
+        """Start a transfer for each InstallSnapshot from the core, and return the remaining messages."""
         for message in messages:
             if type(message) is InstallSnapshot:
                 self._begin(message)
         return [message for message in messages if type(message) is not InstallSnapshot]
 
     def _begin(self, order: InstallSnapshot) -> None:
-        """Begin to send the snapshot that the core has ordered; its chunks leave at the end of the turn."""
+        """Start sending the snapshot that the core requested. Its chunks are sent at the end of the turn."""
         progress = self._raft.progress.get(order.dst)
-        if progress is None:  # this node has lost its leadership since the order was given
+        if progress is None:  # this node has lost leadership since the request
             return
-        if progress.witness:  # it only needs to know where the log begins
+        if progress.witness:  # a witness only needs to know where the log starts
             self._send([order])
             self._raft.report_snapshot(order.dst, delivered=True)
         elif not self._sender.start(order):
             self._raft.report_snapshot(order.dst, delivered=False)
 
     def on_request(self, message: SnapshotRequest) -> None:
-        """Send a snapshot to a node whose state is wrong, if there is one that is new enough; else have one taken."""
+        """Send a halted node a snapshot that is recent enough, or request one if there is none."""
         raft, halted = self._raft, self._health.halted
         if halted is not None:
             halted.asked_by[message.src] = raft.now
@@ -66,7 +66,7 @@ class SnapshotExchange:
         snapshot = self._store.snapshot()
         if snapshot.index >= message.index:
             self._sender.start(InstallSnapshot(raft.term, raft.id, message.src, snapshot))
-        elif raft.log.applied >= message.index > self._compaction.unchecked:  # one that waits may be too old for it
+        elif raft.log.applied >= message.index > self._compaction.unchecked:  # a pending snapshot may be too old
             self._compaction.order()
 
     def send_chunks(self, now: float) -> None:
@@ -84,19 +84,19 @@ class SnapshotExchange:
             self._counters.snapshots_refused += not delivered
             self._raft.report_snapshot(message.src, delivered=delivered)
 
-    # --- the follower -------------------------------------------------------------------------------------------------
+    # --- follower -----------------------------------------------------------------------------------------------------
 
     def on_chunk(self, message: InstallSnapshot) -> None:
         halted, compaction = self._health.halted, self._compaction
         wanted = halted is not None and halted.wants(message.snapshot)
         known = message.snapshot.index <= self._raft.log.commit and not wanted
         held, whole = message.total, message.snapshot if known else None
-        if whole is None and message.total == 0:  # only witnesses get this, perhaps before they know what they are
+        if whole is None and message.total == 0:  # sent only to witnesses, which may not know their role yet
             self._bare_snapshot = whole = message.snapshot
         if message.term >= self._raft.term and whole is None:
             try:
                 held, whole = receive_chunk(self._snapshots, message)
-            except DiskFull as error:  # the snapshot can wait, the log cannot: without an answer it is sent again later
+            except DiskFull as error:  # the log has priority; the leader resends an unacknowledged chunk later
                 compaction.error = f"the snapshot at index {message.snapshot.index} cannot be received: {error}"
                 return
         self._raft.snapshot_chunk_received(message, held)

@@ -1,4 +1,4 @@
-"""Taking snapshots while commits go on: a forked copy of the process saves the state, if one fits."""
+"""Taking snapshots without blocking commits: a forked child saves the state, if memory allows."""
 
 from __future__ import annotations
 
@@ -19,37 +19,37 @@ from rayraft.storage.protocol import SnapshotStore
 from rayraft.storage.snapshots import FileSnapshotStore
 
 Save = Callable[[BinaryIO], None]
-LARGE_STATE = 64 << 20  # bytes; pausing for a smaller one costs callers less than a change of leader
+LARGE_STATE = 64 << 20  # bytes; for a smaller state, a pause costs callers less than a leader change
 
 
 class SnapshotNotSaved(Exception):
-    """The state could not be saved. The log still has everything, so work goes on."""
+    """The state could not be saved. The log is still complete, so the node keeps running."""
 
 
 class RetryWithoutFork(SnapshotNotSaved):
-    """The forked process ran out of headroom. The next attempt needs less, so make it now."""
+    """The forked child ran out of headroom. Retry now, because the next attempt needs less memory."""
 
 
 class Snapshotter(Protocol):
-    """Saves one snapshot at a time. `begin` and `poll` may raise SnapshotNotSaved; then none is under way."""
+    """Saves one snapshot at a time. If `begin` or `poll` raises SnapshotNotSaved, none is in progress."""
 
     @property
     def busy(self) -> bool: ...
 
     def prepare(self) -> bool:
-        """Prepare the process, so that `begin` takes little time; return whether that is done, else call it again."""
+        """Prepare the process so that `begin` is fast. Call this repeatedly until it returns True."""
 
     def begin(self, meta: SnapshotMeta, save: Save) -> Reader | None:
-        """Start to save the state as it is now. If this returns a reader, the state must not change until it ends."""
+        """Start saving the current state. If this returns a reader, the state must not change until it finishes."""
 
     def poll(self) -> SnapshotMeta | None:
-        """Return the snapshot that has become durable since the last call, if there is one."""
+        """Return the snapshot that has become durable since the last call, if any."""
 
     def close(self) -> None: ...
 
 
 class InlineSnapshotter:
-    """Saves at once, and so always gives the same run: for the simulator and for small states."""
+    """Saves synchronously, so it is deterministic. It suits the simulator and small states."""
 
     def __init__(self, store: SnapshotStore) -> None:
         self._store = store
@@ -80,16 +80,16 @@ class InlineSnapshotter:
 
 @dataclass(slots=True)
 class SaveProcess:
-    """A process that saves a snapshot."""
+    """A forked child that is saving a snapshot."""
 
     copy: Copy
     meta: SnapshotMeta
     deadline: float
-    saved: int | None = None  # bytes at the last look; None while it waits for its turn
+    saved: int | None = None  # bytes written at the last poll; None while it waits for the machine lock
 
 
 class SaveThread(NamedTuple):
-    """A thread that saves a snapshot."""
+    """A thread that is saving a snapshot."""
 
     reader: Reader
     meta: SnapshotMeta
@@ -97,12 +97,12 @@ class SaveThread(NamedTuple):
 
 
 class ForkSnapshotter(InlineSnapshotter):
-    """Saves in a child process that shares the memory copy-on-write, so that the parent stops only for the fork.
+    """Saves in a copy-on-write child process, so the parent pauses only for the fork.
 
-    The child touches nothing but the state and the new file. A child that writes nothing for ``timeout`` seconds (a
-    lock was held at the moment of the fork) is killed, and the next snapshot is saved in this process.
+    The child touches only the state and the new file. A child that writes nothing for ``timeout`` seconds (for example,
+    because a lock was held during the fork) is killed, and the next snapshot is saved in this process.
 
-    Without headroom for a child, a thread saves while the node pauses (`rayraft.replica.pausing`).
+    If there is no headroom for a child, a thread saves the state while the node pauses (`rayraft.replica.pausing`).
     """
 
     _store: FileSnapshotStore
@@ -124,7 +124,7 @@ class ForkSnapshotter(InlineSnapshotter):
         return self._hung or not self._may_fork() or self._pages.prepare()
 
     def pauses_long(self) -> bool:
-        """Return whether a snapshot that begins now pauses the node for long enough that a leader should hand over."""
+        """Return whether a snapshot would now pause the node long enough to justify a leadership transfer."""
         return state_bytes() >= LARGE_STATE and not self._may_fork()
 
     def _may_fork(self) -> bool:
@@ -180,7 +180,7 @@ class ForkSnapshotter(InlineSnapshotter):
         return meta
 
     def _end_if_hung(self, child: SaveProcess) -> None:
-        """End a child that hangs. A large state takes its time, so a child hangs only if it writes nothing more."""
+        """Kill a hung child. A large state takes a long time, so only a lack of progress counts as a hang."""
         saved = self._store.half_saved(child.meta, child.copy.pid)
         if saved != child.saved:
             child.saved, child.deadline = saved, time.monotonic() + self._timeout
@@ -202,4 +202,4 @@ class ForkSnapshotter(InlineSnapshotter):
 
 
 def _failure(meta: SnapshotMeta, reason: str) -> str:
-    return f"the state at index {meta.index} could not be saved, so the log is not cut: {reason}"
+    return f"the state at index {meta.index} could not be saved, so the log was not compacted: {reason}"

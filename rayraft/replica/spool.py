@@ -1,4 +1,4 @@
-"""The reply to a deferred query: it is written to an anonymous file beside the node's work, and read in pieces."""
+"""The reply to a deferred query, written to an anonymous file in the background and read in pieces."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from rayraft.machine.oversized import MAX_REPLY
 from rayraft.replica.forked import Copy, CopyFailed, fork, fork_fits
 from rayraft.replica.pausing import Reader
 
-Write = Callable[[BinaryIO], bytes]  # writes a reply, and returns a short report
+Write = Callable[[BinaryIO], bytes]  # writes a reply and returns a short report
 
 
 class Spool:
-    """One reply. The file is in memory if there is room: writing to a disk delays the syncs of the log."""
+    """One spooled reply. It is kept in memory if possible, because disk writes delay log syncs."""
 
     def __init__(self) -> None:
-        """Raise OSError."""
+        """Create the file. Raise OSError on failure."""
         if hasattr(os, "memfd_create") and fork_fits(MAX_REPLY):
             self._fd = os.memfd_create("rayraft-reply")
         else:
@@ -31,11 +31,11 @@ class Spool:
         self.size = 0  # known once the reply is complete
 
     def write_in_copy(self, write: Write) -> None:
-        """Write the reply in a forked process, which has the state of this moment. Raise OSError."""
+        """Write the reply in a forked child, which sees the current state. Raise OSError if the fork fails."""
         self._copy = fork(lambda: self._write(write), keep=self._fd, background=False)
 
     def write_in_thread(self, write: Write) -> Reader:
-        """Write the reply in a thread. The state must not change until it has ended."""
+        """Write the reply in a thread. The state must not change until the thread has finished."""
         self._reader = Reader(lambda: self._write(write))
         return self._reader
 
@@ -44,11 +44,11 @@ class Spool:
             return write(stream)
 
     def read_in_thread(self, head: bytes) -> None:
-        """Have `poll` return ``head`` and the whole of a complete reply."""
+        """Read the finished reply in a thread, so that `poll` returns ``head`` followed by the whole reply."""
         self._reader = Reader(lambda: b"".join((head, os.pread(self._fd, self.size, 0))))
 
     def poll(self) -> bytes | None:
-        """Return the result of the work under way, or None while it goes on. Raise CopyFailed."""
+        """Return the result of the background work, or None while it runs. Raise ChildFailed if it failed."""
         worker = self._copy or self._reader
         if worker is None:
             raise CopyFailed("it was not started")
@@ -66,7 +66,7 @@ class Spool:
             self._copy = None
 
     def close(self) -> None:
-        """End the work and free the file, in a thread: the kernel takes 0.1 s for a large one."""
+        """Stop the work and free the file in a thread, because the kernel takes 0.1 s to free a large one."""
 
         def free() -> None:
             if self._reader is not None:
@@ -74,5 +74,5 @@ class Spool:
             os.close(self._fd)
 
         self._end_copy()
-        with contextlib.suppress(RuntimeError):  # no thread can be started: the file stays until the process ends
+        with contextlib.suppress(RuntimeError):  # without a thread, the file stays open until the process exits
             threading.Thread(target=free, name="rayraft-spool", daemon=True).start()

@@ -16,14 +16,14 @@ RepairKey: TypeAlias = tuple[int, tuple[int, int] | None, int]
 
 
 def repair_key(repair: Repair) -> RepairKey:
-    """Return what identifies a repair in a status: its class is replaced by a checksum."""
+    """Return the key that identifies a repair in a status. A checksum stands in for its class."""
     return repair.index, repair.skipped, zlib.crc32(repair.upgrade)
 
 
 @between_versions
 @dataclass(slots=True)
 class Counters:
-    """The work that this process has done since it started."""
+    """Counts of the work that this process has done since it started."""
 
     requests: int = 0
     reads: int = 0
@@ -31,42 +31,42 @@ class Counters:
     syncs: int = 0
     snapshots: int = 0
     snapshots_installed: int = 0
-    snapshots_refused: int = 0  # by followers, because they arrived damaged
-    digests: int = 0  # digests of the state, computed for comparison
+    snapshots_refused: int = 0  # rejected by followers because they arrived corrupted
+    digests: int = 0  # state digests computed for comparison
     rebuilt: int = 0  # states replaced because they had diverged
-    commits: tuple[int, ...] = ()  # how long they took: counts for `rayraft.replica.durations.BOUNDS`
-    handed_over: int = 0  # leaderships given up because this node's disk or machine stalled
+    commits: tuple[int, ...] = ()  # commit latency histogram over `rayraft.replica.durations.BOUNDS`
+    handed_over: int = 0  # leadership transfers because this node's disk or machine stalled
 
 
 @between_versions
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """An entry that a node does not apply again, because its process has ended there too often."""
+    """A poison entry that a node has stopped applying, after it crashed the process ``deaths`` times."""
 
     index: int
-    # The position of the command in the entry: (request, call); None: not known.
+    # The (request, call) position of the command in the entry, or None if unknown.
     place: tuple[int, int] | None
     command: str
     deaths: int
-    reached: int = 0  # the last index that earlier processes of this node have applied: callers may have these answers
+    reached: int = 0  # the last index applied by earlier processes of this node; callers may have those replies
 
     def __str__(self) -> str:
         return (
-            f"{self.command} (entry {self.index}) ended the process of this node {self.deaths} times, so it is not "
-            "applied again, nor is anything after it. Go on with repaired code (`rayraft upgrade`), without this "
-            "command (`rayraft skip`), or try it again (`rayraft retry`)"
+            f"{self.command} (entry {self.index}) crashed this node's process {self.deaths} times, so neither it nor "
+            "any later entry is applied. Deploy fixed code (`rayraft upgrade`), skip the command (`rayraft skip`), "
+            "or try it again (`rayraft retry`)"
         )
 
 
 @between_versions
 @dataclass(frozen=True, slots=True)
 class ReplicaStatus:
-    """The status of a replica: indexes of its log, and what a leader knows that each follower holds."""
+    """The status of a replica: its log indexes and, on a leader, the match index of each follower."""
 
     role: str
     term: int
     leader: NodeId
-    serves: bool  # it leads, and has applied all that was committed before its term
+    serves: bool  # whether it is the leader and has applied everything committed before its term
     first_index: int
     last_index: int
     commit: int
@@ -75,16 +75,16 @@ class ReplicaStatus:
     match: dict[NodeId, int]
     sessions: int
     counters: Counters
-    configuration: Configuration  # the newest in the log
+    configuration: Configuration  # the newest one in the log
     configuration_committed: bool
-    removed: bool  # it was a member and was removed, which is final
-    saving: bool = False  # a snapshot is being written
+    removed: bool  # whether it has been removed from the group, which is permanent
+    saving: bool = False  # whether a snapshot is being written
     snapshot_error: str = ""  # why the last snapshot could not be saved or received
-    diverged: bool = False  # its state is wrong: it does not serve until the state is replaced
-    divergence: Divergence | None = None  # the last time that states differed
-    checked: int = 0  # the last index at which its state was compared with the others, and was right
-    answering: tuple[NodeId, ...] = ()  # the nodes that a leader has heard from within an election timeout
-    # With it the node votes and stores the log, but serves nobody until an operator decides.
+    diverged: bool = False  # whether its state is incorrect; it does not serve until the state is replaced
+    divergence: Divergence | None = None  # the most recent divergence
+    checked: int = 0  # the last index at which its state matched the majority
+    answering: tuple[NodeId, ...] = ()  # on a leader, the nodes that responded within an election timeout
+    # While this is set, the node votes and stores the log, but serves no clients until an operator intervenes.
     stuck: Stuck | None = None
-    steps: LeaderSteps | None = None  # of recent requests, on average; None on a follower, and without requests
-    honoured: tuple[RepairKey, ...] = ()  # the repairs that it has applied since its state was last loaded
+    steps: LeaderSteps | None = None  # mean latency spans of recent requests; None on a follower or when idle
+    honoured: tuple[RepairKey, ...] = ()  # the repairs applied since its state was last loaded

@@ -1,4 +1,4 @@
-"""Applying an entry call by call, to learn which call ends the process or to leave one out."""
+"""Applying an entry one call at a time, to identify a poison call or to skip one."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import RequestKey, decode_batch, pack, request_commands, request_packet, unpack
 from rayraft.raft.types import Entry
 
-Position = tuple[int, int]  # (request, call) in an entry, counted from 0
+Position = tuple[int, int]  # zero-based (request, call) within an entry
 
 
 class CallByCall:
-    """Stands for a machine while it applies one entry, and passes the calls on one at a time, with the same results.
+    """Stands in for a machine during one entry, and forwards the calls one at a time with the same results.
 
-    ``begin`` gets the position of each call before the call is made. The calls at ``skipped`` are not made: their
-    callers get a CommandFailed that says so.
+    ``begin`` receives the position of each call before it is made. The calls at ``skipped`` are not made, and their
+    callers get a CommandFailed that explains why.
     """
 
     def __init__(
@@ -31,7 +31,7 @@ class CallByCall:
     ) -> None:
         self._machine = machine
         self._packets = [request_packet(request) for request in decode_batch(entry.data).requests]
-        self._next = 0  # the next request is this one or a later one: some are answered without the object
+        self._next = 0  # a lower bound for the next request, since some requests never reach the object
         self._skipped = skipped
         self._begin = begin
         self.tracebacks: dict[int, str] = {}
@@ -57,7 +57,7 @@ class CallByCall:
 def apply_call_by_call(
     machine: ReplicatedMachine, entry: Entry, skipped: Collection[Position], begin: Callable[[int, int], None]
 ) -> list[tuple[RequestKey, bytes]]:
-    """Do what ``machine.apply(entry)`` does, through `CallByCall`."""
+    """Apply ``entry`` as ``machine.apply`` would, but through `CallByCall`."""
     whole = machine.machine
     machine.machine = cast(ObjectMachine, CallByCall(whole, entry, skipped, begin))
     try:
@@ -67,7 +67,7 @@ def apply_call_by_call(
 
 
 def upgrade(machine: ObjectMachine, packed: bytes) -> None:
-    """Replace the object's class by the one in ``packed``, as an upgrade in the log would."""
+    """Replace the object's class with the one in ``packed``, as an upgrade entry would."""
     machine.apply(pack([encode_call(UPGRADE, (machine.version, packed), {})]))
 
 
@@ -78,7 +78,7 @@ def call_at(entry: Entry, position: Position) -> bytes:
 
 
 def format_call(call: bytes) -> str:
-    """Return a call as Python code, without running any code that its arguments may bring along."""
+    """Format a call as Python code, without running any code contained in its pickled arguments."""
     item = decode_item(call)
     if type(item) is not bytes:
         return describe(call)
@@ -91,20 +91,21 @@ def format_call(call: bytes) -> str:
 
 
 class _PlainValues(pickle.Unpickler):
-    """An unpickler that refuses everything but Python's own containers, strings and numbers."""
+    """An unpickler that accepts only built-in containers, strings and numbers."""
 
     def find_class(self, module: str, name: str) -> Any:
         raise pickle.UnpicklingError(f"{module}.{name} is not a plain value")
 
 
 def _cancel_if_due(machine: ObjectMachine, call: bytes) -> None:
-    """Cancel a call that `rayraft.after` had ordered: as long as it is due, each leader logs it again."""
+    """Cancel a skipped `rayraft.after` call, which every leader would otherwise propose again."""
     item = decode_item(call)
     if type(item) is list and item[0] == LATER:
         machine.services.timers.pop(item[1])
 
 
 def _skipped(call: bytes) -> CommandFailed:
+    # Sessions store this text in the replicated state, so it must be identical in every version.
     return CommandFailed(
         f"{format_call(call)} was skipped by an operator, because it ended the process of every node that applied it: "
         "it has changed nothing"

@@ -1,4 +1,4 @@
-"""Measures the steps of single requests, in the leader and in the followers that store them."""
+"""Measures the latency spans of individual requests, on the leader and on the followers that store them."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ SAMPLES, RECENT_SECONDS = 100, 10.0
 
 
 class Traced:
-    """The times of a request whose steps are measured.
+    """The timestamps of a traced request.
 
-    They are readings of one clock. Each is at least as late as the one before it, also if its step was left out.
+    All come from one clock and never decrease from one phase to the next, even if a phase is skipped.
     """
 
     def __init__(self, now: float) -> None:
         self.arrived = self.sending = self.sent = self.written = self.synced = self.committed = now
-        self.reports = 0  # of followers that have synced the entry
+        self.reports = 0  # reports from followers that have synced the entry
         self.follower: FollowerSteps | None = None
 
     def steps(self, answered: float) -> LeaderSteps:
@@ -40,28 +40,28 @@ class Traced:
 
 
 class Tracing:
-    """The traced requests of a leader, and what a follower is to report to it. It stands in for the log's store.
+    """Traces requests on a leader and reports spans on a follower. It wraps the log store while active.
 
-    1. A request that is not traced costs nothing here: the replica looks at ``active`` once a turn.
-    2. A request is open until it is answered, by whatever.
+    1. An untraced request costs nothing here, because the replica checks ``active`` once per turn.
+    2. A request is traced until it gets any reply.
     """
 
     def __init__(
         self, raft: Raft, store: LogStore, clock: Callable[[], float], send: Callable[[list[AnyMessage]], None]
     ) -> None:
         self._raft, self._store, self._clock, self._send = raft, store, clock, send
-        self.sample_every = self.next_sample = FOREVER  # seconds, and when the next request is sampled
-        self._samples: deque[tuple[float, LeaderSteps]] = deque(maxlen=SAMPLES)  # and when each was taken
-        self._fresh: list[Traced] = []  # their entries have not left yet
-        self._open: list[Traced] = []  # their entries have
-        self._asked: dict[NodeId, float] = {}  # the leaders that want a report of the next entries, and since when
+        self.sample_every = self.next_sample = FOREVER  # the sampling interval, and the time of the next sample
+        self._samples: deque[tuple[float, LeaderSteps]] = deque(maxlen=SAMPLES)  # with the time of each sample
+        self._fresh: list[Traced] = []  # requests whose entries have not been sent yet
+        self._open: list[Traced] = []  # requests whose entries have been sent
+        self._asked: dict[NodeId, float] = {}  # leaders that requested a report on the next entries, and when
         self.active = False
-        self._begun = self._written = 0.0  # in a follower: when the writing of the present entries began and ended
+        self._begun = self._written = 0.0  # on a follower, the start and end of the current write
 
     def trace(self, answer: Answer, *, sample: bool = False) -> Answer:
-        """Return what to answer a request with that has just arrived.
+        """Start tracing a request that has just arrived, and return its wrapped reply callback.
 
-        The client gets the steps in front of its answer. Those of a ``sample`` the leader keeps for itself.
+        The spans are prepended to the client's reply. For a ``sample``, the leader keeps them instead.
         """
         traced = Traced(self._clock())
         self._fresh.append(traced)
@@ -76,21 +76,21 @@ class Tracing:
                 requests.remove(traced)
         self.active = bool(self._fresh or self._open or self._asked)
         steps = traced.steps(self._clock())
-        if sample and traced.synced > traced.arrived:  # else it was refused
+        if sample and traced.synced > traced.arrived:  # otherwise it was rejected
             self._samples.append((traced.committed, steps))
         answer(data if sample else put_before(steps, data))
 
     @property
     def recent(self) -> LeaderSteps | None:
-        """The average steps of the last samples; None if they are old."""
+        """The mean spans of the recent samples, or None if there are none."""
         since = self._clock() - RECENT_SECONDS
         found = [steps for at, steps in self._samples if at > since]
         return average(found) if found else None
 
-    # --- the steps of a turn, in order --------------------------------------------------------------------------------
+    # --- the phases of a turn, in order -------------------------------------------------------------------------------
 
     def store_for(self, ready: Ready) -> LogStore | Tracing:
-        """Ask the followers for a report of the entries that they get next. Return where to write these here."""
+        """Ask the followers to report on the next entries, and return the store to write those entries to."""
         if not ready.entries:
             self._before_applying()
             return self._store
@@ -115,7 +115,7 @@ class Tracing:
         self._before_applying()
 
     def _synced(self, then: Callable[[], None]) -> None:
-        """Send the reports that the leaders want, ahead of the acknowledgement."""
+        """Send the requested reports ahead of the acknowledgment."""
         now, raft, begun, written = self._clock(), self._raft, self._begun, self._written
         for traced in self._fresh:
             traced.synced = traced.committed = now
@@ -127,7 +127,7 @@ class Tracing:
         then()
 
     def _before_applying(self) -> None:
-        """Note the time. For each request the last one counts, which is that of the turn in which it is applied."""
+        """Record the commit time. The last value wins, which comes from the turn that applies the request."""
         now = self._clock()
         for traced in self._open:
             traced.committed = now
@@ -139,7 +139,7 @@ class Tracing:
         self.active = True
 
     def on_report(self, message: StepsReport) -> None:
-        """Take the report of a follower. The one that completes a majority counts, for the request waits for it."""
+        """Record a follower's report. Only the one that completes a majority counts, as the request waits for it."""
         voters = self._raft.configuration.voters
         if message.src not in voters:
             return

@@ -1,4 +1,4 @@
-"""Sending and receiving snapshots in chunks, which may be lost, late or repeated (§7)."""
+"""Sending and receiving snapshots in chunks, which may be lost, delayed or duplicated (§7)."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from rayraft.raft.types import InstallSnapshot, InstallSnapshotResponse, NodeId,
 from rayraft.storage.protocol import SnapshotStore
 
 CHUNK_BYTES = 512 << 10
-RESEND_AFTER = 1.0  # seconds without an answer
+RESEND_AFTER = 1.0  # seconds without a response
 GIVE_UP_AFTER = 10  # resends without progress
-REFUSALS = 2  # of the whole snapshot, by its checksum; the first may be due to an earlier leader's chunks
-BURST = 0.05  # seconds that may be made up for, because turns do not come at exact times
+REFUSALS = 2  # checksum failures of the whole snapshot; the first may come from an earlier leader's chunks
+BURST = 0.05  # seconds of unused bandwidth that may be made up, because turns are irregular
 
 
 @dataclass(slots=True)
@@ -28,22 +28,22 @@ class Outgoing:
 
 
 class SnapshotSender:
-    """The leader's transfers: one per follower, each with one chunk in flight, so that they cannot crowd out the log.
+    """The leader's snapshot transfers. Each follower has one chunk in flight, so the log is not crowded out.
 
-    1. Every chunk is sent by `tick`, at the pace that is set for all followers together.
-    2. Followers take turns: after its chunk was sent, a follower waits behind all others whose chunk is ready.
+    1. Every chunk is sent by `tick`, within a rate limit shared by all followers.
+    2. Followers are served round-robin: after its chunk is sent, a follower queues behind all others that are ready.
     """
 
     def __init__(self, store: SnapshotStore, chunk_bytes: int = CHUNK_BYTES, bytes_per_second: int = 0) -> None:
         self._store = store
         self._chunk_bytes = chunk_bytes
-        self._bytes_per_second = bytes_per_second  # on average; 0: no limit
-        self._free_at = NEVER  # when the pace allows the next chunk
+        self._bytes_per_second = bytes_per_second  # average rate; 0 means no limit
+        self._free_at = NEVER  # when the rate limit allows the next chunk
         self.outgoing: dict[NodeId, Outgoing] = {}
         self._ready: dict[NodeId, None] = {}  # followers whose next chunk may be sent, in order
 
     def start(self, order: InstallSnapshot) -> bool:
-        """Begin to send what the core ordered; return False if the snapshot is gone."""
+        """Start the transfer that the core requested. Return False if the snapshot no longer exists."""
         try:
             total = self._store.size(order.snapshot)
         except KeyError:
@@ -53,9 +53,9 @@ class SnapshotSender:
         return True
 
     def on_response(self, message: InstallSnapshotResponse) -> bool | None:
-        """Go on where the follower says.
+        """Continue from the offset that the follower reports.
 
-        Return True when it has the whole snapshot, False when that has arrived damaged too often, else None.
+        Return True if it has the whole snapshot, False if the snapshot arrived corrupted too often, and None otherwise.
         """
         outgoing = self.outgoing.get(message.src)
         if outgoing is None or outgoing.order.snapshot.index != message.index:
@@ -67,13 +67,13 @@ class SnapshotSender:
         if outgoing.refusals >= REFUSALS:
             self._end(message.src)
             return False
-        if message.offset != outgoing.offset or not message.offset:  # else the answer is a repeated one
+        if message.offset != outgoing.offset or not message.offset:  # otherwise the response is a duplicate
             outgoing.offset, outgoing.resends = message.offset, 0
             self._ready[message.src] = None
         return None
 
     def tick(self, now: float) -> tuple[list[InstallSnapshot], list[NodeId]]:
-        """Return the chunks to send now, and the followers whose transfers are given up because they do not answer."""
+        """Return the chunks to send now, and the followers whose transfers were aborted."""
         chunks: list[InstallSnapshot] = []
         given_up = [node for node in list(self.outgoing) if not self._still_answers(node, now)]
         while self._ready and self._free_at <= now:
@@ -95,7 +95,7 @@ class SnapshotSender:
 
     @property
     def next_chunk(self) -> float:
-        """Return when the next chunk that is ready may be sent."""
+        """Return when the next ready chunk may be sent."""
         return self._free_at if self._ready else FOREVER
 
     def _pace(self, size: int, now: float) -> None:
@@ -103,7 +103,7 @@ class SnapshotSender:
             self._free_at = max(self._free_at, now - BURST) + size / self._bytes_per_second
 
     def _still_answers(self, node: NodeId, now: float) -> bool:
-        """Have a chunk sent again that got no answer in time; return False if that happened too often."""
+        """Queue a timed-out chunk for resending. Return False if it has been resent too often."""
         outgoing = self.outgoing[node]
         if node in self._ready or now - outgoing.sent_at < RESEND_AFTER:
             return True
@@ -121,22 +121,22 @@ class SnapshotSender:
         order = outgoing.order
         try:
             data = self._store.read(order.snapshot, outgoing.offset, self._chunk_bytes)
-        except KeyError:  # replaced by a newer one, which the core will order
+        except KeyError:  # replaced by a newer snapshot, which the core will request
             return None
         outgoing.sent_at = now
         return InstallSnapshot(order.term, order.src, order.dst, order.snapshot, outgoing.offset, outgoing.total, data)
 
 
 def receive_chunk(store: SnapshotStore, message: InstallSnapshot) -> tuple[int, SnapshotMeta | None]:
-    """Store a chunk. Return how many bytes are held now, and the snapshot once it is complete, verified and durable.
+    """Store a chunk. Return the bytes received so far, and the snapshot once it is verified and durable.
 
-    Raise DiskFull if there is no room for it now.
+    Raise DiskFull if there is not enough free space.
     """
     held = store.receive(message.snapshot, message.offset, message.data, message.total)
     if held < message.total:
         return held, None
     try:
         store.finish(message.snapshot)
-    except DamagedSnapshot:  # damaged on its way or at the source: start again
+    except DamagedSnapshot:  # corrupted in transit or at the source, so start over
         return 0, None
     return message.total, message.snapshot

@@ -1,21 +1,22 @@
-"""Finding out that a leader's disk or machine stalls: its heartbeats go on, but nothing else does."""
+"""Detects a leader whose disk or machine stalls, so that it sends heartbeats but makes little progress."""
 
 from __future__ import annotations
 
 from collections import deque
 
-BACKOFF = 5  # windows
+BACKOFF = 5  # in multiples of the window
 
 
 class Watchdog:
-    """Counts the slow turns of a replica: those in which the disk and the object took longer than ``slow`` seconds.
+    """Counts a replica's slow turns, in which the disk and the object took longer than ``slow`` seconds.
 
-    One slow turn may be a large command or a passing stall. ``strikes`` of them within ``window`` seconds make the node
-    unfit to lead. A stall longer than an election timeout ends its leadership anyway, because no heartbeats are sent.
+    A single slow turn may be a large command or a transient stall. ``strikes`` of them within ``window`` seconds make
+    the node unfit to lead. A stall longer than an election timeout ends its leadership anyway, because no heartbeats
+    are sent.
 
-    1. Where all nodes are slow, as on a busy machine, leadership is not passed on and on: after it was handed over,
-       neither of the two nodes hands over again for `BACKOFF` windows.
-    2. Only turns of the present leadership count: as a follower the node may have had other work.
+    1. Leadership does not bounce around when all nodes are slow, as on a busy machine. After a transfer, neither of the
+       two nodes transfers again for `BACKOFF_WINDOWS` windows.
+    2. Only turns in the current leadership count, because the node may have had other work as a follower.
     """
 
     __slots__ = ("_backoff_until", "_strikes", "_window", "slow", "slow_turns")
@@ -28,13 +29,13 @@ class Watchdog:
         self._backoff_until = 0.0
 
     def leads(self, now: float, *, handed_over: bool) -> None:
-        """Note that the node begins to lead, perhaps because the leader before has handed over to it."""
+        """Record that the node became the leader, by a leadership transfer if ``handed_over`` is set."""
         self.slow_turns.clear()
         if handed_over:
             self.handed_over(now)
 
     def turned(self, now: float, took: float) -> None:
-        """Note that a turn ended at ``now`` and took ``took`` seconds."""
+        """Record a turn that ended at ``now`` and took ``took`` seconds."""
         if took > self.slow:
             self.slow_turns.append(now)
 
@@ -45,6 +46,6 @@ class Watchdog:
         return len(turns) >= self._strikes and now >= self._backoff_until
 
     def handed_over(self, now: float) -> None:
-        """Note that this node has handed over, or has tried to."""
+        """Record that this node has transferred leadership, or has tried to."""
         self.slow_turns.clear()
         self._backoff_until = now + BACKOFF * self._window

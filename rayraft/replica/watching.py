@@ -1,4 +1,4 @@
-"""The clients that watch the object: each holds a call open at the leader until there is news for it."""
+"""Watches: each client holds a long poll open at the leader until there are events for it."""
 
 from __future__ import annotations
 
@@ -21,25 +21,24 @@ from rayraft.replica.due import DueCalls
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.querying import Querying, Question
 
-HOLD_SECONDS = 30.0  # after which a poll is answered without an event, so that its client knows that it is served
+HOLD_SECONDS = 30.0  # an idle poll then gets an empty response, which shows the client that it is still served
 
 
 @dataclass(slots=True, eq=False)
 class WaitingPoll:
     poll: Poll
     answer: Answer
-    link: object  # the connection that the poll came over, if any
+    link: object  # the connection that the poll arrived on, if any
     until: float
 
 
 class Watching:
-    """The polls that wait for events of the feed.
+    """The long polls that are waiting for feed events.
 
-    1. Each is answered once: with the next events that it asks for, or after a while without any.
-    2. An answer has all events of the topic between the two positions, in order. If they are not kept any more, it has
-       the present state instead.
-       If another group has the key by now, the client is told that.
-    3. An event costs the same, however many polls wait for other topics.
+    1. Each poll gets one response, with its next events or, after a timeout, with none.
+    2. A response has all of the topic's events between the two positions, in order. If they are no longer retained, it
+       has the current state instead. If the key has moved to another shard, the response says so.
+    3. The cost of an event does not depend on how many polls are waiting for other topics.
     """
 
     def __init__(
@@ -52,25 +51,25 @@ class Watching:
         liveness: Liveness,
         home: str,
     ) -> None:
-        """``home`` is the id of the group, which stands in every position."""
+        """``home`` is the group's ID, which is part of every feed position."""
         self._raft, self._machine, self._services, self._clock = raft, machine, machine.services, clock
         self._querying, self._due_calls, self._liveness = querying, due_calls, liveness
         self._home = home
-        self.waiting: dict[WaitingPoll, None] = {}  # in the order of arrival; as long as there is one, call `publish`
-        self._published = 0  # the number of the last event that the polls were told of
-        self._last_move = 0  # of keys, between groups
-        self._shorter: dict[WaitingPoll, None] = {}  # those by which processes show themselves
-        # The polls by the length of their prefix, then by the prefix. Exact topics are prefixes of the length None.
+        self.waiting: dict[WaitingPoll, None] = {}  # in arrival order; call `publish` while not empty
+        self._published = 0  # number of the last event published to the polls
+        self._last_move = 0  # the last key move between shards
+        self._shorter: dict[WaitingPoll, None] = {}  # polls that double as keepalives and expire sooner
+        # The polls by prefix length, then by prefix. Exact topics are stored under the length None.
         self._by_prefix: dict[int | None, dict[str, dict[WaitingPoll, None]]] = {None: {}}
         self._newest = Newest()
-        self.next_end = FOREVER  # when the next poll is to be answered even if there is no event
+        self.next_end = FOREVER  # when the next poll times out
 
     @property
     def count(self) -> int:
         return len(self.waiting)
 
     def subscribe(self, request: bytes, answer: Answer, link: object) -> None:
-        """Take in an encoded `Poll`. The answer may come before this returns."""
+        """Accept an encoded `Poll`. The response may come before this returns."""
         try:
             poll = decode_poll(request)
         except msgspec.DecodeError as error:
@@ -90,14 +89,14 @@ class Watching:
             self._add(WaitingPoll(poll, answer, link, self._clock.turn_start + hold))
 
     def _anew(self, poll: Poll, answer: Answer) -> None:
-        """Answer with the present state, for one who cannot have the events."""
+        """Respond with the current state, for a client whose events are no longer available."""
         if poll.state:
             self._querying.run(partial(self._question, poll), answer, pieces=poll.pieces)
         else:
             answer(self._encode_news(poll, self._services.feed.last, [], b""))
 
     def _question(self, poll: Poll) -> Question | bytes:
-        """Return the query for the state, with the position that belongs to the state of this moment."""
+        """Return the query for the current state, together with the matching feed position."""
         position, process = self._services.feed.last, process_of(poll)
         if not self._services.shard.has_topics_of(poll):
             return reply(Status.ELSEWHERE)
@@ -113,14 +112,14 @@ class Watching:
         return reply(Status.OK, encode(News(self._home, position, events, state, trust, gone)))
 
     def _trust(self, process: str) -> float:
-        """Return for how long a process that has asked for news may trust that it is not given up."""
+        """Return the liveness lease, in seconds, to grant a polling process."""
         leading = self._raft.leading
         if leading is None or not leading.established:
             return 0.0
         return self._liveness.trust(process, self._clock.read() - leading.lease_start())
 
     def _news(self, feed: Feed, poll: Poll, events: Iterable[Numbered]) -> bytes:
-        """Encode events, as many as fit into one answer. The next poll gets the others."""
+        """Encode as many events as fit in one response. The next poll gets the rest."""
         found: list[Numbered] = []
         size = 0
         for event in events:
@@ -131,7 +130,7 @@ class Watching:
         return self._encode_news(poll, feed.last, found)
 
     def publish(self) -> None:
-        """Answer the polls for which there are new events. Call this after entries were applied."""
+        """Respond to the polls that have new events. Call this after applying entries."""
         services = self._services
         if services.shard.last != self._last_move:
             self._last_move = services.shard.last
@@ -143,7 +142,7 @@ class Watching:
             return
         feed, published = services.feed, self._published
         self._published = feed.last
-        if published < feed.first - 1:  # more has come at once than is kept
+        if published < feed.first - 1:  # more events arrived at once than the feed retains
             for watcher in [*self.waiting]:
                 self._remove(watcher)
                 self._anew(watcher.poll, watcher.answer)
@@ -158,14 +157,14 @@ class Watching:
             watcher.answer(self._news(feed, watcher.poll, events))
 
     def expire_polls(self, now: float) -> None:
-        """Answer the polls that have waited for long."""
+        """Send an empty response to the polls that have timed out."""
         for waiting in (self._shorter, self.waiting):
             while waiting and (watcher := next(iter(waiting))).until <= now:
                 self._remove(watcher)
                 watcher.answer(self._encode_news(watcher.poll, self._published, []))
 
     def forget(self, link: object) -> None:
-        """Drop the polls that came over a connection which has ended."""
+        """Drop the polls that arrived over a connection that has closed."""
         for watcher in [watcher for watcher in self.waiting if watcher.link is link]:
             self._remove(watcher)
 
@@ -198,13 +197,15 @@ class Watching:
 
     def check(self) -> None:
         groups = [watchers for prefixes in self._by_prefix.values() for watchers in prefixes.values()]
-        assert sorted(map(id, chain(*groups))) == sorted(map(id, self.waiting)), "1: each waits in one place"
+        assert sorted(map(id, chain(*groups))) == sorted(map(id, self.waiting)), "1: each poll is indexed once"
         assert all(groups), "3: no topic without a poll"
-        assert all(prefixes or length is None for length, prefixes in self._by_prefix.items()), "3: nor a length"
+        assert all(prefixes or length is None for length, prefixes in self._by_prefix.items()), (
+            "3: no prefix length without a poll"
+        )
 
 
 def process_of(poll: Poll) -> str:
-    """Return the process that asks for what is addressed to it; empty for any other poll."""
+    """Return the process that is polling for its own events, or "" for any other poll."""
     return poll.topic[1:] if poll.topic.startswith("@") else ""
 
 
@@ -218,17 +219,17 @@ def _wanted(poll: Poll, events: Iterable[Numbered]) -> Iterator[Numbered]:
 
 
 class Newest:
-    """Knows for each topic the number of its newest event.
+    """An index of the newest event number for each topic.
 
-    After a change of leader all clients come at once, most of them for topics of which nothing is new. So none of them
-    may cost a look at all events.
+    After a leader change, all clients reconnect at once, mostly for topics with no new events. The index avoids
+    scanning all events for each of them.
     """
 
     __slots__ = ("_names", "_numbers", "_seen")
 
     def __init__(self) -> None:
         self._numbers: dict[str, int] = {}
-        self._names: list[str] = []  # the topics in order; too short if topics have come since
+        self._names: list[str] = []  # the sorted topics; incomplete if topics were added since the last sort
         self._seen = 0
 
     def has_news(self, feed: Feed, poll: Poll) -> bool:

@@ -136,7 +136,7 @@ def test_a_copy_whose_pipe_another_process_has_inherited_is_noticed_when_it_ends
     ended = subprocess.Popen(["true"])
     assert ended.wait() == 0
     copy = forked.Copy(ended.pid, pipe)
-    with pytest.raises(forked.CopyFailed, match="without a word"):
+    with pytest.raises(forked.CopyFailed, match="without a result"):
         copy.result()
     copy.end()
     os.close(pipe_end)

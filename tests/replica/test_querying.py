@@ -217,7 +217,7 @@ def test_a_query_that_another_node_did_not_answer_cannot_crash_this_one() -> Non
     with forking(Reports) as (group, reports):
         reports.add(1)
         [result] = fetched(group, pack([encode_call("crash", (os.getpid(),), {})]), resent=True)
-        with pytest.raises(rayraft.QueryAborted, match="process ended"):
+        with pytest.raises(rayraft.QueryAborted, match="process exited"):
             unwrap(result)
         assert reports.all() == [[0]]
 
@@ -240,7 +240,7 @@ def test_without_a_fork_an_endless_query_is_aborted(why: str, tmp_path: Path, mo
     monkeypatch.setattr(querying, "FORK_UNSAFE", () if why == "memory" else (next(iter(sys.modules)),))
     monkeypatch.setattr(querying, "PAUSED_SECONDS", 0.05)
     with forking(Reports, limit=0.05) as (_, reports):
-        with pytest.raises(rayraft.QueryAborted, match="kept commands waiting"):
+        with pytest.raises(rayraft.QueryAborted, match="blocked commands"):
             reports.when_open(str(tmp_path / "never"))
         monkeypatch.setattr(querying, "PAUSED_SECONDS", PATIENCE)
         reports.add(1)

@@ -114,7 +114,7 @@ def test_whatever_the_child_raises_ends_only_the_child(forking: ForkSnapshotter)
         raise NoWords
 
     forking.begin(META, fail)
-    with pytest.raises(SnapshotNotSaved, match="without a word"):
+    with pytest.raises(SnapshotNotSaved, match="without a result"):
         outcome(forking)
 
 
