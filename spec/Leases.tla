@@ -1,45 +1,45 @@
 ------------------------------- MODULE Leases -------------------------------
-(* Who leads, who may vote, and until when a leader may trust its lease.
+(* Leadership, voting rights, and how long a leader may rely on its lease.
 
-   Logs are left out: a voter here grants whatever the log check might grant, so every election of the real system is
-   one of these. What a read returns once the lease is good is the subject of module Logs (its invariant ReadFresh).
+   Logs are omitted. A voter grants every vote that the log check could allow, so every real election is also a behavior
+   of this model. Module Logs covers what a read returns under a valid lease (invariant ReadFresh).
 
-   Time. Each Tick moves every clock forward, by Slow or by Fast units as the checker likes, anew at each Tick. So no
-   two clocks ever differ by more than the ratio Fast / Slow over any stretch, and inside it anything may happen. A clock
-   is never read as such: what is kept is how much of a promise is left and how old a heartbeat is, each
-   counted by the clock of the node that cares.
+   Time. Each Tick advances every clock by either Slow or Fast units, chosen afresh each time. Over any interval, two
+   clocks therefore differ by at most the ratio Fast / Slow, and are otherwise unconstrained. The model stores no clock
+   readings, only the remaining time of each promise and the age of each heartbeat, measured on the clock of the node
+   that depends on it.
 
-   Messages. A pre-vote or vote is asked for and answered in one step (the candidate's state does not change while it
-   waits, and what it does with the answer is a later step of its own). A heartbeat and its answer are two steps of any
-   delay, one round per pair of nodes on its way; a newer round replaces it, which is how messages are lost, and one that
-   is too old to be worth a lease is lost as well.                                                                *)
+   Messages. A pre-vote or vote is requested and answered in one step, because the candidate's state does not change
+   while it waits, and it acts on the response in a later step. A heartbeat and its response are two steps with arbitrary
+   delay. Each pair of nodes has one round in flight. Message loss is modeled by a newer round replacing it, or by the
+   round becoming too old to support a lease.                                                                      *)
 EXTENDS Naturals, FiniteSets, TLC
 
 CONSTANTS Nodes,
           MaxTerm,
           Timeout,     \* the election timeout, in units of a node's own clock
-          Lease,       \* how long the answer to a heartbeat is worth something: at most Timeout * Slow / Fast
+          Lease,       \* how long a heartbeat response supports the lease: at most Timeout * Slow / Fast
           Slow, Fast,  \* what a Tick may add to a clock
-          Transfers,   \* whether leaders hand over
-          Offers,      \* whether pre-votes are granted unasked
+          Transfers,   \* whether leadership transfers occur
+          Offers,      \* whether unsolicited pre-votes are granted
           None,        \* no node
-          Bug          \* the rule that is broken on purpose, or "none"
+          Bug          \* the rule that is deliberately broken, or "none"
 
 VARIABLES term, vote,  \* durable
           role,
-          votes,       \* who answered the pre-candidate or candidate with yes, or offered a follower its pre-vote
-          promise,     \* how long this node still may neither vote nor campaign, by its own clock
-          beat,        \* beat[l][f]: the heartbeat round under way from l to f
-          echo,        \* echo[l][f]: age, by l's clock, of the newest sending time that f has echoed
+          votes,       \* the nodes that granted this node a vote or pre-vote, solicited or not
+          promise,     \* how much longer this node must neither vote nor campaign, on its own clock
+          beat,        \* beat[l][f]: the heartbeat round in flight from l to f
+          echo,        \* echo[l][f]: the age, on l's clock, of the newest send time that f has echoed
           voided,      \* this leader has sent TimeoutNow in its term
-          order,       \* the term of a TimeoutNow on its way to this node, or NoOrder
+          order,       \* the term of a TimeoutNow in flight to this node, or NoOrder
           flagged,     \* the vote requests of this candidate carry the transfer flag
           elected      \* history: every <<term, node>> that was elected
 
 vars == <<term, vote, role, votes, promise, beat, echo, voided, order, flagged, elected>>
 
 LeaseLength == IF Bug = "LeaseIgnoresDrift" THEN Timeout ELSE Lease
-Ages == 0 .. LeaseLength                \* from there on, age makes no difference
+Ages == 0 .. LeaseLength                \* all greater ages are equivalent
 NoOrder == MaxTerm + 1
 Idle == [phase |-> "idle", age |-> 0]
 Rounds == [phase: {"idle", "sent", "answered"}, age: Ages]
@@ -50,8 +50,8 @@ Min(a, b) == IF a < b THEN a ELSE b
 ASSUME Slow \in Nat \ {0} /\ Fast >= Slow
 
 -----------------------------------------------------------------------------
-\* A leader of term 1 was just elected; those that did not vote for it may be behind. Where there are transfers, each node
-\* may still get a TimeoutNow of an earlier leader: term 0 stands for all that was before.
+\* A leader has just been elected in term 1, and nodes that did not vote for it may be behind. With transfers, each node
+\* may still receive a TimeoutNow from an earlier leader. Term 0 stands for all earlier terms.
 Init ==
     \E leader \in Nodes, voters \in SUBSET Nodes :
         /\ leader \in voters /\ Quorum(voters)
@@ -67,7 +67,7 @@ Init ==
         /\ flagged = [n \in Nodes |-> FALSE]
         /\ elected = {<<1, leader>>}
 
-\* What a node forgets when it stops leading (or standing): its lease goes with its role.
+\* The state that a node discards when it stops leading or campaigning, including its lease.
 Retire(n, newRole, newVotes) ==
     /\ role' = [role EXCEPT ![n] = newRole]
     /\ votes' = [votes EXCEPT ![n] = newVotes]
@@ -83,7 +83,7 @@ Adopt(n, t) ==
 -----------------------------------------------------------------------------
 (* Elections *)
 
-\* The election timer fires. A pre-candidate asks for term + 1 and stays in its own; what it was offered counts.
+\* The election timer fires. A pre-candidate asks for term + 1 but keeps its own term. Unsolicited pre-votes count.
 PreCampaign(n) ==
     /\ role[n] \in {"follower", "candidate"}
     /\ promise[n] = 0 \/ Bug = "StandsDespitePromise"
@@ -92,10 +92,10 @@ PreCampaign(n) ==
     /\ flagged' = [flagged EXCEPT ![n] = @ /\ Bug = "TransferFlagKept"]
     /\ UNCHANGED <<term, vote, promise, order, elected>>
 
-\* While a leader was heard of within an election timeout, no other is needed. A leader itself does not vote either.
+\* A node does not vote within an election timeout of contact with a leader. A leader does not vote either.
 Bound(v) == role[v] = "leader" \/ promise[v] > 0
 
-\* Also unasked, to one that does not stand yet: v has learned that the leader's process is gone, and c may soon.
+\* A pre-vote may be unsolicited: v has learned that the leader crashed, and expects c to campaign soon.
 GrantPreVote(v, c) ==
     /\ role[c] = "precandidate" \/ (Offers /\ role[c] = "follower")
     /\ v # c /\ v \notin votes[c]
@@ -115,7 +115,7 @@ Campaign(n) ==
     /\ Stand(n)
     /\ UNCHANGED <<promise, beat, echo, voided, order, flagged, elected>>
 
-\* The promise binds in every term, also in one that was learned of after it was given.
+\* The promise holds in every term, including terms that the node learns of after making it.
 GrantVote(v, c) ==
     /\ role[c] = "candidate" /\ v # c
     /\ \/ term[c] > term[v]
@@ -137,7 +137,7 @@ Win(c) ==
     /\ elected' = elected \cup {<<term[c], c>>}
     /\ UNCHANGED <<term, vote, promise, order>>
 
-\* An answer to some earlier message (a refused vote, a stale heartbeat) tells n of the later term that m is in.
+\* A response to an earlier message (a rejected vote, a stale heartbeat) reveals m's later term to n.
 LearnTerm(n, m) ==
     /\ term[m] > term[n]
     /\ Adopt(n, term[m])
@@ -154,7 +154,7 @@ SendHeartbeat(l, f) ==
     /\ beat' = [beat EXCEPT ![l][f] = [phase |-> "sent", age |-> 0]]
     /\ UNCHANGED <<term, vote, role, votes, promise, echo, voided, order, flagged, elected>>
 
-\* A follower gives its promise when the heartbeat arrives, which is never before it was sent.
+\* A follower makes its promise when the heartbeat arrives, which is never before it was sent.
 HearHeartbeat(l, f) ==
     /\ role[l] = "leader" /\ beat[l][f].phase = "sent" /\ term[l] >= term[f]
     /\ Adopt(f, term[l])
@@ -173,13 +173,13 @@ HearAnswer(l, f) ==
     /\ beat' = [beat EXCEPT ![l][f] = Idle]
     /\ UNCHANGED <<term, vote, role, votes, promise, voided, order, flagged, elected>>
 
-\* A quorum, the leader among it, echoed sending times that are young enough.
+\* A quorum that includes the leader has echoed sufficiently recent send times.
 HoldsLease(l) ==
     /\ role[l] = "leader"
     /\ ~voided[l] \/ Bug = "TransferKeepsLease"
     /\ Quorum({l} \cup {f \in Nodes \ {l} : echo[l][f] < LeaseLength})
 
-\* Check-quorum: at the latest when no lease could be left. The model lets it happen as soon as the lease is over.
+\* Check-quorum: a leader steps down once no lease can remain. The model allows this as soon as the lease expires.
 StepDown(l) ==
     /\ role[l] = "leader" /\ ~HoldsLease(l)
     /\ Retire(l, "follower", {})
@@ -195,7 +195,7 @@ SendTimeoutNow(l, f) ==
     /\ order' = [order EXCEPT ![f] = term[l]]
     /\ UNCHANGED <<term, vote, role, votes, promise, beat, echo, flagged, elected>>
 
-\* Only an order of the current term counts. It skips the pre-vote, and the voters' promises do not hold it up.
+\* Only a TimeoutNow of the current term counts. It skips the pre-vote and overrides the voters' promises.
 ObeyTimeoutNow(f) ==
     /\ order[f] # NoOrder /\ role[f] # "leader" /\ term[f] < MaxTerm
     /\ order[f] = term[f] \/ Bug = "StaleTimeoutNowObeyed"
@@ -207,7 +207,7 @@ ObeyTimeoutNow(f) ==
 -----------------------------------------------------------------------------
 (* Crashes and clocks *)
 
-\* A node forgets whom it promised what, so it behaves as if it had promised just now.
+\* A restarted node does not remember its promise, so it behaves as if it had just made one.
 Restart(n) ==
     /\ Retire(n, "follower", {})
     /\ promise' = [promise EXCEPT ![n] = IF Bug = "VoteAfterRestartAtOnce" THEN 0 ELSE Timeout]
@@ -215,7 +215,7 @@ Restart(n) ==
     /\ vote' = [vote EXCEPT ![n] = IF Bug = "VoteNotDurable" THEN None ELSE @]
     /\ UNCHANGED <<term, order, elected>>
 
-\* The surroundings say that the leader's process is gone. It ends the promise only when it is certainly true.
+\* The environment reports that the leader's process has exited. This ends the promise only if it is certainly true.
 HearOfDeath(n) ==
     /\ promise[n] > 0
     /\ (\A l \in Nodes : role[l] # "leader") \/ Bug = "FalseAlarmEndsPromise"
@@ -258,13 +258,13 @@ TypeOK ==
     /\ echo \in [Nodes -> [Nodes -> Ages]]
     /\ order \in [Nodes -> 0 .. NoOrder]
 
-\* At most one leader in a term, over the whole history.
+\* There is at most one leader per term, over the whole history.
 ElectionSafety == \A a, b \in elected : a[1] = b[1] => a[2] = b[2]
 
-\* While a leader trusts its lease, nobody was elected in a later term.
+\* While a leader relies on its lease, no node has been elected in a later term.
 LeaseSafety == \A l \in Nodes : HoldsLease(l) => \A e \in elected : e[1] <= term[l]
 
-\* Whoever stands for election without having been told to has not heard of a leader within its own timeout.
+\* A node that campaigns without a TimeoutNow has had no contact with a leader within its own timeout.
 OnlyTheForsakenStand ==
     \A n \in Nodes : role[n] \in {"precandidate", "candidate"} /\ ~flagged[n] => promise[n] = 0
 =============================================================================

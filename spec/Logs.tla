@@ -1,35 +1,35 @@
 -------------------------------- MODULE Logs --------------------------------
-(* What the disks hold: logs, votes, witnesses without payload, disks that are lost, members that come and go.
+(* Persistent state: logs, votes, witnesses that store no payload, lost disks and membership changes.
 
-   Time is left out, and so is the pre-vote: any node may stand at any moment, so every run of the real elections is one of
-   these (module Leases has the clocks). A message is sent and handled in one step, as late as the checker likes; what
-   is volatile and what is durable are told apart, for a crash takes all that is not.
+   Time and pre-vote are omitted. Any node may campaign at any moment, so every real election is also a behavior of this
+   model (module Leases has the clocks). A message is sent and handled in one step, which may be delayed arbitrarily.
+   Volatile and durable state are modeled separately, because a crash erases everything that is not durable.
 
-   A node is known by its id, and an id by its disk: nodes in Spare are ids that were never used.                  *)
+   A node ID is tied to its disk. The nodes in Spare are IDs that have never been used.                              *)
 EXTENDS Naturals, Sequences, FiniteSets, TLC
 
-CONSTANTS Full,      \* founding members that keep everything
-          Witness,   \* founding members that vote and keep (term, index, kind) without payload
-          Spare,     \* ids that may become members later
+CONSTANTS Full,      \* initial members that store everything
+          Witness,   \* initial members that vote and store (term, index, kind) without the payload
+          Spare,     \* IDs that may become members later
           None,      \* no node
           MaxTerm, MaxLog,
           MaxLost,   \* how many disks may be lost
-          Changes,   \* how the members may change: "none", "any", or only to "replace" who has lost its disk
-          Commands,  \* whether clients propose; without, the log has no-ops and configurations only
-          Volatile,  \* whether a write takes time, and a crash may come before its end
-          Bug        \* the rule that is broken on purpose, or "none"
+          Changes,   \* allowed membership changes: "none", "any", or only to "replace" a node that lost its disk
+          Commands,  \* whether clients propose; if not, the log has only no-ops and configurations
+          Volatile,  \* whether writes take time, so a crash may interrupt one
+          Bug        \* the rule that is deliberately broken, or "none"
 
-VARIABLES term, vote,  \* durable at once: no message that admits them leaves before
+VARIABLES term, vote,  \* durable immediately, since no message that depends on them is sent earlier
           log,
           stable,      \* the log is durable up to here
           role,
           votes,
           match,       \* match[l][n]: what n has acknowledged to leader l
           commit,
-          wiped,       \* ids whose disk was lost
+          wiped,       \* IDs whose disk was lost
           elected,     \* history: every <<term, node>> that was elected
           decided,     \* history: the longest log that was ever committed ...
-          decidedIn    \* ... and the term in which each of its entries was
+          decidedIn    \* ... and the term in which each of its entries was committed
 
 vars == <<term, vote, log, stable, role, votes, match, commit, wiped, elected, decided, decidedIn>>
 
@@ -40,7 +40,7 @@ Min(a, b) == IF a < b THEN a ELSE b
 Max(a, b) == IF a > b THEN a ELSE b
 Prefix(s, n) == SubSeq(s, 1, n)
 
-\* An entry. Its term and index name it, for at most one leader writes in a term; so the payload itself is left out.
+\* A term has at most one leader, so term and index identify an entry and the payload can be omitted.
 Command(t) == [term |-> t, kind |-> "command", voters |-> {}, learners |-> {}]
 Noop(t) == [term |-> t, kind |-> "noop", voters |-> {}, learners |-> {}]
 Configuration(t, voters, learners) == [term |-> t, kind |-> "configuration", voters |-> voters, learners |-> learners]
@@ -50,7 +50,7 @@ UpToDate(s, than) ==
     \/ LastTerm(s) > LastTerm(than)
     \/ LastTerm(s) = LastTerm(than) /\ Len(s) >= Len(than)
 
-\* The newest configuration in the log is in force, committed or not.
+\* The newest configuration in the log is in effect, committed or not.
 ConfigurationIndexes(s) == {i \in 1 .. Len(s) : s[i].kind = "configuration"}
 InForce(s) ==
     LET at == ConfigurationIndexes(s)
@@ -58,13 +58,13 @@ InForce(s) ==
 Voters(n) == InForce(log[n]).voters
 Learners(n) == InForce(log[n]).learners
 
-\* A node whose disk was lost never takes part again under its id.
+\* A node whose disk was lost never participates again under the same ID.
 Alive(n) == n \notin wiped \/ Bug = "WipedDiskVotes"
 
 CommittedInTerm(l) == \E i \in 1 .. commit[l] : log[l][i].term = term[l]
 
 -----------------------------------------------------------------------------
-\* A leader of term 1 was just elected and has appended its first entry; those that did not vote for it may be behind.
+\* A leader has just been elected in term 1 and appended its first entry. Nodes that did not vote for it may be behind.
 Init ==
     \E leader \in Full, voters \in SUBSET Founders :
         /\ leader \in voters /\ Majority(voters, Founders)
@@ -135,21 +135,21 @@ Extend(l, entry) ==
 
 Propose(l) == Commands /\ Extend(l, Command(term[l]))
 
-\* One member at a time, after the leader's first commit in its term and after the change before this one.
+\* One change at a time, after the leader has committed an entry of its term and the previous change.
 MayChange(l) ==
     /\ Changes # "none"
     /\ CommittedInTerm(l)
     /\ \A i \in ConfigurationIndexes(log[l]) : i <= commit[l] \/ Bug = "ChangesOverlap"
 
-\* A new member comes under an id that was never used, and is sent the log; where members are only replaced, there is
-\* somebody to be replaced.
+\* A new member joins under an unused ID and receives the log. In "replace" mode, this requires
+\* a voter that has lost its disk.
 AddLearner(l, n) ==
     /\ MayChange(l)
     /\ n \in Spare \ (Voters(l) \cup Learners(l)) /\ Alive(n)
     /\ Changes = "replace" => Voters(l) \cap wiped # {}
     /\ Extend(l, Configuration(term[l], Voters(l), Learners(l) \cup {n}))
 
-\* It is promoted once it holds what is committed.
+\* A learner is promoted once it has all committed entries.
 Promote(l, n) ==
     /\ MayChange(l)
     /\ n \in Learners(l)
@@ -162,15 +162,15 @@ RemoveVoter(l, n) ==
     /\ Changes = "replace" => n \in wiped
     /\ Extend(l, Configuration(term[l], Voters(l) \ {n}, Learners(l)))
 
-\* The leader's own write; it counts itself only now.
+\* The leader's own write. Only now does it count itself toward the quorum.
 WriteOwn(l) ==
     /\ role[l] = "leader" /\ stable[l] < Len(log[l])
     /\ stable' = [stable EXCEPT ![l] = Len(log[l])]
     /\ match' = [match EXCEPT ![l][l] = Len(log[l])]
     /\ UNCHANGED <<term, vote, log, role, votes, commit, wiped, elected, decided, decidedIn>>
 
-\* f takes the next entry (or none: then it hears the term and the commit index) and, once its log is durable, acknowledges
-\* as much as matches; a crash may come between.
+\* f accepts the next entry, or just the term and the commit index. Once its log is durable, it acknowledges the
+\* matching prefix. A crash may occur in between.
 Replicate(l, f, more, durable) ==
     LET same == {i \in 0 .. Min(Len(log[l]), Len(log[f])) : Prefix(log[l], i) = Prefix(log[f], i)}
         agreed == IF Bug = "AppendWithoutCheck"
@@ -194,7 +194,7 @@ Replicate(l, f, more, durable) ==
        /\ votes' = [votes EXCEPT ![f] = {}]
        /\ UNCHANGED <<wiped, elected, decided, decidedIn>>
 
-\* A quorum of the voters holds the entry durably, and it is of the leader's own term.
+\* A quorum of the voters has the entry on disk, and the entry is from the leader's own term.
 Commit(l, i) ==
     /\ role[l] = "leader" /\ i > commit[l]
     /\ Majority({n \in Ids : match[l][n] >= i}, Voters(l))
@@ -218,7 +218,7 @@ Restart(n) ==
     /\ Forget(n)
     /\ UNCHANGED <<term, vote, stable, wiped, elected, decided, decidedIn>>
 
-\* One disk at a time: the next may be lost as soon as whoever lost the last is replaced, and that is decided.
+\* One disk at a time: another may be lost once the replacement for the previous one is committed.
 LoseDisk(n) ==
     /\ n \notin wiped /\ Cardinality(wiped) < MaxLost
     /\ InForce(decided).voters \cap wiped = {}
@@ -259,41 +259,41 @@ LogMatching ==
     \A n, m \in Ids : \A i \in 1 .. Min(Len(log[n]), Len(log[m])) :
         log[n][i].term = log[m][i].term => Prefix(log[n], i) = Prefix(log[m], i)
 
-\* What was committed in a term is in the log of the leader of every later one.
+\* An entry committed in one term is in the log of the leader of every later term.
 LeaderCompleteness ==
     \A l \in Ids : role[l] = "leader" =>
         \A i \in 1 .. Len(decided) : decidedIn[i] < term[l] => i <= Len(log[l]) /\ log[l][i] = decided[i]
 
-\* The same one election ahead: whoever the living voters would elect now holds all that was committed.
+\* The same property one election ahead: any node that the live voters could elect has all committed entries.
 ElectableAreComplete ==
     \A n \in Ids \ Witness :
         /\ Alive(n) /\ n \in Voters(n)
         /\ Majority({n} \cup {v \in Ids : Alive(v) /\ UpToDate(log[n], log[v])}, Voters(n))
         => Len(log[n]) >= Len(decided) /\ Prefix(log[n], Len(decided)) = decided
 
-\* Nobody takes for committed, and so applies, anything but what was decided.
+\* A node treats as committed, and so applies, only entries that really were committed.
 StateMachineSafety == \A n \in Ids : \A i \in 1 .. commit[n] : i <= Len(decided) /\ log[n][i] = decided[i]
 
-\* What a leader counts for a node is on that node's disk, as long as it has one and has not followed another leader.
+\* The entries that a leader counts for a node are on that node's disk, unless it was lost or the term has changed.
 DurableBeforeAcknowledged ==
     \A l, n \in Ids : role[l] = "leader" /\ term[n] = term[l] /\ Alive(n) => match[l][n] <= stable[n]
 
-\* An id whose disk was lost is never used again: no vote, no term, no entry; a new id takes its place.
+\* An ID whose disk was lost has no vote, term or entry ever again. A new ID replaces it.
 WipedStaysSilent ==
     \A n \in wiped : term[n] = 0 /\ vote[n] = None /\ log[n] = <<>> /\ role[n] = "follower" /\ votes[n] = {}
 
-\* Who votes under a new id has been a learner, and holds what was committed by then.
+\* A voter with a new ID was a learner first, and has the entries that were committed by then.
 PromotedHasCaughtUp ==
     \A l \in Ids : role[l] = "leader" =>
         \A n \in (Spare \cap Voters(l)) \ wiped : \E i \in 1 .. stable[n] : n \in log[n][i].learners
 
 WitnessNeverLeads == \A n \in Witness : role[n] = "follower"
 
-\* The payload of a committed entry is on the disk of a node that keeps payloads.
+\* The payload of a committed entry is on the disk of some node that stores payloads.
 PayloadSurvives ==
     \A i \in 1 .. Len(decided) : \E n \in Ids \ Witness : stable[n] >= i /\ log[n][i] = decided[i]
 
-\* A leader that serves reads, and of which Leases promises that nobody was elected after it, knows all that is committed.
+\* A leader that serves reads and has no successor, as Leases guarantees, knows every committed entry.
 ReadFresh ==
     \A l \in Ids :
         /\ role[l] = "leader"
@@ -301,6 +301,6 @@ ReadFresh ==
         /\ \A e \in elected : e[1] <= term[l]
         => commit[l] >= Len(decided)
 
-\* Not true, and meant to be found so: it shows that within the bounds a lost disk is replaced, and another one lost.
+\* Expected to be violated. This shows that, within the bounds, a lost disk is replaced and a second one is lost.
 NeverReplaced == Cardinality(wiped) < 2
 =============================================================================
