@@ -105,7 +105,7 @@ def test_the_help_of_every_command_fits_a_terminal(command: str) -> None:
 
 def test_the_help_of_the_bench_describes_each_section() -> None:
     lines = [line.split() for line in invoke("bench", "--help").output.splitlines()]
-    for section in SECTIONS:
+    for section in ({"anatomy": "breakdown", "shards": "sharding"}.get(key, key) for key in SECTIONS):
         assert any(words[:1] == [section] and len(words) > 2 for words in lines), section
 
 
@@ -123,9 +123,9 @@ def test_every_command_takes_an_address(command: str) -> None:
         (["demo", "--workload", "E"], "'E' is not one of"),
         (["demo", "--seconds", "0"], "greater than or equal to"),
         (["bench", "--value-size", "8"], "greater than or equal to"),
-        (["bench", "--only", "packed,speed"], "no section speed: there are sequential, anatomy, links"),
+        (["bench", "--only", "packed,speed"], "unknown section speed: choose from sequential, breakdown, links"),
         (["bench", "--only", ""], "no section"),
-        (["bench", "--workload", "A,E"], "no workload 'E': there are A, B, C, D, F, W, put"),
+        (["bench", "--workload", "A,E"], "unknown workload 'E': choose from A, B, C, D, F, W, put"),
         (["bench", "--no-such-option"], "No such option"),
         (["status"], "Missing argument"),
         (["reshard", "kv#1", "3"], "'kv#1' is a single shard of a sharded object: use 'kv' instead"),
@@ -302,7 +302,7 @@ def test_an_unknown_group_is_one_line_on_stderr(command: str) -> None:
     result = invoke(command, "nobody")
     assert result.exit_code == 1
     assert result.stdout == ""
-    assert result.stderr == "error: no group 'nobody' runs in this Ray cluster (running: ledger)\n"
+    assert result.stderr == "error: no group 'nobody' is running in this Ray cluster (running: ledger)\n"
 
 
 def test_a_command_that_is_terminated_leaves_in_order() -> None:
@@ -387,10 +387,10 @@ def test_the_demo(tmp_path: Path) -> None:
         str(tmp_path / "data"),
     ]
     printed = rayraft_command("demo", *options)
-    for words in (") killed", "leads", "acknowledged commands lost", "all equal", "writes"):
+    for words in (") killed", "elected leader", "acknowledged commands lost", "all equal", "writes"):
         assert words in printed
     assert "A worker died" not in printed  # Ray's own page about the kill
-    assert "nothing that was acknowledged was lost" in printed
+    assert "no acknowledged write was lost" in printed
     for workload in ("A", "W"):
         assert (tmp_path / "out" / f"throughput-{workload}.png").read_bytes().startswith(b"\x89PNG")
 
@@ -413,10 +413,10 @@ def test_what_a_report_needs_is_looked_for_first(tmp_path: Path, no_ray: None, m
     (tmp_path / "file").write_text("")
     result = invoke("bench", "--json", str(tmp_path / "file" / "a.json"))
     assert result.exit_code == 2
-    assert "no report can be written to" in " ".join(result.output.split())
+    assert "cannot write the report to" in " ".join(result.output.split())
     result = invoke("bench", "--only", "callers", "--records", "10")
     assert result.exit_code == 2
-    assert "section callers: 64 writers need as many records, not 10" in " ".join(result.output.split())
+    assert "section callers: 64 writers need at least 64 records, not 10" in " ".join(result.output.split())
     monkeypatch.setattr("rayraft.cli.lab.bench.find_spec", lambda name: None)
     result = invoke("bench", "--html", str(tmp_path / "out"))
     assert result.exit_code == 2
@@ -451,7 +451,7 @@ def test_the_bench(tmp_path: Path) -> None:
     sizes = ["--records", "100", "--seconds", "1", "--commands", "40", "--kills", "1"]
     widths = ["--batch", "50", "--in-flight", "4", "--clients", "2", "--workload", "f,put", "--no-fsync"]
     printed = rayraft_command("bench", "--only", ",".join(sections), *sizes, *widths, "--json", str(file))
-    for words in ("relay", "time without service", "fsync OFF"):
+    for words in ("relay", "downtime", "fsync OFF"):
         assert words in printed
 
     found = json.loads(file.read_text())
@@ -514,7 +514,7 @@ def test_a_bad_history_is_explained(histories: dict[str, str]) -> None:
     assert result.exit_code == 1
     assert "linearizable: yes (register" in result.output
     assert "linearizable: no (text, 2 operations, 1 keys, " in result.output
-    assert "key '[a]': client 0: read => 'xx'  [3 .. 4]\n  cannot be placed; expected was 'x'\n" in result.output
+    assert "key '[a]': client 0: read => 'xx'  [3 .. 4]\n  cannot be linearized; expected 'x'\n" in result.output
 
 
 def test_an_undecided_history(histories: dict[str, str]) -> None:
@@ -527,7 +527,7 @@ def test_an_undecided_history(histories: dict[str, str]) -> None:
 def test_a_history_that_can_not_be_read(histories: dict[str, str], tmp_path: Path) -> None:
     result = invoke("check-history", histories["broken"], histories["good"])
     assert result.exit_code == 2
-    assert "error: broken, line 5: this is not a line of Jepsen's log: 'and so on'" in result.output
+    assert "error: broken, line 5: not a Jepsen log line: 'and so on'" in result.output
     assert "linearizable: yes" in result.output  # the others are checked all the same
     assert invoke("check-history", histories["broken"], histories["bad"]).exit_code == 1
     assert invoke("check-history", str(tmp_path / "absent")).exit_code == 2

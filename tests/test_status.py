@@ -70,7 +70,7 @@ def test_a_process_that_was_killed(shown: Callable[..., list[str]]) -> None:
     output, *lines = shown({**healthy(), 2: killed}, note, about=(2,))
     assert "no answer" in output
     assert lines == [
-        "node 2: its process has ended; Ray starts it again as soon as its machine is up, or it moves with its disk",
+        "node 2: its process has exited; Ray restarts it once its machine is up, or it moves with its disk",
         f"supervisor: {note}",
     ]
 
@@ -94,7 +94,7 @@ def test_a_stuck_command_is_named_once(shown: Callable[..., list[str]]) -> None:
     assert "stuck" in output
     assert "running" not in output
     assert len(lines) == 1
-    assert lines[0].startswith("nodes 1, 2, 3: shrink('broken.png') (entry 7) ended the process")
+    assert lines[0].startswith("nodes 1, 2, 3: shrink('broken.png') (entry 7) crashed this node's process")
 
 
 def test_a_diverged_node_is_told_by_one_line(shown: Callable[..., list[str]]) -> None:

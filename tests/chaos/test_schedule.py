@@ -50,7 +50,7 @@ def test_the_plan_is_printed_without_machines() -> None:
 def test_an_unknown_kind_is_refused() -> None:
     result = CliRunner().invoke(app, ["chaos", "--plan", "--faults", "gremlins"], env={"COLUMNS": "200"})
     assert result.exit_code == 2
-    assert "there are: leader process killed" in result.output
+    assert "choose from: leader process killed" in result.output
     assert "with --shards also: host killed" in result.output
 
 

@@ -45,7 +45,7 @@ def grow(version: int, path: Path) -> None:
             Ledger, name="bank", data_dir=path, placement=BY_ID, supervise=False, start_timeout_s=PATIENCE
         )
         assert "'bank' is waiting for 2 more machines from the autoscaler" in said.getvalue()
-        assert "the autoscaler deletes a worker's disk" in said.getvalue()
+        assert "the autoscaler removes an idle worker" in said.getvalue()
         assert set(homes(ledger.cluster).values()) <= cluster.workers(), "the head is left alone"
         wait_until(lambda: not has_demand(), what="the withdrawal of the demand")
 

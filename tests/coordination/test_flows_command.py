@@ -59,21 +59,21 @@ def test_a_run_that_failed_is_shown_and_goes_on(coord: rayraft.Handle) -> None:
     for part in ("nightly/1", "failed", "at publish('monday')", "OSError: [red] is no colour"):
         assert part in shown
     done = flows("steps", "coord", "nightly/1").output.splitlines()
-    assert [line.split("  ")[-1].strip() for line in done] == ["load('monday')", "has raised an exception"]
+    assert [line.split("  ")[-1].strip() for line in done] == ["load('monday')", "raised an exception"]
 
     failing.clear()
-    assert flows("retry", "coord", "nightly/1").output == "nightly/1 goes on when a program asks for its result\n"
+    assert flows("retry", "coord", "nightly/1").output == "nightly/1 will resume when a client requests its result\n"
     assert json.loads(flows("list", "coord", "--json").output)["nightly/1"]["state"] == "left"
     assert run.result() == "published monday"
     assert "done" in flows("list", "coord").output
-    assert "no steps" in flows("steps", "coord", "nightly/1").output
+    assert "no completed steps" in flows("steps", "coord", "nightly/1").output
 
 
 def test_a_run_goes_back_to_a_step(coord: rayraft.Handle) -> None:
     with pytest.raises(OSError, match="red"):
         rayraft.Flow(coord, "nightly/1", nightly, "monday").result()
     assert flows("retry", "coord", "nightly/1", "--step", "1").exit_code == 0
-    assert "no steps" in flows("steps", "coord", "nightly/1").output
+    assert "no completed steps" in flows("steps", "coord", "nightly/1").output
 
 
 def test_a_run_gets_a_message_or_is_cancelled(coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -33,7 +33,7 @@ def fail(tasks: Any) -> None:
 
 
 def test_failed_jobs_are_shown_tried_again_and_dropped(queue: rayraft.Queue) -> None:
-    assert "no job of coord has failed" in jobs("failed", "coord").output
+    assert "coord has no failed jobs" in jobs("failed", "coord").output
     queue.put("first", id="order 17")
     queue.put("second")
     fail(queue)
@@ -43,10 +43,10 @@ def test_failed_jobs_are_shown_tried_again_and_dropped(queue: rayraft.Queue) -> 
         assert part in shown
     [told, _] = json.loads(jobs("failed", "coord", "queue/mail", "--json").output)["queue/mail"]
     assert (told["id"], told["value"], told["failures"], told["rests"]) == ("order 17", "first", 1, None)
-    assert jobs("failed", "coord", "queue/other").output.startswith("no job of queue/other")
+    assert jobs("failed", "coord", "queue/other").output.startswith("queue/other has no failed jobs")
 
-    assert jobs("retry", "coord", "queue/mail", "order 17").output == "1 of queue/mail begin again\n"
-    assert jobs("cancel", "coord", "queue/mail", "order 17", "2").output == "2 of queue/mail dropped\n"
+    assert jobs("retry", "coord", "queue/mail", "order 17").output == "queue/mail: 1 requeued\n"
+    assert jobs("cancel", "coord", "queue/mail", "order 17", "2").output == "queue/mail: 2 dropped\n"
     assert queue.failed() == []
     assert queue.empty()
 
@@ -58,7 +58,7 @@ def test_parts_are_named_as_they_are_shown(queue: rayraft.Queue) -> None:
     assert jobs("retry", "coord", "progress/embed", "('a', 1)", "2").exit_code == 0
     assert parts.counts() == {"todo": 2, "doing": 0, "done": 0}
     fail(parts)
-    assert jobs("retry", "coord", "progress/embed").output == "1 of progress/embed begin again\n"
+    assert jobs("retry", "coord", "progress/embed").output == "progress/embed: 1 requeued\n"
 
 
 def test_the_buttons_of_the_page_do_the_same(queue: rayraft.Queue) -> None:
@@ -67,12 +67,12 @@ def test_the_buttons_of_the_page_do_the_same(queue: rayraft.Queue) -> None:
         fail(queue)
     handle = queue._coordinator
     ids = [repr(each.id) for each in queue.failed()]
-    assert settle(handle, "queue/mail", "retry", ids[0]) == "queue/mail a begins again"
-    assert settle(handle, "queue/mail", "drop", ids[1]).endswith(" is dropped")
+    assert settle(handle, "queue/mail", "retry", ids[0]) == "queue/mail a requeued"
+    assert settle(handle, "queue/mail", "drop", ids[1]).endswith(" dropped")
     for order, id in (("retry", ids[0]), ("drop", ids[1]), ("drop", "'d'"), ("drop", None)):
-        with pytest.raises(rayraft.BadConfiguration, match="any more"):
+        with pytest.raises(rayraft.BadConfiguration, match="no longer has a failed job"):
             settle(handle, "queue/mail", order, id)  # type: ignore[arg-type]
-    assert settle(handle, "queue/mail", "retry", None) == "1 of queue/mail begin again"
+    assert settle(handle, "queue/mail", "retry", None) == "queue/mail: 1 requeued"
     assert (queue.failed(), queue.qsize()) == ([], 2)
 
 

@@ -236,7 +236,7 @@ def test_a_fence_keeps_out_who_has_lost_the_lock(group: Solo, processes: Process
         new = rayraft.Lock(bob, "nightly").acquire()
         ledger.options(fence=old).put("day", 2)  # nobody else has called yet
         ledger.options(fence=new).put("day", 3)
-        with pytest.raises(StaleFence, match="somebody with the newer token"):
+        with pytest.raises(StaleFence, match="a holder with the newer token"):
             ledger.options(fence=old).put("day", 4)
         with ledger.options(fence=old.fence).batch() as batch:  # type: ignore[union-attr]
             batch.put("day", 5)

@@ -328,8 +328,8 @@ def test_a_transaction_that_never_comes_through_says_so(store: Solo) -> None:
         view["sum"] = view.get("n", 0)  # type: ignore[index]
         kv.increment("n")
 
-    with pytest.raises(CommandTimeout, match="disturbed found what it had read changed") as caught:
+    with pytest.raises(CommandTimeout, match="disturbed conflicted with other writes") as caught:
         disturbed(kv.options(timeout_s=0.05))
     assert caught.value.outcome_known
-    with pytest.raises(BadCall, match=r"the handle of a rayraft\.KeyValue first"):
+    with pytest.raises(BadCall, match=r"a rayraft\.KeyValue handle as its first argument"):
         disturbed({})  # type: ignore[arg-type]

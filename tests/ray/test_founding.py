@@ -166,9 +166,9 @@ def test_another_python_runs_a_script_s_class_where_its_text_is_the_same(
     if runs:
         assert reason == ""
         return
-    assert f"sent by Python {sys.version_info[0]}.{sys.version_info[1]}, and this is Python 3.99" in reason
+    assert f"sent by Python {sys.version_info[0]}.{sys.version_info[1]}, but this is Python 3.99" in reason
     founded.serve_only_upgraded(reason)
-    with pytest.raises(ClassNotLoadable, match="as it was"):
+    with pytest.raises(ClassNotLoadable, match="pass the unchanged class"):
         run(founded, "add", 5)
 
 

@@ -76,7 +76,7 @@ def go_and_come_back(path: Path) -> None:
         cluster.lose("m2")
         again = rayraft.start(Ledger, name="spread", **options)
         assert again.cluster.found.origin is Origin.RESUMED
-        assert again.cluster.found.lost == {2: "its machine m2 is away"}
+        assert again.cluster.found.lost == {2: "its machine m2 is down"}
         assert again.balance_of("ann") == 2
         assert homes(again) == {1: "m1", 3: "m3"}
         cluster.add("m2")

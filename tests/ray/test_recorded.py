@@ -79,7 +79,7 @@ def use(ledger: Recorded, times: int = 10) -> None:
 def test_a_wrong_answer_is_found(machine: type[Ledger]) -> None:
     ledger = Recorded(as_handle(machine()))
     use(ledger)
-    with pytest.raises(AssertionError, match="cannot be placed"):
+    with pytest.raises(AssertionError, match="cannot be linearized"):
         ledger.assert_linearizable()
 
 
@@ -101,7 +101,7 @@ def test_a_history_goes_on_through_another_handle() -> None:
     use(before)
     after = before.through(as_handle(Ledger()))
     assert after.balance_of("ann") == 0
-    with pytest.raises(AssertionError, match="cannot be placed"):
+    with pytest.raises(AssertionError, match="cannot be linearized"):
         after.assert_linearizable()
 
 
@@ -122,5 +122,5 @@ def test_a_marker_checks_its_history_when_it_ends(markers: int) -> None:
                     two.wait_for_more(20)
 
     run(Ledger())
-    with pytest.raises(AssertionError, match="cannot be placed"):
+    with pytest.raises(AssertionError, match="cannot be linearized"):
         run(Forgetful())

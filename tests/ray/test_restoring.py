@@ -72,7 +72,7 @@ def test_a_class_of_this_directory_is_found(backup: Path, started: list[type], m
     assert "restored from" in invoke(backup)
     assert "restored from" in invoke(backup, "--class", "corner_shop:Other")
     assert [machine.__name__ for machine in started] == ["Shop", "Other"]
-    assert "'corner_shop:Gone' gives no class" in invoke(backup, "--class", "corner_shop:Gone")
+    assert "cannot import 'corner_shop:Gone'" in invoke(backup, "--class", "corner_shop:Gone")
 
 
 def test_a_class_that_is_not_found_is_named_with_what_helps(

@@ -116,7 +116,7 @@ def test_a_voter_whose_machine_is_away_waits_for_it_though_a_leftover_has_its_id
     known = {1: "m1", 2: "m2", 4: "m4"}
     homes = homes_of(monkeypatch, m1=[found(1, "m1", known)], m2=[found(2, "m2", known)], m5=[leftover])
     assert homes.places[4] == at("m4")
-    assert homes.absent[4] == "its machine m4 is away"
+    assert homes.absent[4] == "its machine m4 is down"
 
 
 def test_what_an_interrupted_joining_left_is_not_brought_up_and_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,7 +133,7 @@ def test_a_founder_that_is_not_sealed_is_brought_up(monkeypatch: pytest.MonkeyPa
 
 def test_two_disks_that_both_took_part_are_refused_with_what_tells_them_apart(monkeypatch: pytest.MonkeyPatch) -> None:
     known = {4: "m4"}
-    with pytest.raises(WrongDirectory, match=r"\(m4, m5\).* remember that it lives on m4; .* written last"):
+    with pytest.raises(WrongDirectory, match=r"\(m4, m5\).* record its machine as m4; .* most recently written"):
         homes_of(monkeypatch, m1=[found(1, "m1", known)], m4=[joined(4, "m4")], m5=[joined(4, "m5")])
 
 
@@ -192,7 +192,7 @@ def test_the_machines_know_whether_an_object_is_spread_over_groups(
     founded(tmp_path / "spread/shard-2/node-1", 1, "g#2")
     assert Survey({at("m1"): examine(str(tmp_path / "spread"))}).shards == 3
     founded(tmp_path / "whole/node-1", 1)
-    with pytest.raises(BadConfiguration, match="'g' is one group: start it without shards="):
+    with pytest.raises(BadConfiguration, match="'g' is not sharded: start it without shards="):
         resumed(monkeypatch, tmp_path / "whole/shard-0", group="g#0")
     with pytest.raises(WrongDirectory, match=r"the group 'g#2', not to 'h#2'.* start it with name='g', or"):
         resumed(monkeypatch, tmp_path / "spread/shard-2", group="h#2")
@@ -211,7 +211,7 @@ def test_a_new_disk_where_an_old_one_was_is_that_of_its_own_node(
     homes = resumed(monkeypatch, tmp_path)
     assert set(homes.places) == {1, 2, 4}
     assert misnamed(homes) == ({} if linked else {4: str(tmp_path / "node-3")})
-    assert homes.absent == {3: f"its disk is gone: {tmp_path / 'node-3'} contains that of node 4"}
+    assert homes.absent == {3: f"its disk is missing: {tmp_path / 'node-3'} contains the data of node 4"}
 
 
 def test_a_path_may_get_a_new_disk_again_and_again(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -257,7 +257,7 @@ def test_a_copy_beside_its_original_is_refused_unless_its_name_says_so(
     assert homes.aside == {1: str(tmp_path / "node-01")}
     shutil.copytree(tmp_path / "node-1", tmp_path / "node-7")
     with pytest.raises(
-        WrongDirectory, match=r"node 1 .* several directories on machine m1, .*node-1, .*node-7\)\. Move those out"
+        WrongDirectory, match=r"node 1 .* several directories on machine m1 .*node-1, .*node-7\).* Move those out"
     ):
         resumed(monkeypatch, tmp_path)
 
@@ -310,7 +310,7 @@ def test_a_place_that_passes_or_is_open_is_said_in_one_line_each(
         resumed(monkeypatch, data)
     passing, writable = caplog.messages
     assert passing == (
-        f"'g' keeps its data in {data}, which is not permanent (on m1): "
+        f"'g' stores its data in {data}, which is not permanent (on m1): "
         "it is in the temporary directory of a Ray session. Choose "
         "another data_dir for data that you want to keep"
     )
@@ -323,7 +323,7 @@ def test_a_place_that_passes_or_is_open_is_said_in_one_line_each(
 def test_no_group_is_founded_in_the_folder_of_a_job(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The next version of the job would begin with an empty store."""
     data = tmp_path / "runtime_resources" / "working_dir_files" / "_ray_pkg_1" / "data"
-    with pytest.raises(BadConfiguration, match=r"working_dir of a Ray job.*absolute path, as in data_dir="):
+    with pytest.raises(BadConfiguration, match=r"working_dir of a Ray job.*absolute path.* such as data_dir="):
         resumed(monkeypatch, data)
     for node in FOUNDERS:  # by a version of rayraft that allowed it
         founded(data / f"node-{node}", node)
@@ -335,7 +335,7 @@ def test_an_interrupted_founding_of_another_size_says_how_to_go_on(
 ) -> None:
     create_identity(tmp_path / "node-1", group="g", cluster_id="c", node_id=1, voters=FOUNDERS)
     assert set(resumed(monkeypatch, tmp_path).places) == set(FOUNDERS)
-    with pytest.raises(BadConfiguration, match=r"interrupted: start it with nodes=3, or remove"):
+    with pytest.raises(BadConfiguration, match=r"interrupted: start it with nodes=3, or delete"):
         resumed(monkeypatch, tmp_path, nodes=5)
 
 
@@ -346,7 +346,7 @@ def test_a_disk_that_another_ray_cluster_uses_names_that_cluster(monkeypatch: py
     held = msgspec.structs.replace(disks[0], holder=DirectoryUser("10.0.0.9:6379", "another"))
     ours = msgspec.structs.replace(disks[0], holder=DirectoryUser("10.0.0.1:6379", "session"))
     assert set(homes_of(monkeypatch, m1=[ours], m2=[disks[1]], m3=[disks[2]]).places) == set(FOUNDERS)
-    with pytest.raises(DirectoryInUse, match=r'ray\.init\(address="10\.0\.0\.9:6379"\) and then rayraft\.connect'):
+    with pytest.raises(DirectoryInUse, match=r'ray\.init\(address="10\.0\.0\.9:6379"\) and rayraft\.connect'):
         homes_of(monkeypatch, m1=[held], m2=[disks[1]], m3=[disks[2]])
 
 

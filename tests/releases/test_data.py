@@ -73,7 +73,7 @@ def test_what_has_happened_can_still_be_read(tmp_path: Path) -> None:
     for number, parameter in enumerate(samples()):
         data_dir = parameter.values[0].unpack(tmp_path / str(number))
         for path in data_dir.glob(f"*/{EVENTS_FILE}"):
-            assert "has started on" in read_events(path.parent)[0].what
+            assert "started on" in read_events(path.parent)[0].what
             told += 1
     assert told, "no sample has events"
 

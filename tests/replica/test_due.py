@@ -130,7 +130,7 @@ def test_what_was_cancelled_or_rolled_back_is_not_called(caplog: pytest.LogCaptu
     caller.run(leader, "reserve", "broken", 1)
     caller.run(leader, "reserve", "c", 2)
     group.until(lambda: names(leader) == ["broken", "c"])
-    assert "a call of Stock.end that rayraft.after had ordered raised RuntimeError: time" in caplog.text
+    assert "the call of Stock.end scheduled by rayraft.after raised RuntimeError: time" in caplog.text
 
 
 class Key:
@@ -166,7 +166,7 @@ def test_a_call_that_the_leader_cannot_open_is_made_by_no_node(
     monkeypatch.setattr(DueCalls, "propose", without_the_module)
     group.until(lambda: all(names(replica) == ["b"] for replica in group.replicas.values()))
     assert group.all_equal()
-    assert "an argument cannot be opened on the nodes (ModuleNotFoundError: No module named 'keys')" in caplog.text
+    assert "an argument cannot be unpickled on the nodes (ModuleNotFoundError: No module named 'keys')" in caplog.text
 
 
 def test_a_query_orders_nothing() -> None:
@@ -174,7 +174,7 @@ def test_a_query_orders_nothing() -> None:
     leader = group.elect()
     answers = ask(leader, "order_in_a_query")
     group.until(lambda: answers)
-    with pytest.raises(BadCall, match="for commands, not for queries"):
+    with pytest.raises(BadCall, match="from a command, not from a query"):
         result_of(answers)
 
 

@@ -522,7 +522,7 @@ def snapshot_rolls_back(patch: Patch) -> None:
 
     def take_any_chunk(self: SnapshotExchange, message: InstallSnapshot) -> None:
         if message.term >= self._raft.term:
-            held, whole = receive_chunk(self._replica.snapshots, message)
+            held, whole = receive_chunk(self._snapshots, message)
             self._raft.snapshot_chunk_received(message, held)
             if whole is not None:
                 self._raft.step(message)

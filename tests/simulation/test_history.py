@@ -30,7 +30,7 @@ def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(Invariants, "read_answered", lambda self, *given: None)
     failure = first_failure(simulate, range(LIMIT), seconds=15.0)
     assert failure.violation.name == "linearizable history"
-    assert "cannot be placed; expected was" in str(failure.violation)
+    assert "cannot be linearized; expected" in str(failure.violation)
 
 
 def test_a_command_applied_twice_is_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPatch) -> None:

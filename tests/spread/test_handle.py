@@ -161,7 +161,7 @@ def test_slots_stay_as_they_are() -> None:
 
 @pytest.mark.parametrize("key", [1.5, None, ("a", 1), ["a"]])
 def test_a_key_that_would_not_be_the_same_everywhere_is_refused(key: Any) -> None:
-    with pytest.raises(BadCall, match="a key must be a string, bytes or a whole number"):
+    with pytest.raises(BadCall, match="a key must be a string, bytes or an integer"):
         slot_of(key)
 
 
@@ -169,9 +169,9 @@ def test_a_key_that_would_not_be_the_same_everywhere_is_refused(key: Any) -> Non
     ("options", "problem"),
     [
         ({"key": "whom"}, "has no argument 'whom' .it has: who, amount"),
-        ({"key": "who", "keys": "who"}, "key= stands alone"),
+        ({"key": "who", "keys": "who"}, "key= cannot be combined"),
         ({"merge": 3}, "merge must be a function"),
-        ({"key": "amount"}, "amount decides which group gets a call, so it has no default value"),
+        ({"key": "amount"}, "amount selects the shard, so it cannot have a default value"),
     ],
 )
 def test_a_wrong_mark_is_refused_at_once(options: dict[str, Any], problem: str) -> None:
@@ -191,7 +191,7 @@ def test_a_class_without_keys_is_told_what_to_add() -> None:
         def total(self) -> int:
             return 0
 
-    with pytest.raises(BadConfiguration, match=r"total must say which.*@rayraft.query\(key=.*merge=sum"):
+    with pytest.raises(BadConfiguration, match=r"total must declare which.*@rayraft.query\(key=.*merge=sum"):
         check_routes(Bank, 2)
 
 

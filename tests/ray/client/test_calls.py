@@ -150,7 +150,7 @@ def test_a_node_collects_what_its_object_leaves_behind_and_never_looks_at_ray(bo
 
 
 def test_bad_calls_are_refused_on_this_side(box: rayraft.Handle) -> None:
-    with pytest.raises(rayraft.BadCall, match="serialised"):
+    with pytest.raises(rayraft.BadCall, match="serialized"):
         box.add(threading.Lock())
     with pytest.raises(AttributeError, match="no command or query 'remove'"):
         box.remove(1)
@@ -174,7 +174,7 @@ def test_an_argument_that_no_node_can_open_changes_nothing(box: rayraft.Handle) 
             return int, ("no number",)
 
     before = box.size()
-    with pytest.raises(rayraft.BadCall, match=r"cannot be opened on the nodes \(ValueError"):
+    with pytest.raises(rayraft.BadCall, match=r"cannot be unpickled on the nodes \(ValueError"):
         box.add([Broken()])
     assert box.size() == before
     box.cluster.wait_until_equal()

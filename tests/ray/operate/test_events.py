@@ -45,10 +45,10 @@ def test_what_has_changed_is_said_in_words() -> None:
     assert changes(old, 0, new, 2) == [
         ("the nodes of the group are 1, 2, 4; before: 1, 2, 3", True),
         ("the group's class was upgraded, to its version 2", True),
-        ("has a new snapshot, up to entry 7", False),
+        ("has a new snapshot up to entry 7", False),
         ("no snapshot: no room", False),
     ]
-    assert changes(replace(old, diverged=True), 0, old, 0) == [("its object is equal to the others' again", False)]
+    assert changes(replace(old, diverged=True), 0, old, 0) == [("matches the other replicas again", False)]
 
 
 @pytest.mark.cluster
@@ -65,7 +65,7 @@ def test_the_end_of_a_leader_is_told(start_group: Callable[..., rayraft.Handle])
         assert result.exit_code == 0, result.output
         return result.output
 
-    wait_until(lambda: f"has lost its connection to node {leader}, which led" in told())
+    wait_until(lambda: f"lost its connection to the leader, node {leader}" in told())
     wait_until(lambda: "is unreachable: its events" not in told(), what="the killed node")
     lines = told().splitlines()
     assert len([line for line in lines if "leads, in term" in line]) >= 2

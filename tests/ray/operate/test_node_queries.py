@@ -37,4 +37,4 @@ def test_who_does_not_answer_is_called_again(monkeypatch: pytest.MonkeyPatch) ->
     nodes = {1: SimpleNamespace(report=SimpleNamespace(remote=lambda: well)), 2: Restarting()}
     found = actors.ask(nodes, "report", 60.0)
     assert found[1] == "a report"
-    assert why_silent(found[2]).startswith("its process has ended; Ray starts it again")
+    assert why_silent(found[2]).startswith("its process has exited; Ray restarts it")

@@ -86,7 +86,7 @@ def test_the_class_changes_under_load(start_group: Start) -> None:
         marker.wait_for_more(20)
     old, new = rayraft.connect("class").by_version()
     assert (old > 0, new >= 20, old + new) == (True, True, len(marker.acknowledged))
-    with pytest.raises(rayraft.BadCall, match=r"deposit.*and has now: by_version \(a query\), mark \(a command\), s"):
+    with pytest.raises(rayraft.BadCall, match=r"deposit.*and now has: by_version \(a query\), mark \(a command\), s"):
         Method(handle, "deposit", is_command=True)("ann", 1)  # as a handle that does not know of the upgrade
     check_after(marker, handle)
     assert versions(handle) == {1}

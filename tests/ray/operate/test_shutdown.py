@@ -72,7 +72,7 @@ def test_what_is_started_while_a_group_is_shut_down_is_ended_too(use: Callable[[
 
 def test_what_is_still_there_at_the_end_is_named(use: Callable[[Ray], Ray]) -> None:
     ray = use(Ray(0, 1, immortal=True))
-    with pytest.raises(GroupExists, match="'g' is not shut down, its supervisor and node 1 is there still"):
+    with pytest.raises(GroupExists, match=r"'g' did not shut down. .*: its supervisor and node 1\."):
         Cluster("g", ray.find_nodes("g")).shutdown(timeout_s=0.0)
 
 

@@ -125,7 +125,7 @@ def test_nodes_that_are_silent_are_not_called_equal(start_group: Start) -> None:
     assert len(kv.cluster.wait_until_equal()) == 1
     process = signal_node(kv, 1, signal.SIGSTOP)
     try:
-        with pytest.raises(rayraft.CommandTimeout, match="node 1: no answer"):
+        with pytest.raises(rayraft.CommandTimeout, match="node 1: no response"):
             kv.cluster.wait_until_equal(0.1)
     finally:
         os.kill(process, signal.SIGCONT)

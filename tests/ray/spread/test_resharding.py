@@ -136,7 +136,7 @@ def test_an_object_in_one_group_is_used_as_any(options: dict[str, Any], backup_o
     with rayraft.watch(rayraft.connect("spread"), "model/") as changes:
         assert {changes.next(10).value for _ in range(2)} == {2, 3}
         kv.cluster.reshard(2)
-        with pytest.raises(BadCall, match="spread over 2 groups"):
+        with pytest.raises(BadCall, match="has 2 shards"):
             changes.next(10)
         kv.cluster.reshard(1)
         assert [changes.next(10).kind for _ in range(3)] == ["reset", "put", "put"]
@@ -147,7 +147,7 @@ def test_a_class_says_what_it_has_by_key(options: dict[str, Any]) -> None:
     people = [f"person-{number}" for number in range(20)]
     for who in people:
         bank.deposit(who, 1)
-    with pytest.raises(BadConfiguration, match=r"no part of a Bank can go.*@rayraft.by_key"):
+    with pytest.raises(BadConfiguration, match=r"Bank cannot be resharded.*@rayraft.by_key"):
         bank.cluster.reshard(3)
     bank.cluster.upgrade(rayraft.by_key("money")(type("Bank", (Bank,), {})))
     bank.cluster.reshard(3)

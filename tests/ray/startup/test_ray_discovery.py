@@ -53,7 +53,7 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> StandIn:
 def test_no_ray_is_started_to_look_for_a_group_in_it(ray: StandIn, find: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Starting one would take seconds, and no group could run in it."""
     monkeypatch.setattr(connecting, "list_groups", lambda: pytest.fail("Ray starts a cluster if it is asked"))
-    with pytest.raises(rayraft.NoSuchGroup, match=r"connected to no Ray cluster.*'bank'.*call ray\.init\(address="):
+    with pytest.raises(rayraft.NoSuchGroup, match=r"not connected to a Ray cluster.*'bank'.*call ray\.init\(address="):
         find("bank")
     assert ray.asked == ["auto"]
 
@@ -72,7 +72,7 @@ def test_an_address_where_nothing_listens_is_named_at_once(ray: StandIn, monkeyp
         taken.bind(("127.0.0.1", 0))  # and does not listen
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         monkeypatch.setenv("RAY_ADDRESS", address)
-        with pytest.raises(rayraft.NoSuchGroup, match=f"nothing answers at RAY_ADDRESS={address}"):
+        with pytest.raises(rayraft.NoSuchGroup, match=f"nothing is listening at RAY_ADDRESS={address}"):
             rayraft.connect("kv")
     assert ray.asked == []
 

@@ -208,7 +208,7 @@ def test_edited_code_is_taken_over_once_and_nothing_is_done_anew_by_it(
     assert beside.add() == 2
     beside.cluster.shutdown()
     caplog.clear()
-    with pytest.raises(rayraft.BadConfiguration, match=r"founded with the class .*Purse .*not with Other"):
+    with pytest.raises(rayraft.BadConfiguration, match=r"bootstrapped with the class .*Purse .*not Other"):
         start_group(Other, "edited", nodes=1)
     start_group(purse(edited=True), "edited", nodes=1, upgrade=False).cluster.shutdown()
     assert "keeps running its stored code" in caplog.text
@@ -313,7 +313,7 @@ def test_a_supervisor_s_patience_is_a_span_or_none(name: str) -> None:
         (Ledger, {"kwargs": [1]}, "kwargs a dictionary"),
         (Ledger, {"args": (threading.Lock(),)}, "args cannot be pickled"),
         (Ledger, {"kwargs": {"lock": threading.Lock()}}, "kwargs cannot be pickled"),
-        (Ledger(), {}, "a class is needed"),
+        (Ledger(), {}, "expected a class"),
         (NoCommand, {}, "no method marked"),
         (Reserved, {}, "batch"),
         (Waits, {}, "plain method"),
