@@ -25,7 +25,7 @@ ROWS = (
     ("busy CPUs", NICENESS, True),
     ("busy CPUs, nodes at Ray worker priority", None, True),
 )
-FIGURES = (
+METRICS = (
     *("sequential.commit.p50", "sequential.commit.p99"),
     *("kills.without_service.p50", "kills.without_service.max"),
 )
@@ -58,7 +58,7 @@ def main(
     """
     intact = True
     with bench_session(address) as console:
-        found = table(
+        output = table(
             "Latency and failover under CPU contention", "", "put p50", "put p99", "downtime p50", "downtime max"
         )
         for name, niceness, busy in ROWS:
@@ -67,8 +67,8 @@ def main(
                 report = run(plan, ("sequential", "kills"), console)
             intact &= not report.broken
             figures = report.figures()
-            found.add_row(name, *(figures[each].shown for each in FIGURES))
-        console.print(found)
+            output.add_row(name, *(figures[each].shown for each in METRICS))
+        console.print(output)
     if not intact:
         raise typer.Exit(1)
 

@@ -40,7 +40,7 @@ def connected(name: str, number: int) -> None:
     connect(name).put(str(number), number)
 
 
-def measured(call: Call, target: Any, count: int) -> tuple[float, float]:
+def measure(call: Call, target: Any, count: int) -> tuple[float, float]:
     """Return the concurrent throughput in tasks/s, and the median latency of a single task in seconds."""
     task = ray.remote(num_cpus=0.5)(call)
     ray.get([task.remote(target, number) for number in range(count // 4)])  # start the worker processes
@@ -62,19 +62,19 @@ def main(
 ) -> None:
     """Print task throughput and latency."""
     with bench_session(address) as console, store(Disks(data_dir), nodes=3) as handle:
-        found = table(f"{count} tasks with one command each", "", "tasks/s", "p50", "p50 / baseline")
+        output = table(f"{count} tasks with one command each", "", "tasks/s", "p50", "p50 / baseline")
         actor = ray.remote(num_cpus=0)(Bare).remote()
         kinds: tuple[tuple[str, Call, Any], ...] = (
             ("baseline: no-op actor call", bare, actor),
             ("command through a passed handle", passed, handle),
             ("`connect` and command in each task", connected, handle.name),
         )
-        floor = 0.0
+        baseline = 0.0
         for name, call, target in kinds:
-            rate, alone = measured(call, target, count)
-            floor = floor or alone
-            found.add_row(name, format_rate(rate), format_duration(alone), f"{alone / floor:.2f} x")
-        console.print(found)
+            rate, alone = measure(call, target, count)
+            baseline = baseline or alone
+            output.add_row(name, format_rate(rate), format_duration(alone), f"{alone / baseline:.2f} x")
+        console.print(output)
 
 
 if __name__ == "__main__":
