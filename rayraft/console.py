@@ -11,20 +11,20 @@ from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
-PLAIN_WIDTH = 120  # columns when stdout is not a terminal
+NON_TERMINAL_WIDTH = 120  # columns when stdout is not a terminal
 HEADER_WIDTH: Final = 9  # for numeric columns
 
 
 def make_console() -> Console:
     """Return a console on stdout. If stdout is not a terminal, the console is wide enough for every table."""
-    return Console(file=sys.stdout, width=None if sys.stdout.isatty() else PLAIN_WIDTH)
+    return Console(file=sys.stdout, width=None if sys.stdout.isatty() else NON_TERMINAL_WIDTH)
 
 
 def table(title: str, *columns: str) -> Table:
     """Return an empty table with a text column followed by numeric columns."""
-    found = Table(title=title, title_justify="left", title_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    found.collapse_padding = True
-    found.caption_justify, found.caption_style = "left", "dim"
+    result = Table(title=title, title_justify="left", title_style="bold", box=SIMPLE_HEAD, pad_edge=False)
+    result.collapse_padding = True
+    result.caption_justify, result.caption_style = "left", "dim"
     for position, column in enumerate(columns):
         # Wrapped headers let most tables fit 80 columns. Numbers fold, because a truncated number would be wrong.
         header = (
@@ -32,8 +32,8 @@ def table(title: str, *columns: str) -> Table:
             if position
             else column
         )
-        found.add_column(header, justify="right" if position else "left", overflow="fold")
-    return found
+        result.add_column(header, justify="right" if position else "left", overflow="fold")
+    return result
 
 
 def format_rate(per_second: float) -> str:
@@ -67,9 +67,9 @@ def format_size(size: float) -> str:
     return f"{_three_digits(size / 1024)} TiB"
 
 
-def _three_digits(figure: float) -> str:
+def _three_digits(value: float) -> str:
     """Format a number with three significant digits and no exponent. Numbers above 999 keep all their digits."""
     for digits, limit in ((2, 9.995), (1, 99.95)):
-        if figure < limit:
-            return f"{figure:.{digits}f}"
-    return f"{figure:.0f}"
+        if value < limit:
+            return f"{value:.{digits}f}"
+    return f"{value:.0f}"

@@ -240,7 +240,7 @@ def test_status_as_a_table() -> None:
 
 @pytest.mark.usefixtures("ledger")
 def test_status_fits_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.console.PLAIN_WIDTH", 80)
+    monkeypatch.setattr("rayraft.console.NON_TERMINAL_WIDTH", 80)
     output = invoke("status", "ledger").output
     assert "follower" in output
     assert "…" not in output
