@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 import rayraft
 from rayraft.cli import app
 from rayraft.cli.groups import GroupStatus
-from rayraft.cli.top import page, page_of_groups
+from rayraft.cli.top import render_group, render_shards
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import Replica
 from rayraft.replica.durations import BOUNDS, quantile
@@ -36,17 +36,17 @@ def test_rates_are_those_since_the_last_look() -> None:
     before = look(group, 10.0)
     for number in range(6):
         group.until(caller.submit(leader, "put", "key", number).copy)
-    shown = text(page("kv", before, look(group, 12.0)))
+    shown = text(render_group("kv", before, look(group, 12.0)))
     assert f"kv: node {leader.raft.id} is the leader, writes 3.0/s, latency p50" in shown
     assert shown.count("3.0/s") == 4, "the headline, and each node has applied them"
-    assert "is the leader, no writes" in text(page("kv", look(group, 12.0), look(group, 13.0)))
+    assert "is the leader, no writes" in text(render_group("kv", look(group, 12.0), look(group, 13.0)))
 
 
 def test_a_new_process_has_no_rates_yet() -> None:
     group = Group()
     leader = group.elect()
     Caller(group, leader)
-    shown = text(page("kv", look(group, 1.0), look(group, 2.0, pid=2)))
+    shown = text(render_group("kv", look(group, 1.0), look(group, 2.0, pid=2)))
     assert "/s" not in shown
     assert f"node {leader.raft.id} is the leader" in shown
 
@@ -57,7 +57,7 @@ def test_it_says_that_there_is_no_leader_and_why() -> None:
     now = GroupStatus(
         {1: TimeoutError("node 1 has not answered within 3 s [red]"), 2: TimeoutError("nor has node 2")}, 2.0
     )
-    shown = text(page("kv", look(group, 1.0), now))
+    shown = text(render_group("kv", look(group, 1.0), now))
     assert "unavailable (no leader)" in shown
     assert "has not answered within 3 s [red]" in " ".join(shown.split())
 
@@ -68,7 +68,7 @@ def test_of_two_that_believe_to_lead_that_of_the_newer_term_does() -> None:
     assert led.replica is not None
     newer = replace(led, node_id=2, replica=replace(led.replica, term=led.replica.term + 1))
     now = GroupStatus({1: led, 2: newer}, 2.0)
-    assert "kv: node 2 is the leader" in text(page("kv", GroupStatus({}), now))
+    assert "kv: node 2 is the leader" in text(render_group("kv", GroupStatus({}), now))
 
 
 def test_a_spread_object_has_a_line_for_each_group() -> None:
@@ -79,11 +79,11 @@ def test_a_spread_object_has_a_line_for_each_group() -> None:
     for name, commands in (("kv#0", 6), ("kv#1", 2)):
         for _ in range(commands):
             groups[name].until(callers[name].submit(leaders[name], "put", "key", 1).copy)
-    shown = text(page_of_groups("kv", before, {name: look(group, 12.0) for name, group in groups.items()}))
+    shown = text(render_shards("kv", before, {name: look(group, 12.0) for name, group in groups.items()}))
     assert "kv: 2 shards, writes 4.0/s, reads 0.0/s" in shown
     assert ("3.0/s" in line_of("kv#0", shown), "1.0/s" in line_of("kv#1", shown)) == (True, True)
     silent = GroupStatus({1: TimeoutError("no answer within 3 s")}, 12.0)
-    shown = text(page_of_groups("kv", before, {"kv#0": look(groups["kv#0"], 12.0), "kv#1": silent, "kv#2": silent}))
+    shown = text(render_shards("kv", before, {"kv#0": look(groups["kv#0"], 12.0), "kv#1": silent, "kv#2": silent}))
     assert "unavailable (no leader): kv#1, kv#2" in shown
     assert "kv#1: node 1: " in shown
 

@@ -14,7 +14,7 @@ from rayraft.cli.common import app
 __all__ = ["all_commands", "app"]
 
 
-class Commands(TyperGroup):
+class LazyCommandGroup(TyperGroup):
     """The top-level command group, which imports the lab commands lazily."""
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
@@ -24,8 +24,8 @@ class Commands(TyperGroup):
 
     def list_commands(self, ctx: Any) -> list[str]:
         importlib.import_module("rayraft.cli.lab")
-        more = typer.main.get_group(common.lab).commands
-        self.commands = {"demo": more["demo"], **self.commands, **more}
+        lab_commands = typer.main.get_group(common.lab_app).commands
+        self.commands = {"demo": lab_commands["demo"], **self.commands, **lab_commands}
         return [*self.commands]
 
 
@@ -36,4 +36,4 @@ def all_commands() -> TyperGroup:
     return group
 
 
-app.info.cls = Commands
+app.info.cls = LazyCommandGroup

@@ -10,15 +10,15 @@ import typer
 from rich.markup import escape
 
 from rayraft.cli.common import (
-    BACK_UP,
+    PANEL_BACKUP,
     Address,
     AsJson,
     Group,
     Nodes,
+    add_cwd_to_path,
     command,
     find_class,
     flag,
-    import_from_here,
     out,
     plural,
     print_json,
@@ -36,7 +36,7 @@ from rayraft.storage.backup import BackupHeader, verify_backup
 File = Annotated[Path, typer.Argument(metavar="FILE", help="Path of the backup on this machine.")]
 
 
-@command(BACK_UP)
+@command(PANEL_BACKUP)
 def backup(
     name: Group,
     file: File,
@@ -57,10 +57,10 @@ def backup(
             taken = ShardedCluster(name).backup(file, timeout_s=timeout)
             headers = dict(zip(backup_files(file, len(taken)), taken.values(), strict=True))
     for into, header in headers.items():
-        _show(into, header, as_json)
+        _print_summary(into, header, as_json)
 
 
-@command(BACK_UP, "backup-info", "0 if the backup is intact, 1 if it is corrupt or unreadable.")
+@command(PANEL_BACKUP, "backup-info", "0 if the backup is intact, 1 if it is corrupt or unreadable.")
 def backup_info(file: File, as_json: AsJson = False) -> None:
     """Verify a backup and show its metadata.
 
@@ -68,10 +68,10 @@ def backup_info(file: File, as_json: AsJson = False) -> None:
     """
     headers = verify_complete(file) if file.is_dir() else {file: verify_backup(file)}
     for each, header in headers.items():
-        _show(each, header, as_json)
+        _print_summary(each, header, as_json)
 
 
-@command(BACK_UP)
+@command(PANEL_BACKUP)
 def restore(
     file: File,
     name: Annotated[str, typer.Option(metavar="NAME", help="Name of the new group.")],
@@ -117,7 +117,7 @@ def restore(
     Only restore files that you trust: the backup contains the class, and loading it runs code. The current directory is
     added to the module search path. The group keeps running in the Ray cluster after this command exits.
     """
-    import_from_here()
+    add_cwd_to_path()
     with ray_session(address, local=False):
         cls = None if machine is None else find_class(machine)
         handle = restore_group(
@@ -129,8 +129,8 @@ def restore(
     typer.echo(f"{name} is running with {size}, restored from {file}")
 
 
-def _show(file: Path, header: BackupHeader, as_json: bool) -> None:
-    facts: dict[str, Any] = {
+def _print_summary(file: Path, header: BackupHeader, as_json: bool) -> None:
+    summary: dict[str, Any] = {
         "file": str(file),
         "group": header.group,
         "cluster id": header.cluster_id,
@@ -142,9 +142,9 @@ def _show(file: Path, header: BackupHeader, as_json: bool) -> None:
         "bytes": header.snapshot_bytes,
     }
     if as_json:
-        print_json(facts)
+        print_json(summary)
         return
-    facts["bytes"] = format_size(header.snapshot_bytes)
-    for fact, value in facts.items():
-        out.print(f"[dim]{fact:>10}[/]  {escape(str(value))}")
+    summary["bytes"] = format_size(header.snapshot_bytes)
+    for label, value in summary.items():
+        out.print(f"[dim]{label:>10}[/]  {escape(str(value))}")
     out.print("[green]The backup is intact: all checksums match.[/]")

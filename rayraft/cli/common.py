@@ -30,13 +30,13 @@ from rayraft.ray.settings import SIZES, bad_size
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 # Section headings in `rayraft --help`.
-TRY: Final = "Try it"
-OPERATE: Final = "Inspect and manage groups"
-DATA: Final = "Read and write data"
-COORDINATE: Final = "Locks, jobs and workflows"
-BACK_UP: Final = "Backups"
-REPAIR: Final = "Repair an unavailable group"
-MEASURE: Final = "Benchmark and test rayraft"
+PANEL_TRY: Final = "Try it"
+PANEL_OPERATE: Final = "Inspect and manage groups"
+PANEL_DATA: Final = "Read and write data"
+PANEL_COORDINATE: Final = "Locks, jobs and workflows"
+PANEL_BACKUP: Final = "Backups"
+PANEL_REPAIR: Final = "Repair an unavailable group"
+PANEL_LAB: Final = "Benchmark and test rayraft"
 
 EXIT_CODES: Final = "0 on success, 1 on failure, 2 on a usage error."
 
@@ -49,7 +49,7 @@ OPTION_NAMES: Final = {
 # Accepted for compatibility, but not shown in --help.
 LEGACY_OPTIONS: Final = {"--although-answered", "--in-parts", "--spread", "--story", "--without-absent"}
 
-lab = typer.Typer(rich_markup_mode="rich")  # holds the commands in `rayraft.cli.lab`
+lab_app = typer.Typer(rich_markup_mode="rich")  # holds the commands in `rayraft.cli.lab`
 app = typer.Typer(
     name="rayraft",
     no_args_is_help=True,
@@ -81,8 +81,8 @@ def command(
     """Register a function as a command listed under ``panel`` in --help. Its docstring is the help text."""
 
     def register(function: Function) -> Function:
-        help_text = help_of(function.__doc__, exit_codes)
-        owner = lab if panel in (TRY, MEASURE) else group
+        help_text = build_help(function.__doc__, exit_codes)
+        owner = lab_app if panel in (PANEL_TRY, PANEL_LAB) else group
         owner.command(name, cls=CommandWithAliases, help=help_text, rich_help_panel=panel)(one_line_errors(function))
         return function
 
@@ -92,11 +92,11 @@ def command(
 def subcommands(name: str, panel: str, help: str) -> typer.Typer:
     """Register a command group and return it, to be passed as ``group`` to `command`."""
     group = typer.Typer(no_args_is_help=True)
-    app.add_typer(group, name=name, help=help_of(help), rich_help_panel=panel)
+    app.add_typer(group, name=name, help=build_help(help), rich_help_panel=panel)
     return group
 
 
-def help_of(docstring: str | None, exit_codes: str = EXIT_CODES) -> str:
+def build_help(docstring: str | None, exit_codes: str = EXIT_CODES) -> str:
     """Build a command's help text. Paragraphs are unwrapped for the terminal to reflow, unless they are indented."""
 
     def flow(paragraph: str) -> str:
@@ -113,7 +113,7 @@ def flag(*names: str, help: str, panel: str | None = None) -> Any:
     return typer.Option(*names, help=help, metavar="", rich_help_panel=panel)
 
 
-def odd(nodes: int) -> int:
+def check_node_count(nodes: int) -> int:
     if nodes not in SIZES:
         raise typer.BadParameter(str(bad_size(nodes)))
     return nodes
@@ -129,7 +129,9 @@ Address = Annotated[
 Group = Annotated[str, typer.Argument(metavar="NAME", help="Name of the group, as shown by `rayraft list`.")]
 Nodes = Annotated[
     int,
-    typer.Option(metavar="N", help="Number of nodes, each holding a replica: 1, 3, 5, 7 or 9.", callback=odd),
+    typer.Option(
+        metavar="N", help="Number of nodes, each holding a replica: 1, 3, 5, 7 or 9.", callback=check_node_count
+    ),
 ]
 Timeout = Annotated[
     float, typer.Option(metavar="SECONDS", help="Timeout for the whole operation. Increase it for gigabytes of data.")
@@ -144,9 +146,9 @@ def find_class(path: str) -> type:
     Raises BadConfiguration if the import fails or the result is not a class.
     """
     module, _, name = path.partition(":")
-    import_from_here()
+    add_cwd_to_path()
     try:
-        found = getattr(importlib.import_module(module), name)
+        cls = getattr(importlib.import_module(module), name)
     except Exception as error:  # importing user code can raise anything
         raise BadConfiguration(
             f"cannot import {path!r} ({type(error).__name__}: {error}): use the form package.module:Class. If the "
@@ -154,12 +156,12 @@ def find_class(path: str) -> type:
             "to another file"
         ) from error
     try:
-        return plain_class(found)
+        return plain_class(cls)
     except BadConfiguration:
         raise BadConfiguration(f"{path!r} is not a class: use the form package.module:Class") from None
 
 
-def import_from_here() -> None:
+def add_cwd_to_path() -> None:
     """Add the current directory to `sys.path`, as `python` does. An installed entry point does not."""
     if os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
@@ -170,10 +172,10 @@ def print_json(value: Any) -> None:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    found = table("", *columns)
+    output = table("", *columns)
     for row in rows:
-        found.add_row(*(escape(str(cell)) for cell in row))
-    make_console().print(found)
+        output.add_row(*(escape(str(cell)) for cell in row))
+    make_console().print(output)
 
 
 def format_time(at: float) -> str:
@@ -198,25 +200,25 @@ def one_line_errors(function: Function) -> Function:
         try:
             return function(*args, **options)
         except RayraftError as error:
-            fail(_for_the_shell(str(error), options), 2 if isinstance(error, BadConfiguration) else 1)
+            fail(_format_for_cli(str(error), options), 2 if isinstance(error, BadConfiguration) else 1)
 
     return cast("Function", run)
 
 
-def _for_the_shell(message: str, options: Collection[str]) -> str:
+def _format_for_cli(message: str, options: Collection[str]) -> str:
     """Collapse a message to one line, rewriting arguments as options: ``allow_downtime=True`` to --allow-downtime."""
 
-    def option(found: re.Match[str]) -> str:
-        name = found[1].removesuffix("_s")
-        return OPTION_NAMES.get(name, f"--{name.replace('_', '-')}") if name in options else found[0]
+    def option(match: re.Match[str]) -> str:
+        name = match[1].removesuffix("_s")
+        return OPTION_NAMES.get(name, f"--{name.replace('_', '-')}") if name in options else match[0]
 
     return re.sub(
         r"(?:\bray\.init\(|\bhandle\.options\()?\b(\w+)=(?:True|\.\.\.)\)?", option, " ".join(message.split())
     )
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"rayraft {rayraft.__version__}")
         raise typer.Exit
 
@@ -229,16 +231,18 @@ def _version(wanted: bool) -> None:
 def main(
     version: Annotated[
         bool,
-        typer.Option("--version", help="Print the version and exit.", callback=_version, is_eager=True, metavar=""),
+        typer.Option(
+            "--version", help="Print the version and exit.", callback=_print_version, is_eager=True, metavar=""
+        ),
     ] = False,
 ) -> None:
     log = logging.getLogger("rayraft")
     if not log.hasHandlers() and logging.lastResort is not None:  # show warnings only
         log.addHandler(logging.lastResort)
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, _exit)
+        signal.signal(signal.SIGTERM, _exit_on_signal)
 
 
-def _exit(number: int, _: Any) -> None:
+def _exit_on_signal(number: int, _: Any) -> None:
     """Exit by raising, as Ctrl-C does, so that the command cleans up its simulated machines, mounts and directories."""
     sys.exit(128 + number)

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from rayraft.cli.common import COORDINATE, Address, AsJson, Group, command, fail, flag, print_json, print_table
+from rayraft.cli.common import PANEL_COORDINATE, Address, AsJson, Group, command, fail, flag, print_json, print_table
 from rayraft.cli.guarded_job import guarded_job
 from rayraft.client.watch import watch as follow
 from rayraft.coordination.locks import Lock
@@ -17,7 +17,7 @@ from rayraft.ray.session import ray_session
 
 
 @command(
-    COORDINATE,
+    PANEL_COORDINATE,
     exit_codes="0 if COMMAND succeeds, otherwise its exit code; also 1 if waiting for the lock timed out or the group "
     "is unavailable, 2 on a usage error.",
 )
@@ -53,7 +53,7 @@ def lock(
     raise typer.Exit(code)
 
 
-@command(COORDINATE)
+@command(PANEL_COORDINATE)
 def locks(name: Group, address: Address = None, as_json: AsJson = False) -> None:
     """List a coordinator's locks, queues and other primitives.
 
@@ -64,21 +64,21 @@ def locks(name: Group, address: Address = None, as_json: AsJson = False) -> None
         handle = connect(name)
         if "overview" not in handle._group.queries:
             raise BadConfiguration(f"{name!r} has no locks: its object is not a rayraft.Coordinator")
-        found: dict[str, dict[str, Any]] = handle.overview()
+        primitives: dict[str, dict[str, Any]] = handle.overview()
     if as_json:
-        print_json(found)
-    elif not found:
+        print_json(primitives)
+    elif not primitives:
         typer.echo(f"{name} has no locks, queues or other primitives in use")
     else:
-        print_table(("kind", "name", "state"), [_cells(path, state) for path, state in found.items()])
+        print_table(("kind", "name", "state"), [_primitive_row(path, state) for path, state in primitives.items()])
 
 
-def _cells(path: str, state: dict[str, Any]) -> tuple[str, str, str]:
+def _primitive_row(path: str, state: dict[str, Any]) -> tuple[str, str, str]:
     kind, _, name = path.partition("/")
-    return kind, name, _describe(state)
+    return kind, name, _describe_primitive(state)
 
 
-def _describe(state: dict[str, Any]) -> str:
+def _describe_primitive(state: dict[str, Any]) -> str:
     if "holding" not in state:
         text = ", ".join(f"{name} {count}" for name, count in state.items() if isinstance(count, int))
         return f"{text}; workers: {', '.join(state['workers'])}" if state.get("workers") else text
@@ -89,7 +89,7 @@ def _describe(state: dict[str, Any]) -> str:
 
 
 @command(
-    COORDINATE,
+    PANEL_COORDINATE,
     exit_codes="0 if the output pipe is closed, 1 on failure, 2 on a usage error, 130 on Ctrl-C.",
 )
 def watch(

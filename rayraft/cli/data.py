@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from rayraft.cli.common import DATA, Address, AsJson, Group, command, fail, flag, import_from_here, plural
+from rayraft.cli.common import PANEL_DATA, Address, AsJson, Group, add_cwd_to_path, command, fail, flag, plural
 from rayraft.cli.values import format_cell, format_json, format_raw, parse_argument, parse_json
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
@@ -45,19 +45,19 @@ def _connected(name: str, address: str | None, timeout: float, fence: str | None
     check_timeout(timeout)
     with ray_session(address, local=False):
         handle = connect(name, timeout_s=timeout)
-        import_from_here()  # results may be instances of the user's classes
+        add_cwd_to_path()  # results may be instances of the user's classes
         yield handle if fence is None else handle.options(fence=fence)
 
 
-def _methods(handle: Handle) -> list[str]:
+def _method_names(handle: Handle) -> list[str]:
     return sorted(handle._group.commands | handle._group.queries)
 
 
 def _require_key_value(handle: Handle) -> None:
-    if not {"get_many", "put", "delete", "scan"}.issubset(_methods(handle)):
+    if not {"get_many", "put", "delete", "scan"}.issubset(_method_names(handle)):
         raise BadConfiguration(
             f"{handle.name!r} is not a rayraft.KeyValue: use `rayraft call {handle.name} METHOD` with one of "
-            f"{', '.join(_methods(handle))}"
+            f"{', '.join(_method_names(handle))}"
         )
 
 
@@ -71,7 +71,7 @@ def _invoke(handle: Handle, method: str, /, *args: Any, **kwargs: Any) -> Any:
         fail(f"{method} raised {type(error).__name__}: {error}")
 
 
-@command(DATA, exit_codes="0 if the key exists, 1 if it does not or the request failed, 2 on a usage error.")
+@command(PANEL_DATA, exit_codes="0 if the key exists, 1 if it does not or the request failed, 2 on a usage error.")
 def get(
     name: Group,
     key: Key,
@@ -86,13 +86,15 @@ def get(
     """
     with _connected(name, address, timeout) as handle:
         _require_key_value(handle)
-        found = _invoke(handle, "get_many", [key])  # unlike `get`, distinguishes a missing key from None
-    if key not in found:
+        values = _invoke(handle, "get_many", [key])  # unlike `get`, distinguishes a missing key from None
+    if key not in values:
         fail(f"{name!r} has no key {key!r}")
-    typer.echo(format_json({"key": key, "value": found[key]}) if as_json else format_raw(found[key]), nl=not no_newline)
+    typer.echo(
+        format_json({"key": key, "value": values[key]}) if as_json else format_raw(values[key]), nl=not no_newline
+    )
 
 
-@command(DATA)
+@command(PANEL_DATA)
 def put(
     name: Group,
     key: Key,
@@ -135,7 +137,7 @@ def _parse_value(data: bytes, value_type: ValueType) -> Any:
         raise BadConfiguration(f"the value is not valid JSON ({error}): use --type text for a string") from None
 
 
-@command(DATA)
+@command(PANEL_DATA)
 def delete(
     name: Group,
     key: Key,
@@ -159,13 +161,13 @@ def delete(
 
 def _delete_prefix(handle: Handle, prefix: str) -> int:
     deleted = 0
-    for page in _pages(handle, prefix, None, PAGE_SIZE, None):
+    for page in _scan_pages(handle, prefix, None, PAGE_SIZE, None):
         in_flight = [handle.delete.remote(key) for key, _ in page]
         deleted += sum(result.result() for result in in_flight)
     return deleted
 
 
-@command(DATA)
+@command(PANEL_DATA)
 def scan(
     name: Group,
     prefix: Annotated[
@@ -189,15 +191,15 @@ def scan(
     with _connected(name, address, timeout) as handle:
         _require_key_value(handle)
         printed = 0
-        for page in _pages(handle, prefix, start, page_size, limit):
-            typer.echo("\n".join(_line(key, value, keys_only=keys_only, as_json=as_json) for key, value in page))
+        for page in _scan_pages(handle, prefix, start, page_size, limit):
+            typer.echo("\n".join(_format_item(key, value, keys_only=keys_only, as_json=as_json) for key, value in page))
             printed, start = printed + len(page), page[-1][0]
         if printed == limit and _invoke(handle, "scan", prefix, 1, start):
             resume = shlex.quote(f"--start={start}")
             typer.echo(f"stopped after {plural(printed, 'key')}, but there are more: continue with {resume}", err=True)
 
 
-def _pages(
+def _scan_pages(
     handle: Handle, prefix: str, start: str | None, size: int, limit: int | None
 ) -> Iterator[list[tuple[str, Any]]]:
     """Yield up to ``limit`` items in pages. Only an empty page ends the scan: a subclass may return short ones."""
@@ -207,12 +209,12 @@ def _pages(
         left, start = left - len(page), page[-1][0]
 
 
-def _line(key: str, value: Any, *, keys_only: bool, as_json: bool) -> str:
+def _format_item(key: str, value: Any, *, keys_only: bool, as_json: bool) -> str:
     fields = {"key": key} if keys_only else {"key": key, "value": value}
     return format_json(fields) if as_json else "\t".join(map(format_cell, fields.values()))
 
 
-@command(DATA, exit_codes="0 on success, 1 if the method raised or the request failed, 2 on a usage error.")
+@command(PANEL_DATA, exit_codes="0 on success, 1 if the method raised or the request failed, 2 on a usage error.")
 def call(
     name: Group,
     method: Annotated[str, typer.Argument(metavar="METHOD", help="A command or query of the object.")],
@@ -240,8 +242,8 @@ def call(
     """
     args, kwargs = map(parse_argument, arguments or ()), _parse_keywords(keywords or [])
     with _connected(name, address, timeout, fence) as handle:
-        if method not in _methods(handle):
-            raise BadConfiguration(f"{name!r} has no method {method!r}: use one of {', '.join(_methods(handle))}")
+        if method not in _method_names(handle):
+            raise BadConfiguration(f"{name!r} has no method {method!r}: use one of {', '.join(_method_names(handle))}")
         if in_parts and isinstance(handle, ShardedHandle):
             handle = handle.options(in_parts=True)
         result = _invoke(handle, method, *args, **kwargs)

@@ -10,7 +10,7 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from rayraft.cli.common import (
-    COORDINATE,
+    PANEL_COORDINATE,
     Address,
     AsJson,
     Group,
@@ -32,11 +32,11 @@ from rayraft.ray.session import ray_session
 
 flows = subcommands(
     "flows",
-    COORDINATE,
+    PANEL_COORDINATE,
     "List, retry, cancel and delete workflow runs (rayraft.Flow).",
 )
 COLUMNS = ("run", "state", "duration", "steps done", "current step", "worker or error")
-LIMIT = 1000  # default number of runs shown by `flows list`
+DEFAULT_LIST_LIMIT = 1000  # default number of runs shown by `flows list`
 Prefix = Annotated[str, typer.Argument(metavar="PREFIX", help="Only list runs whose names have this prefix.")]
 CONNECT_SECONDS = 5.0  # short, because `events` must also work on an unavailable group
 Run = Annotated[str, typer.Argument(metavar="RUN", help="Name of the run, as shown by `rayraft flows list`.")]
@@ -54,39 +54,39 @@ class RunRow(NamedTuple):
     who: str  # the last line of the error, or else the worker process
 
     @classmethod
-    def of(cls, run: str, facts: dict[str, Any]) -> RunRow:
-        state = facts["state"]
-        if state == "resting" and facts["until"] is None and not facts["error"]:
+    def from_summary(cls, run: str, summary: dict[str, Any]) -> RunRow:
+        state = summary["state"]
+        if state == "resting" and summary["until"] is None and not summary["error"]:
             state = "waiting for a message"
-        if state == "cancelled" and facts.get("cleaning_up"):
+        if state == "cancelled" and summary.get("cleaning_up"):
             state = "cancelling"
-        elif state == "cancelled" and facts.get("cancelled_by") == TIMED_OUT:
+        elif state == "cancelled" and summary.get("cancelled_by") == TIMED_OUT:
             state = "timed out"
-        if facts["doing"]:
-            at = ", ".join(facts["doing"])
-        elif facts.get("failed_at"):
-            at = f"at {facts['failed_at']}"
+        if summary["doing"]:
+            at = ", ".join(summary["doing"])
+        elif summary.get("failed_at"):
+            at = f"at {summary['failed_at']}"
         else:
-            at = f"after {facts['last']}" if facts["last"] and state != "done" else ""
-        who = facts["error"].strip().rpartition("\n")[2] or (facts["process"] if state == "working" else "")
-        if facts.get("environment_replaced"):
+            at = f"after {summary['last']}" if summary["last"] and state != "done" else ""
+        who = summary["error"].strip().rpartition("\n")[2] or (summary["process"] if state == "working" else "")
+        if summary.get("environment_replaced"):
             who = f"{who} (not in its original runtime environment)".lstrip()
-        return cls(run, state, facts["since"], facts["until"], facts["steps"], at, who)
+        return cls(run, state, summary["since"], summary["until"], summary["steps"], at, who)
 
     def cells(self) -> tuple[object, ...]:
         state = self.state if self.until is None else f"waiting until {format_time(self.until)}"
-        lasts = format_duration(max(0.0, time.time() - self.since))
-        return self.run, state, lasts, "all" if self.state == "done" else self.steps, self.at, self.who
+        duration = format_duration(max(0.0, time.time() - self.since))
+        return self.run, state, duration, "all" if self.state == "done" else self.steps, self.at, self.who
 
 
-def events_of_runs(name: str) -> list[Happened]:
+def failed_run_events(name: str) -> list[Happened]:
     """Return an event for each failed run, or an empty list if the group has no runs or is unavailable."""
     try:
         with connect(name, timeout_s=CONNECT_SECONDS) as handle:
-            found = dict(Flows(handle).list(state=FAILED)) if "runs" in handle._group.queries else {}
+            failed_runs = dict(Flows(handle).list(state=FAILED)) if "runs" in handle._group.queries else {}
     except RayraftError:
         return []
-    failed = [RunRow.of(run, facts) for run, facts in found.items()]
+    failed = [RunRow.from_summary(run, facts) for run, facts in failed_runs.items()]
     return [Happened(row.since, [], f"run {row.run} failed {row.at}".strip() + f": {row.who}", True) for row in failed]
 
 
@@ -100,13 +100,13 @@ def _connect(name: str) -> Handle:
     return handle
 
 
-def _known(handle: Handle, run: str) -> Flow:
+def _require_run(handle: Handle, run: str) -> Flow:
     if not handle.runs(run, exact=True):
         raise BadConfiguration(f"there is no run {run!r}: see `rayraft flows list {handle.name}`")
     return Flow(handle, run)
 
 
-def overview(handle: Handle, prefix: str, limit: int) -> dict[str, dict[str, Any]]:
+def recent_runs(handle: Handle, prefix: str, limit: int) -> dict[str, dict[str, Any]]:
     """Return up to ``limit`` of the newest runs. If there are more, failed runs take priority over older ones."""
     newest: dict[str, dict[str, Any]] = handle.runs(prefix, limit)
     if len(newest) < limit:
@@ -116,7 +116,7 @@ def overview(handle: Handle, prefix: str, limit: int) -> dict[str, dict[str, Any
     return failed | dict(others[max(0, len(others) + len(failed) - limit) :])
 
 
-def omitted(counts: dict[str, int], shown: dict[str, dict[str, Any]]) -> str:
+def describe_omitted(counts: dict[str, int], shown: dict[str, dict[str, Any]]) -> str:
     """Describe how many runs in each state a listing omits. Return an empty string if it is complete."""
     rest = Counter(counts) - Counter(facts["state"] for facts in shown.values())
     parts = ", ".join(f"{count:,} {state}" for state, count in rest.items())
@@ -136,7 +136,7 @@ def list_runs(
     ] = None,
     limit: Annotated[
         int, typer.Option(metavar="N", min=0, help="Maximum number of runs to list; 0 lists all.")
-    ] = LIMIT,
+    ] = DEFAULT_LIST_LIMIT,
     address: Address = None,
     as_json: AsJson = False,
 ) -> None:
@@ -149,20 +149,20 @@ def list_runs(
     with ray_session(address, local=False):
         runs = Flows(handle := _connect(name))
         if state or after is not None or not limit:
-            found = dict(runs.list(prefix, state=state, after=after or "", limit=limit + 1 if limit else None))
-            has_more = bool(limit) and len(found) > limit and found.popitem()
-            note = f"there are more runs: add --after {shlex.quote([*found][-1])}" if has_more else ""
+            listing = dict(runs.list(prefix, state=state, after=after or "", limit=limit + 1 if limit else None))
+            has_more = bool(limit) and len(listing) > limit and listing.popitem()
+            note = f"there are more runs: add --after {shlex.quote([*listing][-1])}" if has_more else ""
         else:
-            found = overview(handle, prefix, limit)
-            note = omitted(runs.counts(prefix), found) if len(found) == limit else ""
+            listing = recent_runs(handle, prefix, limit)
+            note = describe_omitted(runs.counts(prefix), listing) if len(listing) == limit else ""
             note = note and f"{note}: use --limit 0, --state or a prefix"
     if as_json:
-        print_json(found)
-    elif not found:
+        print_json(listing)
+    elif not listing:
         filters = (f" that start with {prefix}" if prefix else "") + (" that match" if state or after else "")
         typer.echo(f"{name} has no runs{filters.replace(' that match', ' and match') if prefix else filters}")
     else:
-        print_table(COLUMNS, [RunRow.of(run, facts).cells() for run, facts in found.items()])
+        print_table(COLUMNS, [RunRow.from_summary(run, facts).cells() for run, facts in listing.items()])
     if note:
         typer.echo(note, err=True)
 
@@ -175,15 +175,15 @@ def steps(name: Group, run: Run, address: Address = None, as_json: AsJson = Fals
     """
     with ray_session(address, local=False):
         handle = _connect(name)
-        _known(handle, run)
-        ahead = handle.runs(run, exact=True)[run]["ahead"]  # offset from log time to wall-clock time
-        found: list[Any] = []
-        while more := handle.run(run, len(found))[-1]:
-            found += more
-    found = [entry for entry in found if not entry[0].startswith(INTERNAL)]
+        _require_run(handle, run)
+        clock_offset = handle.runs(run, exact=True)[run]["ahead"]  # offset from log time to wall-clock time
+        history: list[Any] = []
+        while more := handle.run(run, len(history))[-1]:
+            history += more
+    history = [entry for entry in history if not entry[0].startswith(INTERNAL)]
     rows = [
-        {"number": number, "step": call, "well": well, "at": at + ahead}
-        for number, (_, (call, _, well, _, at)) in enumerate(found, 1)
+        {"number": number, "step": call, "well": well, "at": at + clock_offset}
+        for number, (_, (call, _, well, _, at)) in enumerate(history, 1)
     ]
     if as_json:
         print_json(rows)
@@ -211,10 +211,10 @@ def retry(
     """
     with ray_session(address, local=False):
         handle = _connect(name)
-        if not _known(handle, run).retry(step):
+        if not _require_run(handle, run).retry(step):
             raise BadConfiguration(f"{run} is neither failed nor cancelled: nothing was changed")
-        goes_by_itself = handle.runs(run, exact=True)[run]["kept"]
-    typer.echo(f"{run} resumed" if goes_by_itself else f"{run} will resume when a client requests its result")
+        resumes_automatically = handle.runs(run, exact=True)[run]["kept"]
+    typer.echo(f"{run} resumed" if resumes_automatically else f"{run} will resume when a client requests its result")
 
 
 @command(None, group=flows)
@@ -230,11 +230,11 @@ def cancel(
     """
     with ray_session(address, local=False):
         handle = _connect(name)
-        known = [_known(handle, run) for run in runs]
-        over = [run.name for run in known if not (run.terminate() if terminate else run.cancel())]
-    typer.echo(f"{len(runs) - len(over)} cancelled")
-    if over:
-        raise BadConfiguration(f"{', '.join(over)}: already finished")
+        known = [_require_run(handle, run) for run in runs]
+        finished = [run.name for run in known if not (run.terminate() if terminate else run.cancel())]
+    typer.echo(f"{len(runs) - len(finished)} cancelled")
+    if finished:
+        raise BadConfiguration(f"{', '.join(finished)}: already finished")
 
 
 @command(None, group=flows)
@@ -249,7 +249,7 @@ def send(
     The workflow function receives the message from `rayraft.receive`.
     """
     with ray_session(address, local=False):
-        _known(_connect(name), run).send(message)
+        _require_run(_connect(name), run).send(message)
 
 
 @command(None, group=flows)

@@ -24,9 +24,9 @@ from rayraft.replica.status import ReplicaStatus
 Reports: TypeAlias = Mapping[int, NodeReport | Exception]
 
 # A node's fields by JSON key, split into three tables that each fit in 80 columns.
-IN_GROUP = ("node", "state", "member", "role", "term", "lag", "machine")
-OF_LOG = ("node", "first", "last", "commit", "applied", "snapshot")
-OF_PROCESS = ("node", "host", "pid", "nice", "memory", "disk", "directory")
+MEMBER_COLUMNS = ("node", "state", "member", "role", "term", "lag", "machine")
+LOG_COLUMNS = ("node", "first", "last", "commit", "applied", "snapshot")
+PROCESS_COLUMNS = ("node", "host", "pid", "nice", "memory", "disk", "directory")
 # Column headers for the fields whose JSON key is not self-explanatory.
 HEADERS = {
     "lag": "lag (entries)",
@@ -62,7 +62,7 @@ class GroupStatus:
 
     def __init__(self, reports: Reports, at: float = 0.0) -> None:
         self.at = at
-        self._answers = {node: report for node, report in reports.items() if isinstance(report, NodeReport)}
+        self._reports = {node: report for node, report in reports.items() if isinstance(report, NodeReport)}
         self._replicas = _replicas(reports)
         self.rows = {row["node"]: row for row in status_rows(reports)}
         self.running = [node for node, row in self.rows.items() if row["state"] == NodeState.RUNNING.value]
@@ -71,14 +71,14 @@ class GroupStatus:
         self.leader = max(serving)[1] if serving else None
 
     @property
-    def steps(self) -> LeaderSteps | None:
+    def latency_breakdown(self) -> LeaderSteps | None:
         """The leader's latency breakdown for recent requests."""
         return None if self.leader is None else self._replicas[self.leader].steps
 
     @property
     def voters(self) -> dict[int, Place]:
         """The machine of each voter, where known."""
-        newest, places = newest_log(self._answers), places_of(self._answers.values())
+        newest, places = newest_log(self._reports), places_of(self._reports.values())
         return {node: places.get(node, NOWHERE) for node in newest.configuration.voters} if newest else {}
 
     def total_size(self, field: str) -> str:
@@ -90,7 +90,7 @@ class GroupStatus:
         if node not in before._replicas or node not in self._replicas:
             return None
         old, new = before._replicas[node].counters, self._replicas[node].counters
-        if before._answers[node].pid != self._answers[node].pid or len(old.commits) != len(new.commits):
+        if before._reports[node].pid != self._reports[node].pid or len(old.commits) != len(new.commits):
             return None
         span = self.at - before.at
         counts = [now - then for now, then in zip(new.commits, old.commits, strict=True)]
@@ -99,15 +99,15 @@ class GroupStatus:
 
     def error(self, node: int) -> str | None:
         """Return a node's error, if any. Divergence is excluded: `problems` reports it once for the whole group."""
-        return None if _only_diverged(self._answers.get(node)) else self.rows[node]["error"]
+        return None if _only_diverged(self._reports.get(node)) else self.rows[node]["error"]
 
-    def troubles(self) -> list[tuple[list[int], str]]:
+    def problems(self) -> list[tuple[list[int], str]]:
         """Return each problem with the nodes it affects. Running nodes with the same error share one entry."""
-        found: dict[tuple[str, int], list[int]] = {}
+        by_error: dict[tuple[str, int], list[int]] = {}
         for node in self.rows:
             if error := self.error(node):
-                found.setdefault((error, 0 if node in self._replicas else node), []).append(node)
-        return [*self._divergence(), *((nodes, error) for (error, _), nodes in found.items())]
+                by_error.setdefault((error, 0 if node in self._replicas else node), []).append(node)
+        return [*self._divergence(), *((nodes, error) for (error, _), nodes in by_error.items())]
 
     def _divergence(self) -> list[tuple[list[int], str]]:
         """Describe the latest divergence. One node may know its cause while another knows that it is resolved."""
@@ -116,48 +116,48 @@ class GroupStatus:
             return []
         newest = max(known, key=lambda divergence: divergence.index)
         same = [divergence for divergence in known if divergence.index == newest.index]
-        culprit = next((divergence.culprit for divergence in same if divergence.culprit), "")
+        cause = next((divergence.culprit for divergence in same if divergence.culprit), "")
         rebuilding = any(replica.diverged for replica in self._replicas.values())
-        over = not rebuilding and any(divergence.over for divergence in same)
+        resolved = not rebuilding and any(divergence.over for divergence in same)
         now = (
             ". The replica is being rebuilt from another node"
             if rebuilding
             else ". All replicas match again"
-            if over
+            if resolved
             else ""
         )
-        return [(list(newest.nodes), f"{replace(newest, culprit=culprit, over=over)}{now}")]
+        return [(list(newest.nodes), f"{replace(newest, culprit=cause, over=resolved)}{now}")]
 
     # --- terminal output ----------------------------------------------------------------------------------------------
 
-    def trouble_lines(self, prefix: str = "") -> list[str]:
+    def problem_lines(self, prefix: str = "") -> list[str]:
         """Return one line of Rich markup per problem."""
         return [
             f"{escape(prefix)}[red]node{'s' * (len(nodes) != 1)} {', '.join(map(str, nodes))}:[/] {escape(problem)}"
-            for nodes, problem in self.troubles()
+            for nodes, problem in self.problems()
         ]
 
-    def add_to(self, found: Table, group: str, *cells: object) -> None:
+    def add_summary_row(self, table: Table, group: str, *cells: object) -> None:
         """Add a row for this group, colored by health: name, running nodes, leader, then ``cells``."""
         style = "red" if self.leader is None else "yellow" if len(self.running) < len(self.rows) else ""
         cells = group, f"{len(self.running)} of {len(self.rows)}", self.leader or "none", *cells
-        found.add_row(*(escape(str(cell)) for cell in cells), style=style)
+        table.add_row(*(escape(str(cell)) for cell in cells), style=style)
 
 
 def column_headers(columns: Sequence[str]) -> list[str]:
     return [HEADERS.get(column, column) for column in columns]
 
 
-def add_node(found: Table, columns: Sequence[str], row: Mapping[str, Any]) -> None:
+def add_node_row(table: Table, columns: Sequence[str], row: Mapping[str, Any]) -> None:
     """Add a row for a node, colored by role."""
     style = {"leader": "bold green", "follower": ""}.get(row["role"] or "", "yellow")
-    found.add_row(*(_cell(column, row[column]) for column in columns), style=style)
+    table.add_row(*(_format_cell(column, row[column]) for column in columns), style=style)
 
 
-def _cell(column: str, figure: Any) -> str:
-    if figure is None:
+def _format_cell(column: str, value: Any) -> str:
+    if value is None:
         return "-"
-    return format_size(figure) if column in ("disk", "memory") else escape(str(figure))
+    return format_size(value) if column in ("disk", "memory") else escape(str(value))
 
 
 def status_rows(reports: Reports) -> list[dict[str, Any]]:
@@ -182,7 +182,7 @@ def _replicas(reports: Reports) -> dict[int, ReplicaStatus]:
 
 
 def _status_row(node: int, report: NodeReport | Exception | None, committed: int) -> dict[str, Any]:
-    row: dict[str, Any] = {**dict.fromkeys((*IN_GROUP, *OF_LOG, *OF_PROCESS, "error")), "node": node}
+    row: dict[str, Any] = {**dict.fromkeys((*MEMBER_COLUMNS, *LOG_COLUMNS, *PROCESS_COLUMNS, "error")), "node": node}
     if report is None:
         return {
             **row,

@@ -24,7 +24,7 @@ from rayraft.cli.job_guard import FINISHED, GRACE_SECONDS, INTERRUPT, KILL, POLL
 from rayraft.client.identity import acting_for
 from rayraft.coordination.locks import Held
 
-GUARD = [sys.executable, "-I", "-S", job_guard.__file__]
+GUARD_COMMAND = [sys.executable, "-I", "-S", job_guard.__file__]
 
 
 def _inherited_descriptors() -> Iterator[int]:
@@ -34,7 +34,7 @@ def _inherited_descriptors() -> Iterator[int]:
                 yield descriptor
 
 
-INHERITED = [*_inherited_descriptors()]  # passed from the shell to the job; listed before Ray opens its own
+INHERITED_DESCRIPTORS = [*_inherited_descriptors()]  # passed from the shell to the job; listed before Ray opens its own
 
 
 @contextlib.contextmanager
@@ -43,8 +43,8 @@ def guarded_job(command_line: list[str]) -> Iterator[GuardedJob]:
     channel, theirs = socket.socketpair()
     with theirs:
         guard = subprocess.Popen(
-            [*GUARD, str(theirs.fileno()), *command_line],
-            pass_fds=[theirs.fileno(), *{*INHERITED} & {*_inherited_descriptors()}],
+            [*GUARD_COMMAND, str(theirs.fileno()), *command_line],
+            pass_fds=[theirs.fileno(), *{*INHERITED_DESCRIPTORS} & {*_inherited_descriptors()}],
         )
     with guard, channel, acting_for(guard.pid):  # the channel closes first, which makes an idle guard exit
         yield GuardedJob(guard, channel)
@@ -63,7 +63,7 @@ class GuardedJob:
         job_guard.adopt_orphans()
         try:
             with self._forwarding_signals():
-                self._order(held.fence.encode().hex().encode() + b"\n")
+                self._send_request(held.fence.encode().hex().encode() + b"\n")
                 threading.Thread(target=self._stop_if_lost, args=(held,), daemon=True).start()
                 code = self._guard.wait()
                 if not self._has_finished():
@@ -71,7 +71,7 @@ class GuardedJob:
                     err.print("[bold red]error:[/] the guard process was killed, so the command was stopped")
                     code = 128 - code if code < 0 else 1
         except BaseException:  # the caller releases the lock next
-            self._order(KILL)
+            self._send_request(KILL)
             self._guard.wait()
             raise
         finally:
@@ -82,7 +82,7 @@ class GuardedJob:
     def _forwarding_signals(self) -> Iterator[None]:
         def forward(number: int, _: Any) -> None:
             self._signal = number
-            self._order(INTERRUPT if number == signal.SIGINT else TERMINATE)
+            self._send_request(INTERRUPT if number == signal.SIGINT else TERMINATE)
 
         with contextlib.ExitStack() as restore:
             for number in (signal.SIGTERM, signal.SIGINT):
@@ -90,9 +90,9 @@ class GuardedJob:
                     restore.callback(signal.signal, number, signal.signal(number, forward) or signal.SIG_DFL)
             yield
 
-    def _order(self, order: bytes) -> None:
+    def _send_request(self, request: bytes) -> None:
         with contextlib.suppress(OSError):  # the guard has exited
-            self._channel.sendall(order)
+            self._channel.sendall(request)
 
     def _has_finished(self) -> bool:
         with contextlib.suppress(OSError):
@@ -102,7 +102,7 @@ class GuardedJob:
     def _stop_if_lost(self, held: Held) -> None:
         held.lost.wait()
         if self._guard.returncode is None:
-            self._order(KILL)
+            self._send_request(KILL)
             err.print("[bold red]error:[/] the lock was lost: stopping the command")
 
 

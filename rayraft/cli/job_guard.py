@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, NoReturn
 
 GRACE_SECONDS: Final = 5.0  # from SIGTERM to SIGKILL; a lost lock is regranted after 9 s at the earliest
 POLL_SECONDS: Final = 0.25
-NOTICE_SECONDS: Final = 1.0  # delay after the command exits before the remaining processes are listed
+NOTICE_DELAY_SECONDS: Final = 1.0  # delay after the command exits before the remaining processes are listed
 NEVER: Final = float("inf")
 # One-byte requests, sent after the line with the fencing token. End of stream counts as KILL.
 # The terminal sent SIGINT to the job: TERMINATE once the command exits or the grace period ends.
@@ -68,10 +68,10 @@ def _process_table() -> Iterator[tuple[ListedProcess, int]]:
 class Descendants:
     """Tracks and signals this process's descendants. Once seen, a process stays tracked even if it is orphaned."""
 
-    def __init__(self, spared: Collection[ListedProcess] = ()) -> None:
+    def __init__(self, excluded: Collection[ListedProcess] = ()) -> None:
         """Processes in ``excluded`` and their descendants are ignored."""
         self.running: set[ListedProcess] = set()
-        self._spared = spared
+        self._excluded = excluded
         self._terminated: set[ListedProcess] = set()
 
     def refresh(self) -> set[ListedProcess]:
@@ -83,7 +83,7 @@ class Descendants:
                 pending.append(process)
         self.running = set()
         while pending:
-            if (process := pending.pop()) not in self.running and process not in self._spared:
+            if (process := pending.pop()) not in self.running and process not in self._excluded:
                 self.running.add(process)
                 pending += children.get(process.pid, ())
         return self.running
@@ -92,14 +92,14 @@ class Descendants:
         """Send SIGTERM once to each descendant, and resume any that are stopped."""
         new = self.refresh() - self._terminated
         self._terminated |= new
-        _send(new, signal.SIGTERM)
-        _send(new, signal.SIGCONT)
+        _send_signal(new, signal.SIGTERM)
+        _send_signal(new, signal.SIGCONT)
 
     def kill(self) -> None:
-        _send(self.refresh(), signal.SIGKILL)
+        _send_signal(self.refresh(), signal.SIGKILL)
 
 
-def _send(processes: Collection[ListedProcess], number: int) -> None:
+def _send_signal(processes: Collection[ListedProcess], number: int) -> None:
     for process in sorted(processes):  # parents usually come first, so a script does not advance to its next line
         # Another user's process cannot be signaled, only waited for.
         with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -117,9 +117,9 @@ class JobGuard:
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
-        self._adopts = adopt_orphans()
+        self._is_subreaper = adopt_orphans()
         self._descendants = Descendants()
-        self._code: int | None = None  # the command's exit code, once it has exited
+        self._exit_code: int | None = None  # the command's exit code, once it has exited
         self._terminate_at = self._kill_at = self._notice_at = NEVER
         self._terminated = False
 
@@ -129,22 +129,24 @@ class JobGuard:
         os.set_blocking(wake, False)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
         # When polling, a SIGCHLD handler would let each exiting `ps` trigger the next poll.
-        signal.signal(signal.SIGCHLD, (lambda *_: None) if self._adopts else signal.SIG_DFL)
+        signal.signal(signal.SIGCHLD, (lambda *_: None) if self._is_subreaper else signal.SIG_DFL)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             if signal.getsignal(number) is not signal.SIG_IGN:  # the job inherits ignored signals, as under nohup
-                signal.signal(number, lambda *_: self._obey(TERMINATE))
-        witness, inherited = os.pipe()
-        os.set_inheritable(inherited, not self._adopts)
+                signal.signal(number, lambda *_: self._handle_request(TERMINATE))
+        liveness_pipe, inherited = os.pipe()
+        os.set_inheritable(inherited, not self._is_subreaper)
         if (command := os.fork()) == 0:
             _execute(command_line, fence)
         os.close(inherited)
         with contextlib.suppress(OSError):
             os.setpgid(0, 0)
         signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # the guard may print from the background
-        watched = {self._channel.fileno(), wakeups, witness}
-        while self._reap(command) or (not self._adopts and (self._descendants.refresh() or witness in watched)):
-            self._act(command_line[0])
-            is_idle = self._adopts and min(self._terminate_at, self._notice_at) == NEVER
+        watched = {self._channel.fileno(), wakeups, liveness_pipe}
+        while self._reap(command) or (
+            not self._is_subreaper and (self._descendants.refresh() or liveness_pipe in watched)
+        ):
+            self._run_due_actions(command_line[0])
+            is_idle = self._is_subreaper and min(self._terminate_at, self._notice_at) == NEVER
             for ready in select.select(watched, [], [], None if is_idle else POLL_SECONDS)[0]:
                 data = b""
                 with contextlib.suppress(ConnectionError):
@@ -152,34 +154,34 @@ class JobGuard:
                 if not data:
                     watched.remove(ready)
                 if ready == self._channel.fileno():
-                    self._obey(data or KILL)
-        assert self._code is not None
-        return 128 - self._code if self._code < 0 else self._code
+                    self._handle_request(data or KILL)
+        assert self._exit_code is not None
+        return 128 - self._exit_code if self._exit_code < 0 else self._exit_code
 
-    def _obey(self, order: bytes) -> None:
+    def _handle_request(self, request: bytes) -> None:
         now = time.monotonic()
-        self._terminate_at = min(self._terminate_at, now + GRACE_SECONDS if order == INTERRUPT else now)
-        if order == KILL:
+        self._terminate_at = min(self._terminate_at, now + GRACE_SECONDS if request == INTERRUPT else now)
+        if request == KILL:
             self._kill_at = min(self._kill_at, now + GRACE_SECONDS)
 
     def _reap(self, command: int) -> bool:
         """Reap exited children. Return whether any children remain."""
         try:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if ended[0] == command and self._code is None:
-                    self._code = os.waitstatus_to_exitcode(ended[1])
-                    self._notice_at = time.monotonic() + NOTICE_SECONDS
+                if ended[0] == command and self._exit_code is None:
+                    self._exit_code = os.waitstatus_to_exitcode(ended[1])
+                    self._notice_at = time.monotonic() + NOTICE_DELAY_SECONDS
         except ChildProcessError:
             return False
-        if not self._adopts:
+        if not self._is_subreaper:
             self._descendants.refresh()
         return True
 
-    def _act(self, program: str) -> None:
+    def _run_due_actions(self, program: str) -> None:
         now = time.monotonic()
         if now >= self._kill_at:
             self._descendants.kill()
-        elif self._code is not None and self._terminate_at != NEVER:
+        elif self._exit_code is not None and self._terminate_at != NEVER:
             self._descendants.terminate()
         elif now >= self._terminate_at and not self._terminated:  # only once: the command may spawn cleanup processes
             self._terminated = True
@@ -187,7 +189,7 @@ class JobGuard:
         if now >= self._notice_at:
             self._notice_at = NEVER
             pids = ", ".join(str(process.pid) for process in sorted(self._descendants.refresh())) or "unknown"
-            _say(f"{program} has exited; holding the lock until its child processes exit (pid {pids})")
+            _print_notice(f"{program} has exited; holding the lock until its child processes exit (pid {pids})")
 
 
 def _execute(command_line: list[str], fence: str) -> NoReturn:
@@ -197,12 +199,12 @@ def _execute(command_line: list[str], fence: str) -> NoReturn:
         _prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGTERM)  # in case both the guard and `rayraft lock` are killed
         os.execvpe(command_line[0], command_line, {**os.environ, "RAYRAFT_FENCE": fence})
     except (OSError, ValueError) as error:
-        _say(f"{command_line[0]}: {getattr(error, 'strerror', error)}")
+        _print_notice(f"{command_line[0]}: {getattr(error, 'strerror', error)}")
     finally:
         os._exit(127)
 
 
-def _say(message: str) -> None:
+def _print_notice(message: str) -> None:
     with contextlib.suppress(OSError):  # the terminal may be closed
         os.write(2, os.fsencode(f"rayraft lock: {message}\n"))
 

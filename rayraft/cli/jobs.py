@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from rayraft.cli.common import COORDINATE, Address, AsJson, Group, command, print_json, print_table, subcommands
+from rayraft.cli.common import PANEL_COORDINATE, Address, AsJson, Group, command, print_json, print_table, subcommands
 from rayraft.client.handle import Handle
 from rayraft.console import format_duration
 from rayraft.coordination.tasks import Failure
@@ -16,9 +16,9 @@ from rayraft.ray.connecting import connect
 from rayraft.ray.session import ray_session
 
 KINDS = ("queue", "progress", "flow")
-ALL = 1 << 60  # effectively no limit: the listing must include every failure
+NO_LIMIT = 1 << 60  # effectively no limit: the listing must include every failure
 COLUMNS = ("queue or batch job", "id", "failures", "next retry", "last error", "worker")
-jobs = subcommands("jobs", COORDINATE, "List, retry and drop failed jobs and failed parts of batch jobs.")
+jobs = subcommands("jobs", PANEL_COORDINATE, "List, retry and drop failed jobs and failed parts of batch jobs.")
 Place = Annotated[
     str, typer.Argument(metavar="PLACE", help="A queue or batch job, such as queue/jobs or progress/embed.")
 ]
@@ -34,7 +34,7 @@ def _connect(name: str) -> Handle:
     return handle
 
 
-def _check(place: str) -> str:
+def _check_job_source(place: str) -> str:
     if place.partition("/")[0] not in KINDS or not place.partition("/")[2]:
         raise BadConfiguration(f"{place!r} must be queue/NAME or progress/NAME, as shown by `rayraft jobs failed`")
     return place
@@ -60,17 +60,17 @@ def failed(
     them now or `rayraft jobs cancel` to drop them. With --json, errors are shown in full.
     """
     with ray_session(address, local=False):
-        found: dict[str, list[list[Any]]] = _connect(name).failed(_check(place) if place else "", ALL)
-    failures = {path: [Failure(*each) for each in all_of] for path, all_of in found.items() if place in ("", path)}
+        listing: dict[str, list[list[Any]]] = _connect(name).failed(_check_job_source(place) if place else "", NO_LIMIT)
+    failures = {path: [Failure(*each) for each in all_of] for path, all_of in listing.items() if place in ("", path)}
     if as_json:
         print_json({path: [each._asdict() for each in all_of] for path, all_of in failures.items()})
     elif not failures:
         typer.echo(f"{place or name} has no failed jobs")
     else:
-        print_table(COLUMNS, [_cells(path, each) for path, all_of in failures.items() for each in all_of])
+        print_table(COLUMNS, [_failure_row(path, each) for path, all_of in failures.items() for each in all_of])
 
 
-def _cells(place: str, failure: Failure) -> tuple[object, ...]:
+def _failure_row(place: str, failure: Failure) -> tuple[object, ...]:
     again = "never" if failure.rests is None else f"in {format_duration(failure.rests)}"
     error = failure.error.strip().rpartition("\n")[2]
     return place, format_id(failure.id), failure.failures, again, error, failure.worker
@@ -91,8 +91,8 @@ def retry(
     with ray_session(address, local=False):
         handle = _connect(name)
         if ids:
-            _each(handle, _check(place), ids, "retry")
-        typer.echo(f"{place}: {len(ids) if ids else handle.retry(_check(place))} requeued")
+            _call_for_ids(handle, _check_job_source(place), ids, "retry")
+        typer.echo(f"{place}: {len(ids) if ids else handle.retry(_check_job_source(place))} requeued")
 
 
 @command(None, group=jobs)
@@ -107,30 +107,30 @@ def cancel(
     Dropped jobs are never processed. A worker holding one is notified that it has lost the job.
     """
     with ray_session(address, local=False):
-        _each(_connect(name), _check(place), ids, "drop")
+        _call_for_ids(_connect(name), _check_job_source(place), ids, "drop")
         typer.echo(f"{place}: {len(ids)} dropped")
 
 
-def settle(handle: Handle, place: str, order: Literal["retry", "drop"], id: str | None) -> str:
+def retry_or_drop(handle: Handle, place: str, action: Literal["retry", "drop"], id: str | None) -> str:
     """Retry or drop a job for the web UI and describe the result. ``id`` is the ID's `repr`, or None to retry all."""
-    if id is None and order == "retry":
-        return f"{place}: {handle.retry(_check(place))} requeued"
-    known = {repr(each[0]): each[0] for each in handle.failed(_check(place), ALL).get(place, ())}
-    if id not in known or not getattr(handle, order)(place, [known[id]]):
+    if id is None and action == "retry":
+        return f"{place}: {handle.retry(_check_job_source(place))} requeued"
+    known = {repr(each[0]): each[0] for each in handle.failed(_check_job_source(place), NO_LIMIT).get(place, ())}
+    if id not in known or not getattr(handle, action)(place, [known[id]]):
         raise BadConfiguration(f"{place} no longer has a failed job with ID {id}")
-    return f"{place} {format_id(known[id])} {'requeued' if order == 'retry' else 'dropped'}"
+    return f"{place} {format_id(known[id])} {'requeued' if action == 'retry' else 'dropped'}"
 
 
-def _each(handle: Handle, place: str, ids: list[str], method: str) -> None:
+def _call_for_ids(handle: Handle, place: str, ids: list[str], method: str) -> None:
     """Call ``method`` for each ID, which may be a string, a number or any ID that `failed` lists.
 
     Raises BadConfiguration naming the IDs that did not match.
     """
-    known = {format_id(each[0]): each[0] for each in handle.failed(place, ALL).get(place, ())}
+    known = {format_id(each[0]): each[0] for each in handle.failed(place, NO_LIMIT).get(place, ())}
     unknown = []
     for typed in ids:
-        meant = [known[typed]] if typed in known else [typed, *([int(typed)] if typed.isdecimal() else [])]
-        if not any(getattr(handle, method)(place, [id]) for id in meant):
+        candidates = [known[typed]] if typed in known else [typed, *([int(typed)] if typed.isdecimal() else [])]
+        if not any(getattr(handle, method)(place, [id]) for id in candidates):
             unknown.append(typed)
     if unknown:
         raise BadConfiguration(f"{place} has no job to {method} with ID {', '.join(unknown)}")

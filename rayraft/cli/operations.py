@@ -11,7 +11,19 @@ import typer
 import yaml
 from rich.markup import escape
 
-from rayraft.cli.common import OPERATE, Address, Group, Timeout, command, err, find_class, flag, odd, out, plural
+from rayraft.cli.common import (
+    PANEL_OPERATE,
+    Address,
+    Group,
+    Timeout,
+    check_node_count,
+    command,
+    err,
+    find_class,
+    flag,
+    out,
+    plural,
+)
 from rayraft.errors import BadConfiguration
 from rayraft.machine.routes import SLOTS
 from rayraft.machine.table import Table
@@ -34,15 +46,17 @@ def _progress_line() -> Iterator[Progress]:
         yield lambda text: status.update(escape(text))
 
 
-def _of_group(progress: Progress, group: str) -> Progress:
+def _with_shard_prefix(progress: Progress, group: str) -> Progress:
     """Prefix each progress line with the group name if the group is a shard."""
     return (lambda text: progress(f"{group}: {text}")) if "#" in group else progress
 
 
-@command(OPERATE)
+@command(PANEL_OPERATE)
 def scale(
     name: Group,
-    nodes: Annotated[int, typer.Argument(metavar="N", help="New number of nodes: 1, 3, 5, 7 or 9.", callback=odd)],
+    nodes: Annotated[
+        int, typer.Argument(metavar="N", help="New number of nodes: 1, 3, 5, 7 or 9.", callback=check_node_count)
+    ],
     timeout: Timeout = 600.0,
     address: Address = None,
 ) -> None:
@@ -53,7 +67,7 @@ def scale(
     """
     with ray_session(address, local=False), _progress_line() as progress:
         scaled = {
-            group: find_cluster(group).scale(nodes, timeout_s=timeout, on_progress=_of_group(progress, group))
+            group: find_cluster(group).scale(nodes, timeout_s=timeout, on_progress=_with_shard_prefix(progress, group))
             for group in groups_of(name)
         }
     for group, configuration in scaled.items():
@@ -61,7 +75,7 @@ def scale(
         typer.echo(f"{group} has {plural(len(voters), 'voter')}: {', '.join(map(str, voters))}")
 
 
-@command(OPERATE)
+@command(PANEL_OPERATE)
 def reshard(
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of a sharded object.")],
     shards: Annotated[int, typer.Argument(metavar="N", help="New number of shards.", min=1)],
@@ -87,7 +101,7 @@ def reshard(
     typer.echo(f"{name} now has {plural(shards, 'shard')}")
 
 
-@command(OPERATE)
+@command(PANEL_OPERATE)
 def restart(
     name: Group,
     allow_downtime: Annotated[
@@ -134,7 +148,7 @@ def _read_runtime_env(path: Path) -> dict[str, Any]:
         raise typer.BadParameter(f"{path} is not a valid runtime environment: {error}") from None
 
 
-@command(OPERATE)
+@command(PANEL_OPERATE)
 def upgrade(
     name: Group,
     machine: Annotated[
@@ -167,7 +181,7 @@ def upgrade(
     typer.echo(f"{name} now runs {cls.__name__} (class version {version})")
 
 
-@command(OPERATE, exit_codes="0 if at least one node took a snapshot, 1 if none did, 2 on a usage error.")
+@command(PANEL_OPERATE, exit_codes="0 if at least one node took a snapshot, 1 if none did, 2 on a usage error.")
 def snapshot(name: Group, address: Address = None) -> None:
     """Take a snapshot and compact the log on every node.
 
@@ -188,7 +202,7 @@ def snapshot(name: Group, address: Address = None) -> None:
         raise typer.Exit(1)
 
 
-@command(OPERATE)
+@command(PANEL_OPERATE)
 def shutdown(name: Group, address: Address = None) -> None:
     """Stop a group and keep its data on disk.
 
@@ -202,7 +216,7 @@ def shutdown(name: Group, address: Address = None) -> None:
     typer.echo(f"{name} is shut down; its data directories are kept")
 
 
-@command(OPERATE)
+@command(PANEL_OPERATE)
 def forget(name: Group, address: Address = None) -> None:
     """Forget a stopped group's data location, so that it can start empty.
 

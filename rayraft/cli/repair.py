@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import REPAIR, Address, Group, Yes, command, flag, out
+from rayraft.cli.common import PANEL_REPAIR, Address, Group, Yes, command, flag, out
 from rayraft.errors import BadConfiguration
 from rayraft.ray.leases import refuse_if_leased
 from rayraft.ray.operate.repairing import retry_command, skip_command, stuck_command
@@ -19,7 +19,7 @@ from rayraft.storage.recovery import plan_recovery
 from rayraft.storage.recovery import recover as run_recovery
 
 
-@command(REPAIR)
+@command(PANEL_REPAIR)
 def retry(name: Group, address: Address = None) -> None:
     """Retry the command that a group is stuck at.
 
@@ -31,7 +31,7 @@ def retry(name: Group, address: Address = None) -> None:
     typer.echo(f"{name} applied {stuck.command} and is available again")
 
 
-@command(REPAIR)
+@command(PANEL_REPAIR)
 def skip(
     name: Group,
     without_absent: Annotated[
@@ -71,7 +71,7 @@ def skip(
     typer.echo(f"{name} skipped {stuck.command} and is available again")
 
 
-@command(REPAIR)
+@command(PANEL_REPAIR)
 def recover(
     directories: Annotated[
         list[Path],
@@ -111,7 +111,7 @@ def recover(
 def _node_directories(directory: Path) -> list[Path]:
     if (directory / IDENTITY_FILE).exists():
         return [directory]
-    found = sorted(directory.glob("node-*"))
-    if not found:
+    directories = sorted(directory.glob("node-*"))
+    if not directories:
         raise BadConfiguration(f"{directory} is not a data directory: it does not contain node-1, node-2, etc.")
-    return found
+    return directories

@@ -8,8 +8,8 @@ import msgspec
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import OPERATE, Address, AsJson, Group, command, out, print_json, print_table
-from rayraft.cli.groups import IN_GROUP, OF_LOG, OF_PROCESS, GroupStatus, add_node, column_headers
+from rayraft.cli.common import PANEL_OPERATE, Address, AsJson, Group, command, out, print_json, print_table
+from rayraft.cli.groups import LOG_COLUMNS, MEMBER_COLUMNS, PROCESS_COLUMNS, GroupStatus, add_node_row, column_headers
 from rayraft.console import make_console, table
 from rayraft.errors import BadConfiguration
 from rayraft.ray.cluster import find_cluster
@@ -21,7 +21,7 @@ from rayraft.ray.supervision import Supervision
 from rayraft.ray.survey import alive_machines
 
 
-@command(OPERATE, "list")
+@command(PANEL_OPERATE, "list")
 def list_(address: Address = None, as_json: AsJson = False) -> None:
     """List the running groups and their nodes."""
     with ray_session(address, local=False):
@@ -34,7 +34,9 @@ def list_(address: Address = None, as_json: AsJson = False) -> None:
         print_table(("group", "nodes"), [(name, ", ".join(map(str, nodes))) for name, nodes in groups.items()])
 
 
-@command(OPERATE, exit_codes="0 if the group exists (even with nodes down), 1 if it does not, 2 on a usage error.")
+@command(
+    PANEL_OPERATE, exit_codes="0 if the group exists (even with nodes down), 1 if it does not, 2 on a usage error."
+)
 def status(name: Group, address: Address = None, as_json: AsJson = False) -> None:
     """Show the state of each node in a group, and any problems.
 
@@ -52,13 +54,13 @@ def status(name: Group, address: Address = None, as_json: AsJson = False) -> Non
     with ray_session(address, local=False):
         groups = groups_of(name)
         if len(groups) > 1:
-            wanted = ShardedCluster(name).table().groups
+            shards = ShardedCluster(name).table().groups
             statuses = {group: GroupStatus(find_cluster(group).status()) for group in groups}
-            _show_spread(name, statuses, wanted, _zone_warnings(statuses), as_json)
+            _show_sharded(name, statuses, shards, _zone_warnings(statuses), as_json)
         else:
             cluster = find_cluster(groups[0])
-            found = GroupStatus(cluster.status())
-            _show_group(name, found, cluster.supervision(), _zone_warnings({name: found}), as_json)
+            group_status = GroupStatus(cluster.status())
+            _show_group(name, group_status, cluster.supervision(), _zone_warnings({name: group_status}), as_json)
 
 
 def _zone_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:
@@ -93,19 +95,21 @@ def _show_group(
             }
         )
         return
-    for title, columns in ((f"group {name}", IN_GROUP), ("log", OF_LOG), ("processes", OF_PROCESS)):
-        found = table(title, *column_headers(columns))
+    for title, columns in ((f"group {name}", MEMBER_COLUMNS), ("log", LOG_COLUMNS), ("processes", PROCESS_COLUMNS)):
+        output = table(title, *column_headers(columns))
         for row in group.rows.values():
-            add_node(found, columns, row)
-        make_console().print(found)
-    for line in group.trouble_lines():
+            add_node_row(output, columns, row)
+        make_console().print(output)
+    for line in group.problem_lines():
         out.print(line)
     _print_warnings(warnings)
     for line in _supervisor_lines(supervision, group.running):
         typer.echo(f"supervisor: {line}")
 
 
-def _show_spread(name: str, groups: Mapping[str, GroupStatus], wanted: int, warnings: list[str], as_json: bool) -> None:
+def _show_sharded(
+    name: str, groups: Mapping[str, GroupStatus], shards: int, warnings: list[str], as_json: bool
+) -> None:
     """Show one line per shard of a sharded object. ``shards`` is the target number of shards."""
     if as_json:
         print_json(
@@ -116,17 +120,17 @@ def _show_spread(name: str, groups: Mapping[str, GroupStatus], wanted: int, warn
             }
         )
         return
-    found = table(f"{name} ({wanted} shards)", "shard", "nodes up", "leader", "machine", "applied index", "disk")
+    output = table(f"{name} ({shards} shards)", "shard", "nodes up", "leader", "machine", "applied index", "disk")
     for part, group in groups.items():
         leader = {"machine": "-", "applied": "-"} if group.leader is None else group.rows[group.leader]
-        group.add_to(found, part, leader["machine"], leader["applied"], group.total_size("disk"))
-    make_console().print(found)
+        group.add_summary_row(output, part, leader["machine"], leader["applied"], group.total_size("disk"))
+    make_console().print(output)
     for part, group in groups.items():
-        for line in group.trouble_lines(f"{part}: "):
+        for line in group.problem_lines(f"{part}: "):
             out.print(line)
     _print_warnings(warnings)
     for part in groups:
-        if number_of(part) >= wanted:
+        if number_of(part) >= shards:
             typer.echo(f"{part} will shut down once it has no keys and no connected clients")
     out.print(f"[dim]for details on a shard, run: rayraft status '{escape(next(iter(groups)))}'[/]")
 
@@ -136,15 +140,15 @@ def _print_warnings(warnings: list[str]) -> None:
         out.print(f"[yellow]warning:[/] {escape(warning)}")
 
 
-def _supervisor_lines(found: Supervision | Exception | None, well: Collection[int]) -> list[str]:
+def _supervisor_lines(supervision: Supervision | Exception | None, healthy: Collection[int]) -> list[str]:
     """Return the supervisor's latest actions and its reasons for waiting.
 
     The supervisor's notes can be a few seconds old, so notes about nodes that are now ``healthy`` are omitted.
     """
-    if found is None:
+    if supervision is None:
         return ["not running, so lost nodes are not replaced; rayraft.start starts one"]
-    if isinstance(found, Exception):
-        return [f"unreachable: {found}"]
-    about = [*found.about, *[0] * len(found.notes)]
-    notes = [note for note, node in zip(found.notes, about, strict=False) if node not in well]
-    return [*found.steps[-3:], *notes, *([found.error] if found.error else [])]
+    if isinstance(supervision, Exception):
+        return [f"unreachable: {supervision}"]
+    about = [*supervision.about, *[0] * len(supervision.notes)]
+    notes = [note for note, node in zip(supervision.notes, about, strict=False) if node not in healthy]
+    return [*supervision.steps[-3:], *notes, *([supervision.error] if supervision.error else [])]

@@ -12,8 +12,8 @@ from rich.console import Group as Lines
 from rich.live import Live
 from rich.text import Text
 
-from rayraft.cli.common import OPERATE, Address, Group, command
-from rayraft.cli.groups import PHASE_LABELS, GroupStatus, add_node, column_headers
+from rayraft.cli.common import PANEL_OPERATE, Address, Group, command
+from rayraft.cli.groups import PHASE_LABELS, GroupStatus, add_node_row, column_headers
 from rayraft.console import format_duration, format_rate, make_console, table
 from rayraft.errors import RayraftError
 from rayraft.machine.steps import OF_LEADER
@@ -23,13 +23,13 @@ from rayraft.ray.operate.actors import side_by_side
 from rayraft.ray.session import ray_session
 from rayraft.ray.spread.cluster import groups_of
 
-COLUMNS = ("node", "state", "role", "lag", "commands", "reads", "memory", "disk", "machine")
+NODE_COLUMNS = ("node", "state", "role", "lag", "commands", "reads", "memory", "disk", "machine")
 MIN_WIDTHS = (4, 9, 8, 9, 8, 8, 8, 8, 8)  # of `COLUMNS`
-OF_GROUPS = ("shard", "nodes up", "leader", "writes", "reads", "p50", "p99", "memory", "disk")
-UNKNOWN = GroupStatus({})  # placeholder for a group that has not reported yet
+SHARD_COLUMNS = ("shard", "nodes up", "leader", "writes", "reads", "p50", "p99", "memory", "disk")
+EMPTY_STATUS = GroupStatus({})  # placeholder for a group that has not reported yet
 
 
-@command(OPERATE, exit_codes="0 if the group exists, 1 if it does not, 2 on a usage error, 130 on Ctrl-C.")
+@command(PANEL_OPERATE, exit_codes="0 if the group exists, 1 if it does not, 2 on a usage error, 130 on Ctrl-C.")
 def top(
     name: Group,
     interval: Annotated[float, typer.Option("--interval", metavar="SECONDS", min=0.1, help="Refresh interval.")] = 1.0,
@@ -61,13 +61,13 @@ def top(
                 except RayraftError as error:
                     if not console.is_terminal:
                         raise
-                    live.update(_timed(str(error), "red"), refresh=True)
+                    live.update(_timestamped(str(error), "red"), refresh=True)
                     continue
                 if len(now) > 1:
-                    shown = page_of_groups(name, before, now)
+                    shown = render_shards(name, before, now)
                 else:
                     [(part, group)] = now.items()
-                    shown = page(part, before.get(part, UNKNOWN), group)
+                    shown = render_group(part, before.get(part, EMPTY_STATUS), group)
                 live.update(shown, refresh=True)
                 if not console.is_terminal:
                     return
@@ -81,42 +81,48 @@ def _fetch_status(name: str) -> dict[str, GroupStatus]:
     return dict(side_by_side(lambda cluster: (cluster.name, GroupStatus(cluster.status(), time.monotonic())), clusters))
 
 
-def page_of_groups(name: str, before: Mapping[str, GroupStatus], now: Mapping[str, GroupStatus]) -> Lines:
+def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str, GroupStatus]) -> Lines:
     """Render a sharded object, one line per shard."""
-    found = table("", *OF_GROUPS)
-    for column in found.columns:
+    output = table("", *SHARD_COLUMNS)
+    for column in output.columns:
         column.min_width = 7  # keeps the columns from shifting between refreshes
-    commands, reads, troubles = 0.0, 0.0, []
+    commands, reads, problems = 0.0, 0.0, []
     for part, group in now.items():
-        earlier = before.get(part, UNKNOWN)
+        earlier = before.get(part, EMPTY_STATUS)
         read = sum(traffic.reads for node in group.running if (traffic := group.traffic(earlier, node)))
-        led = group.traffic(earlier, group.leader)
+        leader_traffic = group.traffic(earlier, group.leader)
         reads += read
-        commands += led.commands if led else 0.0
-        rates = format_rate(led.commands) if led else "-", format_rate(read)
-        times = (format_duration(led.median), format_duration(led.p99)) if led else ("-", "-")
-        group.add_to(found, part, *rates, *times, group.total_size("memory"), group.total_size("disk"))
-        troubles += group.trouble_lines(f"{part}: ")
+        commands += leader_traffic.commands if leader_traffic else 0.0
+        rates = format_rate(leader_traffic.commands) if leader_traffic else "-", format_rate(read)
+        times = (
+            (format_duration(leader_traffic.median), format_duration(leader_traffic.p99))
+            if leader_traffic
+            else ("-", "-")
+        )
+        group.add_summary_row(output, part, *rates, *times, group.total_size("memory"), group.total_size("disk"))
+        problems += group.problem_lines(f"{part}: ")
     headline = f"{name}: {len(now)} shards, writes {format_rate(commands)}, reads {format_rate(reads)}"
     if leaderless := [part for part, group in now.items() if group.leader is None]:
         headline += f"; unavailable (no leader): {', '.join(leaderless)}"
-    return Lines(_timed(headline), found, *map(Text.from_markup, troubles))
+    return Lines(_timestamped(headline), output, *map(Text.from_markup, problems))
 
 
-def page(name: str, before: GroupStatus, now: GroupStatus) -> Lines:
+def render_group(name: str, before: GroupStatus, now: GroupStatus) -> Lines:
     """Render a single group."""
-    found = table("", *column_headers(COLUMNS))
-    for column, width in zip(found.columns, MIN_WIDTHS, strict=True):
+    output = table("", *column_headers(NODE_COLUMNS))
+    for column, width in zip(output.columns, MIN_WIDTHS, strict=True):
         column.min_width = width  # keeps the columns from shifting between refreshes
     for node, row in now.rows.items():
         traffic = now.traffic(before, node)
         commands, reads = (format_rate(traffic.commands), format_rate(traffic.reads)) if traffic else (None, None)
-        add_node(found, COLUMNS, row | {"commands": commands, "reads": reads})
-    head = [_timed(f"{name}: {_headline(before, now)}")]
-    if now.steps:
-        steps = ", ".join(f"{PHASE_LABELS[step]} {format_duration(getattr(now.steps, step))}" for step in OF_LEADER)
-        head.append(Text(f"mean latency by phase: {steps}"))
-    return Lines(*head, found, *map(Text.from_markup, now.trouble_lines()))
+        add_node_row(output, NODE_COLUMNS, row | {"commands": commands, "reads": reads})
+    head = [_timestamped(f"{name}: {_headline(before, now)}")]
+    if now.latency_breakdown:
+        phases = ", ".join(
+            f"{PHASE_LABELS[phase]} {format_duration(getattr(now.latency_breakdown, phase))}" for phase in OF_LEADER
+        )
+        head.append(Text(f"mean latency by phase: {phases}"))
+    return Lines(*head, output, *map(Text.from_markup, now.problem_lines()))
 
 
 def _headline(before: GroupStatus, now: GroupStatus) -> str:
@@ -131,5 +137,5 @@ def _headline(before: GroupStatus, now: GroupStatus) -> str:
     return f"{leads}, writes {format_rate(traffic.commands)}, latency p50 {median}, p99 {p99}"
 
 
-def _timed(line: str, style: str = "") -> Text:
+def _timestamped(line: str, style: str = "") -> Text:
     return Text(f"{time.strftime('%H:%M:%S')}  {line}", style=style)

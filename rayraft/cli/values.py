@@ -14,10 +14,10 @@ import msgspec
 
 def parse_json(text: str | bytes) -> Any:
     """Parse strict JSON, which does not allow NaN or Infinity. Raises ValueError."""
-    return json.loads(text, parse_constant=_refuse_constant)
+    return json.loads(text, parse_constant=_reject_constant)
 
 
-def _refuse_constant(name: str) -> NoReturn:
+def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not a JSON value")
 
 

@@ -15,7 +15,7 @@ import pytest
 
 import rayraft
 from rayraft.cli import job_guard
-from rayraft.cli.guarded_job import GUARD, guarded_job
+from rayraft.cli.guarded_job import GUARD_COMMAND, guarded_job
 from rayraft.client.identity import has_ended, process_name
 from tests.macos.support import ROOT, without_linux
 from tests.ray.support import wait_until
@@ -143,7 +143,7 @@ def test_the_guard_passes_on_the_exit_code(command: list[str], code: int, output
     with near, far:
         near.sendall(b"a lock:7".hex().encode() + b"\n")
         done = subprocess.run(
-            [*GUARD, str(far.fileno()), *command],
+            [*GUARD_COMMAND, str(far.fileno()), *command],
             pass_fds=[far.fileno()], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         )  # fmt: skip
         assert (done.returncode, done.stdout, near.recv(1)) == (code, output, job_guard.FINISHED)

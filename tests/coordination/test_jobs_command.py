@@ -11,7 +11,7 @@ from typer.testing import CliRunner, Result
 
 import rayraft
 from rayraft.cli import app
-from rayraft.cli.jobs import settle
+from rayraft.cli.jobs import retry_or_drop
 from tests.coordination.support import Processes, Solo
 
 
@@ -67,12 +67,12 @@ def test_the_buttons_of_the_page_do_the_same(queue: rayraft.Queue) -> None:
         fail(queue)
     handle = queue._coordinator
     ids = [repr(each.id) for each in queue.failed()]
-    assert settle(handle, "queue/mail", "retry", ids[0]) == "queue/mail a requeued"
-    assert settle(handle, "queue/mail", "drop", ids[1]).endswith(" dropped")
+    assert retry_or_drop(handle, "queue/mail", "retry", ids[0]) == "queue/mail a requeued"
+    assert retry_or_drop(handle, "queue/mail", "drop", ids[1]).endswith(" dropped")
     for order, id in (("retry", ids[0]), ("drop", ids[1]), ("drop", "'d'"), ("drop", None)):
         with pytest.raises(rayraft.BadConfiguration, match="no longer has a failed job"):
-            settle(handle, "queue/mail", order, id)  # type: ignore[arg-type]
-    assert settle(handle, "queue/mail", "retry", None) == "queue/mail: 1 requeued"
+            retry_or_drop(handle, "queue/mail", order, id)  # type: ignore[arg-type]
+    assert retry_or_drop(handle, "queue/mail", "retry", None) == "queue/mail: 1 requeued"
     assert (queue.failed(), queue.qsize()) == ([], 2)
 
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, get_type_hints
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import MEASURE, Function, command, err, flag, help_of, lab, one_line_errors
+from rayraft.cli.common import PANEL_LAB, Function, build_help, command, err, flag, lab_app, one_line_errors
 from rayraft.cli.lab.demo import DataDir, Keep, RunAddress
 from rayraft.console import make_console
 from rayraft.errors import BadConfiguration
@@ -41,7 +41,7 @@ def _help() -> str:
         f"  {section_label(name):<{width}}  {(measure.__doc__ or '').partition(chr(10))[0]}"
         for name, measure in SECTIONS.items()
     )
-    return help_of(
+    return build_help(
         """Measure latency, throughput and failover time.
 
         Each section measures one thing and prints a table. Most also measure a baseline of equivalent Ray calls and
@@ -57,7 +57,7 @@ def _help() -> str:
 
 
 bench = typer.Typer(invoke_without_command=True)
-lab.add_typer(bench, name="bench", help=_help(), rich_help_panel=MEASURE)
+lab_app.add_typer(bench, name="bench", help=_help(), rich_help_panel=PANEL_LAB)
 
 
 def _with_plan(**defaults: Any) -> Callable[[Function], Function]:

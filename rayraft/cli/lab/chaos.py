@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
-from rayraft.cli.common import MEASURE, command, fail, flag, odd
+from rayraft.cli.common import PANEL_LAB, check_node_count, command, fail, flag
 from rayraft.console import make_console
 from rayraft.lab.chaos.machines import BedError, why_not
 from rayraft.lab.chaos.report import report
@@ -20,7 +20,7 @@ GROUP: Final = "Group options"
 
 
 @command(
-    MEASURE,
+    PANEL_LAB,
     exit_codes="0 if all responses and recoveries were correct, 1 if not or if the run failed, 2 on a usage error.",
 )
 def chaos(
@@ -114,7 +114,7 @@ def chaos(
             typer.echo(fault)
         return
     if shards is None:
-        odd(machines)  # one node per machine, so validate the count before starting any
+        check_node_count(machines)  # one node per machine, so validate the count before starting any
     if reason := why_not():
         fail(f"machines cannot be simulated here: {reason}")
     console = make_console()

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from rayraft.cli.common import TRY, Nodes, command, flag
+from rayraft.cli.common import PANEL_TRY, Nodes, command, flag
 from rayraft.lab.bench.demo import run_demo
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.session import Disks, bench_session
@@ -36,7 +36,7 @@ WorkloadName = enum.Enum("WorkloadName", {name: name for name in ALL_WORKLOADS},
 DEFAULT_WORKLOAD = WorkloadName("A")
 
 
-@command(TRY, exit_codes="0 if nothing was lost; 1 if data was lost or the run failed; 2 for an invalid option.")
+@command(PANEL_TRY, exit_codes="0 if nothing was lost; 1 if data was lost or the run failed; 2 for an invalid option.")
 def demo(
     workload: Annotated[
         WorkloadName,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.markup import escape
 
-from rayraft.cli.common import MEASURE, command, err, flag
+from rayraft.cli.common import PANEL_LAB, command, err, flag
 from rayraft.console import make_console
 from rayraft.errors import BadHistory
 from rayraft.ray.settings import MAX_NODES
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rayraft.lab.history import Limits, Verdict
 
 
-@command(MEASURE, exit_codes="0 if every run passed, 1 if any failed, 2 on a usage error.")
+@command(PANEL_LAB, exit_codes="0 if every run passed, 1 if any failed, 2 on a usage error.")
 def simulate(
     seeds: Annotated[
         int,
@@ -73,7 +73,7 @@ def simulate(
 
 
 @command(
-    MEASURE,
+    PANEL_LAB,
     "check-history",
     "0 if all histories are linearizable, 1 if any is not, 2 if any is undecided or unreadable.",
 )

@@ -8,14 +8,14 @@ from typing import Annotated
 
 import typer
 
-from rayraft.cli.common import OPERATE, Address, command, flag
+from rayraft.cli.common import PANEL_OPERATE, Address, command, flag
 from rayraft.cli.ui.polling import PolledGroups
 from rayraft.cli.ui.server import Server
 from rayraft.errors import BadConfiguration
 from rayraft.ray.session import ray_session
 
 
-@command(OPERATE, exit_codes="0 on Ctrl-C, 1 on failure, 2 on a usage error.")
+@command(PANEL_OPERATE, exit_codes="0 on Ctrl-C, 1 on failure, 2 on a usage error.")
 def ui(
     port: Annotated[
         int, typer.Option(metavar="PORT", min=0, max=65535, help="Port to listen on; 0 picks a free one.")

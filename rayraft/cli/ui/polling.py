@@ -11,9 +11,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from rayraft.cli.flows import RunRow, omitted, overview
+from rayraft.cli.flows import RunRow, describe_omitted, recent_runs
 from rayraft.cli.groups import PHASE_LABELS, GroupStatus, Traffic
-from rayraft.cli.jobs import format_id, settle
+from rayraft.cli.jobs import format_id, retry_or_drop
 from rayraft.cli.ui.server import PageOrder
 from rayraft.cli.ui.whole import MOST, with_wholes
 from rayraft.client.handle import Handle
@@ -97,7 +97,7 @@ class PolledGroups:
         if group is None:
             raise NoSuchGroup(f"{order.group!r} is no longer running")
         handle = connect(order.group, timeout_s=CHANGE_SECONDS)
-        done = settle(handle, order.place, order.order, order.id)
+        done = retry_or_drop(handle, order.place, order.order, order.id)
         group.structures = _structures(handle)
         return done
 
@@ -174,8 +174,8 @@ class PolledGroup:
             "name": self.name,
             "leader": now.leader,
             "nodes": [row | {"well": node in now.running and not now.error(node)} for node, row in now.rows.items()],
-            "steps": _lanes(now.steps) if now.steps else [],
-            "troubles": [{"nodes": nodes, "text": text} for nodes, text in now.troubles()],
+            "steps": _lanes(now.latency_breakdown) if now.latency_breakdown else [],
+            "troubles": [{"nodes": nodes, "text": text} for nodes, text in now.problems()],
             "points": list(self._points.copy()),
             "events": self._events,
             **self.structures,
@@ -185,12 +185,12 @@ class PolledGroup:
 def _structures(handle: Handle) -> dict[str, Any]:
     """Return a coordinator's primitives with a timestamp, its workflow runs and its failed jobs."""
     failed = handle.failed("", MOST_FAILED) if "failed" in handle._group.queries else {}
-    runs = overview(handle, "", MOST) if "runs" in handle._group.queries else {}
+    runs = recent_runs(handle, "", MOST) if "runs" in handle._group.queries else {}
     return {
         "places": dict(list(handle.overview().items())[:MOST]),
         "places_at": time.time(),
-        "runs": [RunRow.of(run, facts)._asdict() for run, facts in reversed(runs.items())],
-        "runs_omitted": omitted(Flows(handle).counts(), runs) if len(runs) == MOST else "",
+        "runs": [RunRow.from_summary(run, facts)._asdict() for run, facts in reversed(runs.items())],
+        "runs_omitted": describe_omitted(Flows(handle).counts(), runs) if len(runs) == MOST else "",
         "failed": [
             {
                 "place": path,
