@@ -29,9 +29,9 @@ from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run
 from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
 
 # Help panel titles.
-GROUP: Final = "Group and load"
-SECTION: Final = "Section options"
-PLACE: Final = "Placement"
+GROUP_PANEL: Final = "Group and load"
+SECTION_PANEL: Final = "Section options"
+PLACEMENT_PANEL: Final = "Placement"
 
 
 def _help() -> str:
@@ -60,7 +60,7 @@ bench = typer.Typer(invoke_without_command=True)
 lab_app.add_typer(bench, name="bench", help=_help(), rich_help_panel=PANEL_LAB)
 
 
-def _with_plan(**defaults: Any) -> Callable[[Function], Function]:
+def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
     """Add an option to a command for each plan setting, or only for the settings in ``defaults``."""
 
     def add(function: Function) -> Function:
@@ -86,14 +86,14 @@ def _option(name: str, kind: Any, default: Any, about: Mapping[str, Any]) -> ins
         help=f"{section}: {about['help']}" if section else about["help"],
         min=about["least"],
         show_default=shown or True,
-        rich_help_panel=SECTION if section else GROUP,
+        rich_help_panel=SECTION_PANEL if section else GROUP_PANEL,
     )
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option])
 
 
 @bench.callback()
 @one_line_errors
-@_with_plan()
+@_with_plan_options()
 def measure(
     context: typer.Context,
     only: Annotated[
@@ -132,7 +132,7 @@ def measure(
         flag(
             "--fsync/--no-fsync",
             help="Whether nodes sync to disk before replying. Turn it off to see the cost of durability.",
-            panel=GROUP,
+            panel=GROUP_PANEL,
         ),
     ] = True,
     links: Annotated[
@@ -140,12 +140,12 @@ def measure(
         flag(
             "--links/--no-links",
             help="Whether nodes and clients use direct TCP connections or only Ray remote calls.",
-            panel=GROUP,
+            panel=GROUP_PANEL,
         ),
     ] = True,
     channels: Annotated[bool, typer.Option("--channels/--no-channels", hidden=True)] = True,  # alias of --links
     memory: Annotated[
-        bool, flag("--memory", help="Run the memory section in addition to those in --only.", panel=SECTION)
+        bool, flag("--memory", help="Run the memory section in addition to those in --only.", panel=SECTION_PANEL)
     ] = False,
     address: RunAddress = None,
     machines: Annotated[
@@ -155,7 +155,7 @@ def measure(
             help="Run across this many simulated machines on this host, each with its own network and disk. Requires "
             "Linux and root.",
             min=1,
-            rich_help_panel=PLACE,
+            rich_help_panel=PLACEMENT_PANEL,
         ),
     ] = None,
     cores: Annotated[
@@ -165,7 +165,7 @@ def measure(
             help="With --machines: the fraction of a core that each machine gets, such as 0.15. Clients run on an "
             "extra machine with no limit. With 0, all machines share the CPUs freely.",
             min=0.0,
-            rich_help_panel=PLACE,
+            rich_help_panel=PLACEMENT_PANEL,
         ),
     ] = 0.0,
     data_dir: DataDir = None,
@@ -177,7 +177,7 @@ def measure(
     plan = Plan.of(data_dir, keep, fsync, links and channels, **options)
     names = check_sections([*(name.strip() for name in only.split(",")), *["memory"] * memory])
     plan.check(names)
-    _check_targets(json_file, html)  # before starting Ray or creating machines
+    _check_output_paths(json_file, html)  # before starting Ray or creating machines
     if machines is not None:
         if address is not None:
             raise BadConfiguration("--machines starts its own Ray cluster: remove --address")
@@ -191,9 +191,9 @@ def measure(
     try:
         with bench_session(address) as console:
             run(plan, names, console, repeats, report)
-            judged = summary(report, only_measured=True)
-            if judged.row_count:
-                console.print(judged)
+            targets = summary(report, only_measured=True)
+            if targets.row_count:
+                console.print(targets)
     except BaseException:
         try:
             _write(report, json_file, html)
@@ -201,7 +201,7 @@ def measure(
             err.print(f"[bold red]error:[/] the report could not be written either: {escape(str(second))}")
         raise
     _write(report, json_file, html)
-    _exit(report)
+    _exit_if_data_lost(report)
 
 
 def _run_on_machines(count: int, cores: float) -> int:
@@ -219,7 +219,7 @@ def _run_on_machines(count: int, cores: float) -> int:
         return machines.popen(1, [sys.executable, "-m", "rayraft.cli", *words, "--address", machines.head]).wait()
 
 
-def _check_targets(json_file: Path | None, html: Path | None) -> None:
+def _check_output_paths(json_file: Path | None, html: Path | None) -> None:
     """Raise BadConfiguration if the report cannot be written, before spending minutes on the benchmark."""
     if html is not None and find_spec("matplotlib") is None:
         raise BadConfiguration("--html needs matplotlib for its plots: pip install 'rayraft[plot]', or use --json")
@@ -243,7 +243,7 @@ def _write(report: Report, json_file: Path | None, html: Path | None) -> None:
         typer.echo(f"Report: {write_report(report, html)}")
 
 
-def _exit(report: Report) -> None:
+def _exit_if_data_lost(report: Report) -> None:
     if report.broken:
         err.print(f"[bold red]error:[/] {report.complaint}")
         raise typer.Exit(1)
@@ -263,8 +263,8 @@ def compare_runs(
     metric counts as better or worse if p is below 0.05. Also lists differences in settings, versions and hardware,
     which could explain a change.
     """
-    found = compare(before, after)
-    found.print(make_console(), only_changed=changed)
+    comparison = compare(before, after)
+    comparison.print(make_console(), only_changed=changed)
 
 
 @command(
@@ -274,7 +274,7 @@ def compare_runs(
     "option.",
     bench,
 )
-@_with_plan(seconds=2, records=16_000, commands=600)
+@_with_plan_options(seconds=2, records=16_000, commands=600)
 def quick_run(
     only: Annotated[
         str,
@@ -305,4 +305,4 @@ def quick_run(
     with bench_session(address) as console:
         report = run(plan, names, console)
         console.print(summary(report))
-    _exit(report)
+    _exit_if_data_lost(report)

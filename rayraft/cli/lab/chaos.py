@@ -16,7 +16,7 @@ from rayraft.lab.chaos.report import report
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import PLAIN, SPREAD, FaultKind
 
-GROUP: Final = "Group options"
+PANEL_GROUP: Final = "Group options"
 
 
 @command(
@@ -38,7 +38,7 @@ def chaos(
     ] = None,
     machines: Annotated[
         int,
-        typer.Option(metavar="N", help="Number of machines, one node each.", min=3, max=9, rich_help_panel=GROUP),
+        typer.Option(metavar="N", help="Number of machines, one node each.", min=3, max=9, rich_help_panel=PANEL_GROUP),
     ] = 5,
     shards: Annotated[
         int | None,
@@ -48,7 +48,7 @@ def chaos(
             "while other faults are injected.",
             min=1,
             max=4,
-            rich_help_panel=GROUP,
+            rich_help_panel=PANEL_GROUP,
         ),
     ] = None,
     faults: Annotated[
@@ -83,7 +83,7 @@ def chaos(
             metavar="SECONDS",
             help="How long followers wait without hearing from a leader before they start an election.",
             min=0.05,
-            rich_help_panel=GROUP,
+            rich_help_panel=PANEL_GROUP,
         ),
     ] = 1.0,
     links: Annotated[
@@ -91,7 +91,7 @@ def chaos(
         flag(
             "--links/--no-links",
             help="Whether nodes and clients use direct TCP connections or only Ray remote calls.",
-            panel=GROUP,
+            panel=PANEL_GROUP,
         ),
     ] = True,
     out_dir: Annotated[
@@ -107,7 +107,7 @@ def chaos(
     twice or returned a wrong result.
     """
     seed = secrets.randbelow(1 << 32) if seed is None else seed
-    kinds = _kinds(faults, spread=shards is not None)
+    kinds = _select_fault_kinds(faults, sharded=shards is not None)
     plan = ChaosPlan(minutes, seed, machines, kinds, repeats, pause, election_timeout, links, out_dir, shards)
     if plan_only:
         for fault in islice(plan.faults(), 2 * len(kinds)):
@@ -128,11 +128,11 @@ def chaos(
         raise typer.Exit(1)
 
 
-def _kinds(wanted: str, spread: bool) -> tuple[FaultKind, ...]:
-    possible = tuple(FaultKind) if spread else PLAIN
-    beginnings = tuple(each.strip() for each in wanted.split(",") if each.strip())
-    if kinds := tuple(kind for kind in possible if not beginnings or kind.value.startswith(beginnings)):
+def _select_fault_kinds(selection: str, sharded: bool) -> tuple[FaultKind, ...]:
+    possible = tuple(FaultKind) if sharded else PLAIN
+    prefixes = tuple(each.strip() for each in selection.split(",") if each.strip())
+    if kinds := tuple(kind for kind in possible if not prefixes or kind.value.startswith(prefixes)):
         return kinds
     names = ", ".join(kind.value for kind in possible)
-    others = "" if spread else f"; with --shards also: {', '.join(kind.value for kind in SPREAD)}"
-    raise typer.BadParameter(f"no fault kind starts with {wanted!r}; choose from: {names}{others}")
+    others = "" if sharded else f"; with --shards also: {', '.join(kind.value for kind in SPREAD)}"
+    raise typer.BadParameter(f"no fault kind starts with {selection!r}; choose from: {names}{others}")

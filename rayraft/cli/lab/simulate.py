@@ -103,9 +103,9 @@ def check_history(
     from rayraft.lab.history import Limits, Verdict
 
     limits = Limits() if steps is None else Limits(steps=steps)
-    found = {_check_history(path, limits) for path in files}
-    if found != {Verdict.LINEARIZABLE}:
-        raise typer.Exit(1 if Verdict.VIOLATED in found else 2)
+    verdicts = {_check_history(path, limits) for path in files}
+    if verdicts != {Verdict.LINEARIZABLE}:
+        raise typer.Exit(1 if Verdict.VIOLATED in verdicts else 2)
 
 
 def _check_history(path: Path, limits: Limits) -> Verdict | None:
@@ -128,6 +128,6 @@ def _check_history(path: Path, limits: Limits) -> Verdict | None:
         soft_wrap=True,
         highlight=False,
     )
-    if story := report.explain():
-        out.print(escape(story), soft_wrap=True, highlight=False)
+    if explanation := report.explain():
+        out.print(escape(explanation), soft_wrap=True, highlight=False)
     return report.verdict
