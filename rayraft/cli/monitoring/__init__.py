@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from rayraft.cli.common import PANEL_OPERATE, command, flag
-from rayraft.cli.monitoring.dashboard import grafana_page
+from rayraft.cli.monitoring.dashboard import grafana_dashboard
 from rayraft.errors import BadConfiguration
 
 ALERTS, DASHBOARD = "rayraft-alerts.yml", "rayraft-grafana.json"
@@ -30,7 +30,7 @@ def monitoring(
 
     Both use the metrics that all nodes export through Ray.
     """
-    files = {ALERTS: alerts(), DASHBOARD: json.dumps(grafana_page(), indent=1) + "\n"}
+    files = {ALERTS: alerts(), DASHBOARD: json.dumps(grafana_dashboard(), indent=1) + "\n"}
     for name, text in files.items():
         path = directory / name
         if path.exists() and not replace and path.read_text() != text:

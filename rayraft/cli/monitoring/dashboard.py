@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-PER_ROW: Final = 3
-WIDTH, HEIGHT = 24 // PER_ROW, 8  # panel size in Grafana grid units
-SOURCE: Final = {"type": "prometheus", "uid": "${DS_PROMETHEUS}"}
+PANELS_PER_ROW: Final = 3
+WIDTH, HEIGHT = 24 // PANELS_PER_ROW, 8  # panel size in Grafana grid units
+DATA_SOURCE: Final = {"type": "prometheus", "uid": "${DS_PROMETHEUS}"}
 
 
 class Panel(NamedTuple):
@@ -16,45 +16,48 @@ class Panel(NamedTuple):
     query: str
 
 
-def _quantile(name: str, share: float, by: str) -> str:
+def _quantile(name: str, quantile: float, by: str) -> str:
     rate = f'rate(ray_rayraft_{name}_seconds_bucket_total{{group=~"$group"}}[$__rate_interval])'
-    return f"histogram_quantile({share}, sum by ({by}, le) ({rate}))"
+    return f"histogram_quantile({quantile}, sum by ({by}, le) ({rate}))"
 
 
-def _rate(name: str, join: str) -> str:
-    return f'{join} by (group) (rate(ray_rayraft_{name}_total{{group=~"$group"}}[$__rate_interval]))'
+def _rate(name: str, aggregation: str) -> str:
+    return f'{aggregation} by (group) (rate(ray_rayraft_{name}_total{{group=~"$group"}}[$__rate_interval]))'
 
 
-def _each(name: str) -> str:
+def _selector(name: str) -> str:
     return f'ray_rayraft_{name}{{group=~"$group"}}'
 
 
 PANELS: Final = (
-    Panel("Leader", "none", "{{group}}: node {{node}}", f"{_each('is_leader')} == 1"),
-    Panel("Nodes up", "none", "{{group}}", f"count by (group) (max by (group, node) ({_each('members')}))"),
+    Panel("Leader", "none", "{{group}}: node {{node}}", f"{_selector('is_leader')} == 1"),
+    Panel("Nodes up", "none", "{{group}}", f"count by (group) (max by (group, node) ({_selector('members')}))"),
     Panel(
-        "Leader changes (5 min)", "none", "{{group}}", f"max by (group) (increase({_each('leader_changes_total')}[5m]))"
+        "Leader changes (5 min)",
+        "none",
+        "{{group}}",
+        f"max by (group) (increase({_selector('leader_changes_total')}[5m]))",
     ),
     Panel(
         "Write requests", "reqps", "{{group}}", _rate("commands", "max")
     ),  # max, because every node applies each request
     Panel("Read requests", "reqps", "{{group}}", _rate("reads", "sum")),
-    Panel("Pending requests", "none", "{{group}}", f"sum by (group) ({_each('open_requests')})"),
+    Panel("Pending requests", "none", "{{group}}", f"sum by (group) ({_selector('open_requests')})"),
     Panel("Commit latency (p50)", "s", "{{group}}", _quantile("commit", 0.5, "group")),
     Panel("Commit latency (p99)", "s", "{{group}}", _quantile("commit", 0.99, "group")),
     Panel("Log sync latency (p99)", "s", "{{group}}: node {{node}}", _quantile("sync", 0.99, "group, node")),
-    Panel("Replication lag (log entries)", "none", "{{group}}: node {{peer}}", _each("lag_entries")),
-    Panel("Memory", "bytes", "{{group}}: node {{node}}", _each("memory_bytes")),
-    Panel("Free disk space", "bytes", "{{group}}: node {{node}}", _each("disk_room_bytes")),
+    Panel("Replication lag (log entries)", "none", "{{group}}: node {{peer}}", _selector("lag_entries")),
+    Panel("Memory", "bytes", "{{group}}: node {{node}}", _selector("memory_bytes")),
+    Panel("Free disk space", "bytes", "{{group}}: node {{node}}", _selector("disk_room_bytes")),
 )
 
 
-def grafana_page() -> dict[str, Any]:
+def grafana_dashboard() -> dict[str, Any]:
     """Return the dashboard in Grafana's import format. Grafana prompts for the Prometheus data source."""
     group = {
         "name": "group",
         "type": "query",
-        "datasource": SOURCE,
+        "datasource": DATA_SOURCE,
         "query": "label_values(ray_rayraft_members, group)",
         "refresh": 2,
         "includeAll": True,
@@ -78,8 +81,13 @@ def _panel(number: int, panel: Panel) -> dict[str, Any]:
         "id": number + 1,
         "type": "timeseries",
         "title": panel.title,
-        "datasource": SOURCE,
-        "gridPos": {"x": number % PER_ROW * WIDTH, "y": number // PER_ROW * HEIGHT, "w": WIDTH, "h": HEIGHT},
+        "datasource": DATA_SOURCE,
+        "gridPos": {
+            "x": number % PANELS_PER_ROW * WIDTH,
+            "y": number // PANELS_PER_ROW * HEIGHT,
+            "w": WIDTH,
+            "h": HEIGHT,
+        },
         "fieldConfig": {"defaults": {"unit": panel.unit, "min": 0}, "overrides": []},
         "targets": [{"refId": "A", "expr": panel.query, "legendFormat": panel.legend}],
     }
