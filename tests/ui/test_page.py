@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rayraft.cli.ui.server import Server
-from rayraft.cli.ui.whole import with_wholes
+from rayraft.cli.ui.shards import with_sharded_objects
 from tests.ui.browser import shown
 
 
@@ -34,7 +34,7 @@ def body(tmp_path: Path) -> Iterator[Callable[..., str]]:
         def view() -> Any:
             if next(left, None) is None:
                 raise ConnectionError("the program has ended")
-            return {"time": 100.0, "error": "", "groups": with_wholes(groups)}
+            return {"time": 100.0, "error": "", "groups": with_sharded_objects(groups)}
 
         with Server(0, view, str if buttons else None) as server:
             threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from rayraft.cli.ui.server import MAX_BYTES, PageOrder, Server
+from rayraft.cli.ui.server import MAX_BODY_BYTES, JobAction, Server
 from rayraft.errors import NoSuchGroup
 
 Answer = tuple[int, dict[str, str], bytes]
@@ -27,11 +27,11 @@ def server() -> Iterator[Server]:
 
 
 @pytest.fixture
-def changing() -> Iterator[tuple[Server, list[PageOrder]]]:
+def changing() -> Iterator[tuple[Server, list[JobAction]]]:
     """A page with buttons, and what they have done."""
-    done: list[PageOrder] = []
+    done: list[JobAction] = []
 
-    def change(wish: PageOrder) -> str:
+    def change(wish: JobAction) -> str:
         if wish.group == "gone":
             raise NoSuchGroup("it does not run any more")
         done.append(wish)
@@ -83,7 +83,7 @@ def test_without_buttons_it_only_reads(server: Server) -> None:
         assert ask(server, "/state", method=method)[0] == 501
 
 
-def test_a_button_needs_the_key_of_the_page(changing: tuple[Server, list[PageOrder]]) -> None:
+def test_a_button_needs_the_key_of_the_page(changing: tuple[Server, list[JobAction]]) -> None:
     server, done = changing
     found = re.search(r'<meta name="key" content="([^"]+)">', ask(server, "/")[2].decode())
     assert found is not None
@@ -105,7 +105,7 @@ def test_a_button_needs_the_key_of_the_page(changing: tuple[Server, list[PageOrd
         server, "/change", method="POST", body=wish, X_Rayraft_Key=key, Sec_Fetch_Site="same-origin"
     )
     assert (code, headers["Content-Type"], said) == (200, "text/plain; charset=utf-8", b"<b> begins again")
-    assert done == [PageOrder("coord", "queue/mail", "retry", "'<b>'")]
+    assert done == [JobAction("coord", "queue/mail", "retry", "'<b>'")]
 
 
 @pytest.mark.parametrize(
@@ -115,10 +115,10 @@ def test_a_button_needs_the_key_of_the_page(changing: tuple[Server, list[PageOrd
         (b"[]", 400),
         (b'{"group": "coord", "place": "queue/mail", "order": "shutdown"}', 400),
         (b'{"group": "gone", "place": "queue/mail", "order": "drop"}', 400),
-        (b" " * (MAX_BYTES + 1), 413),
+        (b" " * (MAX_BODY_BYTES + 1), 413),
     ],
 )
-def test_what_no_button_says_is_refused(changing: tuple[Server, list[PageOrder]], wish: bytes, code: int) -> None:
+def test_what_no_button_says_is_refused(changing: tuple[Server, list[JobAction]], wish: bytes, code: int) -> None:
     server, done = changing
     assert ask(server, "/change", method="POST", body=wish, X_Rayraft_Key=server.key)[0] == code
     assert done == []

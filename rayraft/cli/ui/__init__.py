@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from rayraft.cli.common import PANEL_OPERATE, Address, command, flag
-from rayraft.cli.ui.polling import PolledGroups
+from rayraft.cli.ui.polling import ClusterPoller
 from rayraft.cli.ui.server import Server
 from rayraft.errors import BadConfiguration
 from rayraft.ray.session import ray_session
@@ -31,9 +31,9 @@ def ui(
     another machine, forward the port: ssh -L 7800:localhost:7800 HOST
     """
     with ray_session(address, local=False):
-        groups = PolledGroups()
+        groups = ClusterPoller()
         try:
-            server = Server(port, groups.state, None if read_only else groups.change)
+            server = Server(port, groups.state, None if read_only else groups.perform_action)
         except OSError as error:
             raise BadConfiguration(
                 f"cannot listen on port {port} ({error.strerror}): choose another with --port"

@@ -14,8 +14,8 @@ from typing import Any
 from rayraft.cli.flows import RunRow, describe_omitted, recent_runs
 from rayraft.cli.groups import PHASE_LABELS, GroupStatus, Traffic
 from rayraft.cli.jobs import format_id, retry_or_drop
-from rayraft.cli.ui.server import PageOrder
-from rayraft.cli.ui.whole import MOST, with_wholes
+from rayraft.cli.ui.server import JobAction
+from rayraft.cli.ui.shards import MAX_ITEMS, with_sharded_objects
 from rayraft.client.handle import Handle
 from rayraft.client.reads import FOR_SCREEN
 from rayraft.coordination.flows import Flows
@@ -31,37 +31,39 @@ from rayraft.ray.spec import NodeReport
 REPORT_SECONDS = 0.25  # interval between a node's reports
 STALE_SECONDS = 1.0  # a node whose last report is older is shown as unreachable
 POLL_SECONDS = 1.0  # interval between chart points, and between polls of groups, members and events
-STRUCTURE_SECONDS = 2.0  # interval between polls of locks, queues and other primitives
-CHANGE_SECONDS = 10.0  # timeout for a retry or drop action
+PRIMITIVE_POLL_SECONDS = 2.0  # interval between polls of locks, queues and other primitives
+ACTION_TIMEOUT_SECONDS = 10.0  # timeout for a retry or drop action
 STOP_SECONDS = 5.0
-MOST_POINTS = 300
-MOST_FAILED = 20  # per queue
-CALLS_RAY = "rayraft-ui"  # the name of every thread that calls Ray
+MAX_CHART_POINTS = 300
+MAX_FAILED_JOBS = 20  # per queue
+RAY_THREAD_NAME = "rayraft-ui"  # the name of every thread that calls Ray
 IDLE = Traffic(0.0, 0.0, math.nan, math.nan)
 
 
-def _poll(step: Callable[[], None], seconds: float, stopped: threading.Event, needed: Callable[[], bool]) -> None:
+def _start_poller(
+    action: Callable[[], None], seconds: float, stopped: threading.Event, needed: Callable[[], bool]
+) -> None:
     """Call ``action`` periodically while ``needed`` returns True, in its own thread so that it blocks no other poll."""
 
     def run() -> None:
         while needed() and not stopped.is_set():
             with contextlib.suppress(Exception):  # Ray's head is down, there is no leader, or this process is exiting
-                step()
+                action()
             stopped.wait(seconds)
 
-    threading.Thread(target=run, name=CALLS_RAY, daemon=True).start()
+    threading.Thread(target=run, name=RAY_THREAD_NAME, daemon=True).start()
 
 
-class PolledGroups:
+class ClusterPoller:
     """Polls all groups in the Ray cluster."""
 
     def __init__(self) -> None:
         self._stopped = threading.Event()
-        self._groups: dict[str, PolledGroup] = {}
+        self._groups: dict[str, GroupPoller] = {}
         self._error = "loading groups from Ray"
 
     def start(self) -> None:
-        _poll(self._poll_groups, POLL_SECONDS, self._stopped, lambda: True)
+        _start_poller(self._poll_groups, POLL_SECONDS, self._stopped, lambda: True)
 
     def stop(self) -> None:
         """Stop polling and join the threads, for at most `STOP_SECONDS` in case one is blocked on a node.
@@ -71,65 +73,69 @@ class PolledGroups:
         self._stopped.set()
         deadline = time.monotonic() + STOP_SECONDS
         for thread in threading.enumerate():
-            if thread.name == CALLS_RAY and thread.is_alive():
+            if thread.name == RAY_THREAD_NAME and thread.is_alive():
                 thread.join(max(0.0, deadline - time.monotonic()))
 
     def _poll_groups(self) -> None:
         try:
-            found = list_groups()
+            names = list_groups()
         except Exception as error:
             self._error = f"Ray's head node is unreachable: {error}"
             return
         self._error = ""
-        for name in found.keys() - self._groups.keys():
-            self._groups[name] = PolledGroup(name, self._stopped)
-        for name in self._groups.keys() - found.keys():
+        for name in names.keys() - self._groups.keys():
+            self._groups[name] = GroupPoller(name, self._stopped)
+        for name in self._groups.keys() - names.keys():
             self._groups.pop(name).exists = False
 
     def state(self) -> dict[str, Any]:
         groups = [group.state() for group in self._groups.copy().values()]
-        return {"time": time.time(), "error": self._error, "groups": with_wholes(groups)}
+        return {"time": time.time(), "error": self._error, "groups": with_sharded_objects(groups)}
 
-    def change(self, order: PageOrder) -> str:
+    def perform_action(self, action: JobAction) -> str:
         """Perform a retry or drop action and describe the result. The calling thread must exit after the request."""
-        threading.current_thread().name = CALLS_RAY
-        group = self._groups.get(order.group)
+        threading.current_thread().name = RAY_THREAD_NAME
+        group = self._groups.get(action.group)
         if group is None:
-            raise NoSuchGroup(f"{order.group!r} is no longer running")
-        handle = connect(order.group, timeout_s=CHANGE_SECONDS)
-        done = retry_or_drop(handle, order.place, order.order, order.id)
-        group.structures = _structures(handle)
+            raise NoSuchGroup(f"{action.group!r} is no longer running")
+        handle = connect(action.group, timeout_s=ACTION_TIMEOUT_SECONDS)
+        done = retry_or_drop(handle, action.place, action.order, action.id)
+        group.primitives = _fetch_primitives(handle)
         return done
 
 
-class PolledGroup:
+class GroupPoller:
     """Polls one group: its latest node reports, chart points, events and, for a coordinator, its primitives."""
 
     def __init__(self, name: str, stopped: threading.Event) -> None:
         self.name = name
         self.exists = True  # whether the group still has an actor
-        self.structures: dict[str, Any] = {}
+        self.primitives: dict[str, Any] = {}
         self._stopped = stopped
         self._nodes: set[int] = set()
         self._reports: dict[int, tuple[float, NodeReport | Exception]] = {}
-        self._before = GroupStatus({})
-        self._points: deque[list[float | None]] = deque(maxlen=MOST_POINTS)
+        self._previous_status = GroupStatus({})
+        self._points: deque[list[float | None]] = deque(maxlen=MAX_CHART_POINTS)
         self._events: list[dict[str, Any]] = []
         self._handle: Handle | None = None
-        self._may_coordinate = True
-        for step in (self._poll_members, self._add_point, self._poll_events):
-            _poll(step, POLL_SECONDS, stopped, lambda: self.exists)
-        _poll(self._poll_structures, STRUCTURE_SECONDS, stopped, lambda: self.exists and self._may_coordinate)
+        self._may_be_coordinator = True
+        for action in (self._poll_members, self._add_chart_point, self._poll_events):
+            _start_poller(action, POLL_SECONDS, stopped, lambda: self.exists)
+        _start_poller(
+            self._poll_primitives, PRIMITIVE_POLL_SECONDS, stopped, lambda: self.exists and self._may_be_coordinator
+        )
 
     def _poll_members(self) -> None:
         handles = find_nodes(self.name)
         cluster, known, self._nodes = Cluster(self.name, handles), self._nodes, set(handles)
         for node in self._nodes - known:
-            _poll(partial(self._poll_node, cluster, node), REPORT_SECONDS, self._stopped, partial(self._has, node))
+            _start_poller(
+                partial(self._poll_node, cluster, node), REPORT_SECONDS, self._stopped, partial(self._has_node, node)
+            )
         for node in known - self._nodes:
             self._reports.pop(node, None)
 
-    def _has(self, node: int) -> bool:
+    def _has_node(self, node: int) -> bool:
         return self.exists and node in self._nodes
 
     def _poll_node(self, cluster: Cluster, node: int) -> None:
@@ -149,24 +155,24 @@ class PolledGroup:
         }
         return GroupStatus(reports, now)
 
-    def _add_point(self) -> None:
-        before, now = self._before, self._status()
-        self._before = now
+    def _add_chart_point(self) -> None:
+        before, now = self._previous_status, self._status()
+        self._previous_status = now
         traffic = now.traffic(before, now.leader) or IDLE
         self._points.append([time.time(), *(None if math.isnan(value) else value for value in traffic)])
 
     def _poll_events(self) -> None:
-        found, _ = events_of(Cluster(self.name, find_nodes(self.name)))
-        self._events = [event._asdict() for event in found[-MOST:]]
+        events, _ = events_of(Cluster(self.name, find_nodes(self.name)))
+        self._events = [event._asdict() for event in events[-MAX_ITEMS:]]
 
-    def _poll_structures(self) -> None:
+    def _poll_primitives(self) -> None:
         if self._handle is None:
-            found = connect(self.name, timeout_s=STRUCTURE_SECONDS)
-            self._may_coordinate = "overview" in found._group.queries
-            if not self._may_coordinate:
+            handle = connect(self.name, timeout_s=PRIMITIVE_POLL_SECONDS)
+            self._may_be_coordinator = "overview" in handle._group.queries
+            if not self._may_be_coordinator:
                 return
-            self._handle = Handle(found._access, found._group, STRUCTURE_SECONDS, FOR_SCREEN)
-        self.structures = _structures(self._handle)
+            self._handle = Handle(handle._access, handle._group, PRIMITIVE_POLL_SECONDS, FOR_SCREEN)
+        self.primitives = _fetch_primitives(self._handle)
 
     def state(self) -> dict[str, Any]:
         now = self._status()
@@ -174,23 +180,23 @@ class PolledGroup:
             "name": self.name,
             "leader": now.leader,
             "nodes": [row | {"well": node in now.running and not now.error(node)} for node, row in now.rows.items()],
-            "steps": _lanes(now.latency_breakdown) if now.latency_breakdown else [],
+            "steps": _breakdown_rows(now.latency_breakdown) if now.latency_breakdown else [],
             "troubles": [{"nodes": nodes, "text": text} for nodes, text in now.problems()],
             "points": list(self._points.copy()),
             "events": self._events,
-            **self.structures,
+            **self.primitives,
         }
 
 
-def _structures(handle: Handle) -> dict[str, Any]:
+def _fetch_primitives(handle: Handle) -> dict[str, Any]:
     """Return a coordinator's primitives with a timestamp, its workflow runs and its failed jobs."""
-    failed = handle.failed("", MOST_FAILED) if "failed" in handle._group.queries else {}
-    runs = recent_runs(handle, "", MOST) if "runs" in handle._group.queries else {}
+    failed = handle.failed("", MAX_FAILED_JOBS) if "failed" in handle._group.queries else {}
+    runs = recent_runs(handle, "", MAX_ITEMS) if "runs" in handle._group.queries else {}
     return {
-        "places": dict(list(handle.overview().items())[:MOST]),
+        "places": dict(list(handle.overview().items())[:MAX_ITEMS]),
         "places_at": time.time(),
         "runs": [RunRow.from_summary(run, facts)._asdict() for run, facts in reversed(runs.items())],
-        "runs_omitted": describe_omitted(Flows(handle).counts(), runs) if len(runs) == MOST else "",
+        "runs_omitted": describe_omitted(Flows(handle).counts(), runs) if len(runs) == MAX_ITEMS else "",
         "failed": [
             {
                 "place": path,
@@ -203,11 +209,11 @@ def _structures(handle: Handle) -> dict[str, Any]:
             }
             for path, all_of in failed.items()
             for id, _, failures, error, worker, _, rests in all_of
-        ][:MOST],
+        ][:MAX_ITEMS],
     }
 
 
-def _lanes(steps: LeaderSteps) -> list[dict[str, Any]]:
+def _breakdown_rows(steps: LeaderSteps) -> list[dict[str, Any]]:
     """Return the latency breakdown of recent commands: the leader's phases, then a follower's concurrent phases."""
     lanes = [{"who": "leader", "steps": [[PHASE_LABELS[name], getattr(steps, name)] for name in OF_LEADER]}]
     if steps.follower is not None:

@@ -23,11 +23,11 @@ HEADERS: Final = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
-KEY: Final = "X-Rayraft-Key"  # CSRF protection: other sites can neither send this header nor guess its value
-MAX_BYTES: Final = 1 << 16  # maximum size of a request body
+KEY_HEADER: Final = "X-Rayraft-Key"  # CSRF protection: other sites can neither send this header nor guess its value
+MAX_BODY_BYTES: Final = 1 << 16  # maximum size of a request body
 
 
-class PageOrder(msgspec.Struct, frozen=True):
+class JobAction(msgspec.Struct, frozen=True):
     """A request from the web UI to retry or drop a failed job. ``place`` is the job's queue or batch job."""
 
     group: str
@@ -48,9 +48,9 @@ class Server(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, port: int, state: Callable[[], Any], change: Callable[[PageOrder], str] | None = None) -> None:
+    def __init__(self, port: int, state: Callable[[], Any], change: Callable[[JobAction], str] | None = None) -> None:
         """Raises OSError if the port is in use. Port 0 picks a free port."""
-        super().__init__((LOOPBACK, port), Request)
+        super().__init__((LOOPBACK, port), RequestHandler)
         self.state = state
         self.change = change
         self.key = secrets.token_urlsafe(32) if change is not None else ""
@@ -63,46 +63,46 @@ class Server(ThreadingHTTPServer):
         return f"http://{LOOPBACK}:{self.port}/"
 
 
-class Request(BaseHTTPRequestHandler):
+class RequestHandler(BaseHTTPRequestHandler):
     server: Server
     protocol_version = "HTTP/1.1"
     timeout = 60
 
     def do_GET(self) -> None:
-        if not self._is_own(anybody=self.path == "/"):
-            self._answer(403, "text/plain", b"forbidden: open the UI at its loopback address\n")
+        if not self._is_same_origin(allow_cross_site=self.path == "/"):
+            self._respond(403, "text/plain", b"forbidden: open the UI at its loopback address\n")
         elif self.path == "/":
-            self._answer(200, "text/html; charset=utf-8", self.server.page)
+            self._respond(200, "text/html; charset=utf-8", self.server.page)
         elif self.path == "/state":
-            self._answer(200, "application/json", json.dumps(self.server.state(), default=repr).encode())
+            self._respond(200, "application/json", json.dumps(self.server.state(), default=repr).encode())
         else:
-            self._answer(404, "text/plain", b"not found: the UI is at /\n")
+            self._respond(404, "text/plain", b"not found: the UI is at /\n")
 
     def do_POST(self) -> None:
         self.close_connection = True  # the body of a rejected request is not read
-        server, key = self.server, self.headers.get(KEY, "")
+        server, key = self.server, self.headers.get(KEY_HEADER, "")
         length = self.headers.get("Content-Length", "")
         if server.change is None or self.path != "/change":
-            self._answer(405, "text/plain", b"changes are not allowed here\n")
-        elif not self._is_own() or not secrets.compare_digest(key.encode(), server.key.encode()):
-            self._answer(403, "text/plain", b"invalid key: reload the page if `rayraft ui` was restarted\n")
-        elif not length.isdecimal() or int(length) > MAX_BYTES:
-            self._answer(413, "text/plain", b"the request is too large or has no Content-Length\n")
+            self._respond(405, "text/plain", b"changes are not allowed here\n")
+        elif not self._is_same_origin() or not secrets.compare_digest(key.encode(), server.key.encode()):
+            self._respond(403, "text/plain", b"invalid key: reload the page if `rayraft ui` was restarted\n")
+        elif not length.isdecimal() or int(length) > MAX_BODY_BYTES:
+            self._respond(413, "text/plain", b"the request is too large or has no Content-Length\n")
         else:
             try:
-                said = server.change(msgspec.json.decode(self.rfile.read(int(length)), type=PageOrder))
-                self._answer(200, "text/plain; charset=utf-8", said.encode())
+                result = server.change(msgspec.json.decode(self.rfile.read(int(length)), type=JobAction))
+                self._respond(200, "text/plain; charset=utf-8", result.encode())
             except (msgspec.DecodeError, RayraftError) as error:
-                self._answer(400, "text/plain; charset=utf-8", str(error).encode())
+                self._respond(400, "text/plain; charset=utf-8", str(error).encode())
 
-    def _is_own(self, *, anybody: bool = False) -> bool:
+    def _is_same_origin(self, *, allow_cross_site: bool = False) -> bool:
         """Return whether the request is same-origin. With ``allow_cross_site``, only the Host header must match."""
         own = self.headers.get("Sec-Fetch-Site", "none") in ("none", "same-origin")
-        return self.headers.get("Host") in self.server.hosts and (own or anybody)
+        return self.headers.get("Host") in self.server.hosts and (own or allow_cross_site)
 
-    def _answer(self, code: int, kind: str, body: bytes) -> None:
+    def _respond(self, code: int, content_type: str, body: bytes) -> None:
         self.send_response(code)
-        for name, value in {**HEADERS, "Content-Type": kind, "Content-Length": str(len(body))}.items():
+        for name, value in {**HEADERS, "Content-Type": content_type, "Content-Length": str(len(body))}.items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(body)

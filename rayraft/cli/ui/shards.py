@@ -8,43 +8,43 @@ from typing import Any
 
 from rayraft.ray.names import number_of, whole_of
 
-MOST = 200  # maximum number of events, primitives, runs and failures shown
+MAX_ITEMS = 200  # maximum number of events, primitives, runs and failures shown
 
 
-def with_wholes(groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def with_sharded_objects(groups: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the group entries in order, with an aggregate entry before the shards of each sharded object."""
-    found: list[dict[str, Any]] = []
+    entries: list[dict[str, Any]] = []
     parts: dict[str, list[dict[str, Any]]] = {}
     for group in sorted(groups, key=lambda group: number_of(group["name"])):
         if "#" in group["name"]:
             parts.setdefault(whole_of(group["name"]), []).append(group)
         else:
-            found.append(group)
+            entries.append(group)
     for name, of_object in parts.items():
-        found += [_whole(name, of_object), *(part | {"of": name} for part in of_object)]
-    return sorted(found, key=lambda group: whole_of(group["name"]))
+        entries += [_aggregate_shards(name, of_object), *(part | {"of": name} for part in of_object)]
+    return sorted(entries, key=lambda group: whole_of(group["name"]))
 
 
-def _whole(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    events = [_event(part["name"], event) for part in parts for event in part["events"]]
+def _aggregate_shards(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    events = [_shard_event(part["name"], event) for part in parts for event in part["events"]]
     events.sort(key=lambda event: event["time"])
     return {
         "name": name,
         "parts": len(parts),
         "leader": None if any(part["leader"] is None for part in parts) else "per shard",
-        "nodes": [_row(part) for part in parts],
+        "nodes": [_shard_row(part) for part in parts],
         "steps": [],
         "troubles": [
             {"nodes": [f"{node} of {part['name']}" for node in trouble["nodes"]], "text": trouble["text"]}
             for part in parts
             for trouble in part["troubles"]
         ],
-        "points": [_point(points) for points in zip_longest(*(part["points"][::-1] for part in parts))][::-1],
-        "events": events[-MOST:],
+        "points": [_combine_points(points) for points in zip_longest(*(part["points"][::-1] for part in parts))][::-1],
+        "events": events[-MAX_ITEMS:],
     }
 
 
-def _row(part: dict[str, Any]) -> dict[str, Any]:
+def _shard_row(part: dict[str, Any]) -> dict[str, Any]:
     """Return a shard's summary row, in the same format as a node's row."""
     nodes = part["nodes"]
     running = [node for node in nodes if node["state"] == "running"]
@@ -61,13 +61,13 @@ def _row(part: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _event(group: str, event: dict[str, Any]) -> dict[str, Any]:
+def _shard_event(group: str, event: dict[str, Any]) -> dict[str, Any]:
     if event["of_group"]:
         return event | {"what": f"{group}: {event['what']}"}
     return event | {"nodes": [f"{node} of {group}" for node in event["nodes"]]}
 
 
-def _point(points: Iterable[Sequence[float | None] | None]) -> list[float | None]:
+def _combine_points(points: Iterable[Sequence[float | None] | None]) -> list[float | None]:
     """Combine the shards' chart points from about the same time: sum the throughput and take the highest latency."""
     known = [point for point in points if point is not None]
     rates = [sum(point[column] or 0.0 for point in known) for column in (1, 2)]
