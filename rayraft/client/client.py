@@ -10,33 +10,33 @@ from collections.abc import Callable
 from math import inf
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.ending import report_unanswered, wait_for_answers
 from rayraft.client.endpoints import Endpoints
-from rayraft.client.lane import Lane, Sent
-from rayraft.client.pipeline import OPENING, Pipeline
-from rayraft.client.polls import OnNews, Polls
+from rayraft.client.lane import Lane, SentRequest
+from rayraft.client.node_errors import copy_error
+from rayraft.client.pipeline import OPEN_SESSION_NUMBER, Pipeline
+from rayraft.client.polls import PollCallback, Polls
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Result
-from rayraft.client.trouble import own
+from rayraft.client.shutdown import report_unanswered, wait_for_replies
 from rayraft.client.uptime import uptime
 from rayraft.errors import BadCall, ClientClosed
 from rayraft.machine.feed import Poll
 from rayraft.machine.shards import Elsewhere
 
-FORKED = (
+FORKED_MESSAGE = (
     "this process was forked from one that uses Ray, and Ray does not work in a forked process: start it with the "
     "'spawn' or 'forkserver' method instead, or connect only after the fork. Under gunicorn --preload, call "
     "rayraft.connect in the application's lifespan or in the post_fork hook, not at import time"
 )
-CLOSED = "the handle was closed before the call received a reply"
-ONLY_A_PART = (
+CLOSED_MESSAGE = "the handle was closed before the call received a reply"
+WRONG_SHARD_MESSAGE = (
     "this group is one shard of a sharded object, and another shard owns the keys of this call, so the call had no "
     "effect. To connect to the whole object, call rayraft.connect(name) with the part of the name before the #"
 )
-GONE_CHECK_SECONDS = 5.0  # how often a draining client checks whether its group was shut down
+SHUTDOWN_CHECK_SECONDS = 5.0  # how often a draining client checks whether its group was shut down
 # A group that was shut down may be restarted. Calls wait for that for this fraction of their timeout, but at least this
 # many seconds.
-SHORTEST_WAIT, SHARE_OF_PATIENCE = 5.0, 0.2
+MIN_RESTART_GRACE_SECONDS, RESTART_GRACE_FRACTION = 5.0, 0.2
 
 clients: weakref.WeakSet[Client] = weakref.WeakSet()  # all clients in this process
 
@@ -66,11 +66,11 @@ class Client(Pipeline):
     ) -> None:
         """``linger_s`` is how many seconds an unheld client stays open for the next `hold`."""
         super().__init__(endpoints, config or ClientConfig(), clock)
-        self.on_elsewhere: Callable[[Client], None] | None = None  # called under the lock when a shard rejects keys
+        self.on_keys_moved: Callable[[Client], None] | None = None  # called under the lock when a shard rejects keys
         self._polls = Polls(endpoints, self._tracker, self.config, self._lock, self._wake)
         self._successors: list[Client] = []  # clients that share these connections
         self._keeps_links = False
-        self._returned: list[Packet] = []  # commands handed to other clients by `drain`
+        self._drained: list[Packet] = []  # commands handed to other clients by `drain`
         self._keep_alive: weakref.ref[KeepAlive] | None = None
         self._linger = linger_s
         self._unheld_since = inf
@@ -85,14 +85,14 @@ class Client(Pipeline):
         """
         with self._lock:
             if self._error is not None:
-                raise own(self._error)
+                raise copy_error(self._error)
             if self._thread is None:
                 self._start_thread()
             try:
-                self._open_bytes += len(call)
-                self._open_calls += 1
-                packet = self._commands.filling
-                packet.must_arrive = True
+                self._pending_bytes += len(call)
+                self._pending_calls += 1
+                packet = self._commands.current_packet
+                packet.must_deliver = True
                 result = packet.add(call, timeout_s)
                 self._wake()
             except BaseException:
@@ -100,81 +100,81 @@ class Client(Pipeline):
                 raise
         return result
 
-    def poll(self, poll: Poll, on_news: OnNews) -> Callable[[], None]:
+    def poll(self, poll: Poll, on_response: PollCallback) -> Callable[[], None]:
         """Send a long poll for events. ``on_response`` receives the response, on any thread.
 
         Return a function that cancels the poll. Raise ClientClosed or Elsewhere.
         """
         with self._lock:
-            if self._refusal is not None:
-                raise own(self._refusal)
+            if self._rejection is not None:
+                raise copy_error(self._rejection)
             self._start_thread()
-            return self._polls.add(poll, on_news)
+            return self._polls.add(poll, on_response)
 
-    def open_commands(self) -> list[Packet]:
+    def pending_commands(self) -> list[Packet]:
         """Return the packets of pending commands, in order. Later calls go into new packets."""
         with self._lock:
-            self._commands.close_filling()
-            returned = [packet for packet in self._returned if not packet.done]
+            self._commands.close_current_packet()
+            returned = [packet for packet in self._drained if not packet.done]
             packets = [packet for packet in self._commands.packets() + returned if packet.sent_calls]
         if packets:
             self._wake()  # send them now, without waiting for more callers
         return packets
 
-    def _closed_packets(self) -> list[Packet]:
+    def _close_packets(self) -> list[Packet]:
         """Close and return all pending packets, so that each has a deadline. Later calls go into new packets."""
         for lane in self._lanes():
-            lane.close_filling()
+            lane.close_current_packet()
         return self._packets()
 
     # --- keys owned by other shards -----------------------------------------------------------------------------------
 
-    def _on_other_group(self, lane: Lane, refused: Sent) -> None:
-        if self.on_elsewhere is not None:
-            self.on_elsewhere(self)
+    def _on_wrong_shard(self, lane: Lane, refused: SentRequest) -> None:
+        if self.on_keys_moved is not None:
+            self.on_keys_moved(self)
             self._halt()
             # Queries can be resent to any shard, in any order.
             lane.sent, lane.waiting = lane.unsent_from(refused.number if lane.reads is None else 0)
         elif lane.reads is None:
-            self.close(BadCall(ONLY_A_PART))  # no later command in this session would be applied
+            self.close(BadCall(WRONG_SHARD_MESSAGE))  # no later command in this session would be applied
         else:
-            self._fail(lane, refused, BadCall(ONLY_A_PART))
+            self._fail(lane, refused, BadCall(WRONG_SHARD_MESSAGE))
 
     def _halt(self) -> None:
-        self.halted, self._refusal = True, self._refusal or Elsewhere()
-        self._room.notify_all()
+        self.halted, self._rejection = True, self._rejection or Elsewhere()
+        self._capacity_freed.notify_all()
 
-    def give_back(self) -> list[tuple[Reads | None, Packet]]:
+    def drain(self) -> list[tuple[Reads | None, Packet]]:
         """Stop accepting calls, wait for the executed ones to complete, and return the unexecuted ones in order.
 
         This blocks while the group has no quorum. New calls raise Elsewhere and must go to a `successor`.
         """
         with self._lock:
             self._halt()
-            while self._commands.sent.keys() - {OPENING}:
-                if not self._wait_for_room(GONE_CHECK_SECONDS):
-                    self._close_if_gone()
+            while self._commands.sent.keys() - {OPEN_SESSION_NUMBER}:
+                if not self._wait_for_capacity(SHUTDOWN_CHECK_SECONDS):
+                    self._close_if_shut_down()
             if self.closed:
                 return []
-            given = [(lane.reads, packet) for lane in self._lanes() for packet in lane.clear()]
+            drained = [(lane.reads, packet) for lane in self._lanes() for packet in lane.clear()]
             self._recount()
-            self._returned = [packet for reads, packet in given if reads is None]
-            polls = self._polls.end()
+            self._drained = [packet for reads, packet in drained if reads is None]
+            polls = self._polls.take_all()
             self._end_session()
-            self._error = self._refusal = Elsewhere()
+            self._error = self._rejection = Elsewhere()
         for poll in polls:
-            poll.on_news(Elsewhere())
+            poll.on_response(Elsewhere())
         self._wake()
-        return given
+        return drained
 
-    def _close_if_gone(self) -> None:
+    def _close_if_shut_down(self) -> None:
         """Close if the group was shut down and all commands in flight are past their deadlines."""
-        gone = self._endpoints.gone
-        if gone is not None and all(packet.deadline < time.monotonic() for packet in self._commands.under_way()):
+        gone = self._endpoints.shutdown_error
+        if gone is not None and all(packet.deadline < time.monotonic() for packet in self._commands.in_flight()):
             self.close(gone)
 
     @property
-    def moved(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether this client has been drained, so that new calls must go to a successor."""
         return isinstance(self._error, Elsewhere)
 
@@ -183,10 +183,10 @@ class Client(Pipeline):
 
         With ``keeps_links``, closing the new client leaves the connections open for this one.
         """
-        made = Client(self._endpoints, self.config, self._clock, self._linger)
-        made._keeps_links = keeps_links
-        self._successors.append(made)
-        return made
+        client = Client(self._endpoints, self.config, self._clock, self._linger)
+        client._keeps_links = keeps_links
+        self._successors.append(client)
+        return client
 
     def resend(self, packet: Packet, reads: Reads | None) -> None:
         """Send a packet drained from another client, bypassing admission control."""
@@ -205,8 +205,8 @@ class Client(Pipeline):
             if self._error is not None:
                 return None
             now = time.monotonic()
-            self._wakes_always = retired = self._retired
-            ends = self._ends(now) if retired else inf
+            self._wake_on_every_reply = retired = self._retired
+            ends = self._close_time(now) if retired else inf
             if ends <= now:
                 self.end_session_and_close(
                     ClientClosed("the handle was dropped, and the call received no reply before its deadline")
@@ -214,38 +214,40 @@ class Client(Pipeline):
                 return None
             try:
                 due = min(self._send_due(now, ends), self._polls.send_due(now))
-                self._dismiss_who_waits_in_vain(now)
-                in_vain = self._polls.in_vain(now)
+                self._release_waiters_after_shutdown(now)
+                expired = self._polls.take_expired(now)
             except Exception as error:  # without this thread, callers would wait forever
                 self.close(error)
                 return None
-        for poll in in_vain:
-            poll.on_news(self._endpoints.gone or ClientClosed("the group was shut down"))
+        for poll in expired:
+            poll.on_response(self._endpoints.shutdown_error or ClientClosed("the group was shut down"))
         return due
 
-    def _ends(self, now: float) -> float:
+    def _close_time(self, now: float) -> float:
         """Return when an unheld client may close, given its current state (invariant 1)."""
         self._unheld_since = min(self._unheld_since, now)
-        if not self._open_calls:
+        if not self._pending_calls:
             return self._unheld_since + self._linger
-        packets, is_there = self._closed_packets(), self._endpoints.gone is None
-        if any(packet.awaited or (packet.must_arrive and is_there) for packet in packets):
+        packets, is_there = self._close_packets(), self._endpoints.shutdown_error is None
+        if any(packet.waiter_count or (packet.must_deliver and is_there) for packet in packets):
             return inf
         return max(packet.deadline for packet in packets)
 
-    def _dismiss_who_waits_in_vain(self, now: float) -> None:
+    def _release_waiters_after_shutdown(self, now: float) -> None:
         """Release callers waiting on a group that was shut down, after a grace period in which it may restart."""
-        before, gone = self.trouble.gone, self._endpoints.gone
+        before, gone = self.node_errors.shutdown_error, self._endpoints.shutdown_error
         if gone is None and before is None:
             return
-        self.trouble.gone = gone
-        for packet in self._closed_packets():  # later calls get their own packet and a full grace period
+        self.node_errors.shutdown_error = gone
+        for packet in self._close_packets():  # later calls get their own packet and a full grace period
             if gone is None:
-                packet.hopeless_at = inf
-            elif packet.hopeless_at == inf:
-                packet.hopeless_at = now + max(SHORTEST_WAIT, packet.patience * SHARE_OF_PATIENCE)
-            elif packet.hopeless_at <= now:
-                packet.dismiss()
+                packet.stop_waiting_at = inf
+            elif packet.stop_waiting_at == inf:
+                packet.stop_waiting_at = now + max(
+                    MIN_RESTART_GRACE_SECONDS, packet.max_timeout * RESTART_GRACE_FRACTION
+                )
+            elif packet.stop_waiting_at <= now:
+                packet.release_waiters()
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
@@ -256,7 +258,7 @@ class Client(Pipeline):
         """
         with self._lock:
             if self._error is not None:
-                raise own(self._error)
+                raise copy_error(self._error)
             held = None if self._keep_alive is None else self._keep_alive()
             if held is None:
                 held, wake = KeepAlive(), self._wake
@@ -268,7 +270,9 @@ class Client(Pipeline):
     @property
     def _retired(self) -> bool:
         """Whether no more calls can arrive: the client has retired, or its last holder is gone."""
-        return isinstance(self._refusal, ClientClosed) or (self._keep_alive is not None and self._keep_alive() is None)
+        return isinstance(self._rejection, ClientClosed) or (
+            self._keep_alive is not None and self._keep_alive() is None
+        )
 
     @property
     def closed(self) -> bool:
@@ -281,64 +285,64 @@ class Client(Pipeline):
                 self._end_session()
         self.close(error)
 
-    def retire(self, say_goodbye: Callable[[], None]) -> None:
+    def retire(self, send_final_calls: Callable[[], None]) -> None:
         """End the session and close once the group has received all calls, including those from
         ``send_final_calls``.
         """
         with self._lock:
             if self._error is not None:
                 return
-            self._refusal = error = ClientClosed(CLOSED)
-            packets, polls = self._closed_packets(), self._polls.end()
-            say_goodbye()
-            self._room.notify_all()
+            self._rejection = error = ClientClosed(CLOSED_MESSAGE)
+            packets, polls = self._close_packets(), self._polls.take_all()
+            send_final_calls()
+            self._capacity_freed.notify_all()
         for packet in packets:
-            if packet.must_arrive:  # an exiting process waits for this packet
-                packet.dismiss()
+            if packet.must_deliver:  # an exiting process waits for this packet
+                packet.release_waiters()
             else:
                 packet.fail(error)
         for poll in polls:
-            poll.on_news(error)
+            poll.on_response(error)
         self._wake()
 
     def close(self, error: BaseException | None = None) -> None:
         """Fail all pending calls, whose outcome is unknown, and reject new ones. This is idempotent."""
         for successor in self._successors:
             successor.close(error)
-        error = error or ClientClosed(CLOSED)
+        error = error or ClientClosed(CLOSED_MESSAGE)
         with self._lock:
             if self._error is not None:
-                if self.moved and not self._successors:
+                if self.is_drained and not self._successors:
                     self._endpoints.close()
                 return
-            self._error = self._refusal = error
-            packets, polls = [packet for lane in self._lanes() for packet in lane.clear()], self._polls.end()
+            self._error = self._rejection = error
+            packets, polls = [packet for lane in self._lanes() for packet in lane.clear()], self._polls.take_all()
             self._recount()
         for packet in packets:
             packet.fail(error)
         for poll in polls:
-            poll.on_news(error)
+            poll.on_response(error)
         self._wake()
         if not self._keeps_links:
             self._endpoints.close()
 
-    def _cut_off(self, error: BaseException) -> None:
+    def _on_ray_shutdown(self, error: BaseException) -> None:
         """Close because Ray was shut down in this process, and log the commands that may have been lost."""
-        packets = [packet for packet in self.open_commands() if not packet.awaited]
+        packets = [packet for packet in self.pending_commands() if not packet.waiter_count]
         report_unanswered(packets, "the shutdown of Ray in this process")
         self.close(error)
 
     def abandon(self) -> None:
         """Fail all calls in a forked child. The client keeps working in the parent."""
         self._lock = threading.RLock()
-        self._error = self._refusal = ClientClosed(FORKED)
+        self._error = self._rejection = ClientClosed(FORKED_MESSAGE)
         for packet in self._packets():
             packet.abandon(self._error)
 
 
-def wait_for_open_commands(end: str) -> None:
-    """Call `wait_for_answers` for this process's pending commands, excluding any sent during the wait."""
-    wait_for_answers([packet for client in list(clients) for packet in client.open_commands()], end)
+def wait_for_pending_commands(event: str) -> None:
+    """Call `wait_for_replies` for this process's pending commands, excluding any sent during the wait."""
+    wait_for_replies([packet for client in list(clients) for packet in client.pending_commands()], event)
 
 
 def _abandon_clients() -> None:

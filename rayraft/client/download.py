@@ -10,8 +10,8 @@ from rayraft.client.results import Reply
 from rayraft.machine.pieces import HOLD_SECONDS, decode_piece, encode_fetch
 from rayraft.raft.types import NodeId
 
-MAX_UNANSWERED = 2  # consecutive fetches before the node counts as lost and the query goes to another node
-FETCH_SECONDS = HOLD_SECONDS + 1.0  # extra time allowed for a fetch, compared with other requests
+MAX_UNANSWERED_FETCHES = 2  # consecutive fetches before the node counts as lost and the query goes to another node
+FETCH_EXTRA_SECONDS = HOLD_SECONDS + 1.0  # extra time allowed for a fetch, compared with other requests
 
 
 @dataclass(slots=True)
@@ -20,15 +20,15 @@ class Download:
 
     node: NodeId
     ticket: int
-    pieces: list[bytes] = field(default_factory=list)
+    chunks: list[bytes] = field(default_factory=list)
     _size: int = 0
     _unanswered: int = 0
 
     @property
     def is_lost(self) -> bool:
-        return self._unanswered >= MAX_UNANSWERED
+        return self._unanswered >= MAX_UNANSWERED_FETCHES
 
-    def fetch(self) -> bytes:
+    def next_request(self) -> bytes:
         """Return the request for the next chunk."""
         self._unanswered += 1
         return encode_fetch(self.ticket, self._size)
@@ -40,17 +40,17 @@ class Download:
             return False
         self._unanswered = 0
         if piece.data and piece.offset == self._size:
-            self.pieces, self._size = [*self.pieces, piece.data], self._size + len(piece.data)
+            self.chunks, self._size = [*self.chunks, piece.data], self._size + len(piece.data)
         return 0 < piece.total == self._size
 
 
-class PiecedReply(Reply, eq=False):
+class ChunkedReply(Reply, eq=False):
     """A chunked reply. The first caller to read the results joins the chunks, which spares the link thread."""
 
-    pieces: Sequence[bytes] = ()
+    chunks: Sequence[bytes] = ()
 
     def results(self) -> list[Any]:
         with self._lock:
-            if self.pieces:
-                self._encoded, self.pieces = b"".join(self.pieces), ()
+            if self.chunks:
+                self._encoded, self.chunks = b"".join(self.chunks), ()
         return super().results()

@@ -9,10 +9,10 @@ from rayraft.errors import RayraftError
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import NodeId
 
-Done: TypeAlias = Callable[[bytes | BaseException], None]
+ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
 
 
-class Pending(Protocol):
+class PendingReply(Protocol):
     """A call in flight. Its reply is delivered only after `wait` or `detach` is called."""
 
     def wait(self, timeout_s: float) -> None:
@@ -36,7 +36,7 @@ class Endpoints(Protocol):
         ...
 
     @property
-    def gone(self) -> RayraftError | None:
+    def shutdown_error(self) -> RayraftError | None:
         """The error to raise if the group was shut down, or None while any node may still reply."""
         ...
 
@@ -44,25 +44,25 @@ class Endpoints(Protocol):
         """Look up the nodes in the background after ``delay_s`` seconds, in case members or processes changed."""
         ...
 
-    def submit(self, node: NodeId, request: bytes, done: Done) -> Pending | None:
+    def submit(self, node: NodeId, request: bytes, done: ReplyCallback) -> PendingReply | None:
         """Send commands. Return None if the caller need not call `Pending.wait` or `Pending.detach`."""
         ...
 
     def submit_traced(
-        self, node: NodeId, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]
-    ) -> Pending | None:
+        self, node: NodeId, request: bytes, done: ReplyCallback, on_steps: Callable[[LeaderSteps], None]
+    ) -> PendingReply | None:
         """Like `submit`, but if the node reports latency spans, pass them to ``on_steps`` before calling ``done``."""
         ...
 
-    def query(self, node: NodeId, queries: bytes, done: Done) -> Pending | None:
+    def query(self, node: NodeId, queries: bytes, done: ReplyCallback) -> PendingReply | None:
         """Send queries. The return value is the same as for `submit`."""
         ...
 
-    def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
+    def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         """Long-poll for an encoded `View`, sent when the leader, term or members change, or on a timeout."""
         ...
 
-    def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
+    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
         """Long-poll the change feed (`rayraft.machine.feed`). The reply comes with new events or on a timeout."""
         ...
 

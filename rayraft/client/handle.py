@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig, check_timeout
-from rayraft.client.hints import no_attribute_to_set, not_a_container, refuse_await
+from rayraft.client.hints import cannot_set_attribute, not_a_container, reject_await
 from rayraft.client.identity import this_process
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Result
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rayraft")
 DEFAULT_TIMEOUT_S = 30.0
-HANDLE_CLOSED = "this handle was closed: get a new one with rayraft.connect(name)"
+HANDLE_CLOSED_MESSAGE = "this handle was closed: get a new one with rayraft.connect(name)"
 
-Hold: TypeAlias = Callable[[float], tuple[Client, KeepAlive]]  # takes a timeout in seconds
+ClientFactory: TypeAlias = Callable[[float], tuple[Client, KeepAlive]]  # takes a timeout in seconds
 
 
 class Group(Protocol):
@@ -61,21 +61,21 @@ class Group(Protocol):
 class PassedGroup(Group, Protocol):
     """A group that was sent to another process. There, only `Access.client` may contact the group or Ray."""
 
-    def access(self) -> Access: ...
+    def access(self) -> ClientProvider: ...
 
 
-class Access:
+class ClientProvider:
     """Provides handles with their client, which is created on first use and lives as long as the handles."""
 
-    __slots__ = ("_closed", "_held", "_hold", "_shared", "config", "mailbox")
+    __slots__ = ("_closed", "_factory", "_held", "_shared", "config", "mailbox")
 
-    def __init__(self, hold: Hold, config: ClientConfig, *, shared: bool = False) -> None:
+    def __init__(self, hold: ClientFactory, config: ClientConfig, *, shared: bool = False) -> None:
         """``hold`` finds or creates the client, and returns the same one to concurrent callers.
 
         ``shared`` means that other handles also use the client, so `close` leaves it open.
         """
         self.config = config
-        self._hold = hold
+        self._factory = hold
         self._shared = shared
         self._held: tuple[Client, KeepAlive] | None = None
         self._closed = False
@@ -87,11 +87,11 @@ class Access:
         Raise ClientClosed after `close`. Exceptions from ``hold`` propagate.
         """
         if self._closed:
-            raise ClientClosed(HANDLE_CLOSED)
+            raise ClientClosed(HANDLE_CLOSED_MESSAGE)
         held = self._held
         # A shared client closes when Ray or the group shuts down, but either may have restarted since.
-        if held is None or (self._shared and held[0].closed and not held[0].moved):
-            held = self._held = self._hold(timeout_s)
+        if held is None or (self._shared and held[0].closed and not held[0].is_drained):
+            held = self._held = self._factory(timeout_s)
         return held
 
     def bind(self, method: str, timeout_s: float) -> Callable[..., Any]:
@@ -102,21 +102,21 @@ class Access:
         return lambda *args, **kwargs: getattr(self.client(timeout_s)[0], method)(*args, **kwargs)
 
     @property
-    def held(self) -> Client | None:
+    def current_client(self) -> Client | None:
         """The client, or None if it has not been needed yet."""
         return self._held[0] if self._held is not None else None
 
-    def anew(self) -> Access:
+    def with_new_client(self) -> ClientProvider:
         """Return a provider with a new client, to replace one whose client was drained."""
         if self._closed:
-            raise ClientClosed(HANDLE_CLOSED)
+            raise ClientClosed(HANDLE_CLOSED_MESSAGE)
         if self._shared or self._held is None:
-            return Access(self._hold, self.config, shared=self._shared)
+            return ClientProvider(self._factory, self.config, shared=self._shared)
         client = self._held[0].successor()
         held = client, client.hold()
-        made = Access(lambda _: held, self.config)
-        made._held = held
-        return made
+        provider = ClientProvider(lambda _: held, self.config)
+        provider._held = held
+        return provider
 
     def close(self) -> None:
         """Reject further calls, and close the client unless it is shared."""
@@ -142,11 +142,11 @@ class Handle:
     actors.
     """
 
-    _only_here = False
+    _single_shard = False
 
     def __init__(
         self,
-        access: Access,
+        access: ClientProvider,
         group: Group,
         timeout_s: float = DEFAULT_TIMEOUT_S,
         reads: Reads = LINEARIZABLE,
@@ -212,7 +212,7 @@ class Handle:
         on_trace = self._trace if trace is None else trace_callback(trace)
         return type(self)(self._access, self._group, timeout_s, reads, fence, on_trace)
 
-    def _of_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
+    def _handle_for_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
         """Return the handle for the group that publishes changes to a key or key prefix.
 
         ``again`` means that the previously returned group does not own the topic, or no longer does.
@@ -262,7 +262,7 @@ class Handle:
 
         def __setattr__(self, name: str, value: Any) -> None:
             if not (name.startswith("_") or callable(value)):  # tests may replace a method with a stub
-                raise no_attribute_to_set(self.name, name)
+                raise cannot_set_attribute(self.name, name)
             super().__setattr__(name, value)
 
         def __getitem__(self, _: Any) -> NoReturn:
@@ -283,7 +283,7 @@ class Handle:
 class PartHandle(Handle):
     """A handle for one shard of a sharded object. Its queries see only that shard's keys."""
 
-    _only_here = True
+    _single_shard = True
 
 
 def _rebuild(group: PassedGroup, timeout_s: float, reads: Reads, fence: str = "") -> Handle:
@@ -306,7 +306,7 @@ def _encoder(fence: str) -> Callable[..., bytes]:
     return lambda *call: encode_fenced(name, int(token), encode_call(*call))
 
 
-def _encode_only_here(*call: Any) -> bytes:
+def _encode_single_shard(*call: Any) -> bytes:
     return for_every(encode_call(*call), ONLY_HERE)
 
 
@@ -341,7 +341,7 @@ class Method:
         if is_command:
             encode, reads = _encoder(handle._fence), None
         else:
-            encode, reads = _encode_only_here if handle._only_here else encode_call, handle._reads
+            encode, reads = _encode_single_shard if handle._single_shard else encode_call, handle._reads
         # Packed into one attribute, because lookups are several times slower on a class with ``__getattr__``.
         self._bound = send, encode, name, handle._group.sealed.get(name, {}), handle._timeout_s, reads
 
@@ -370,7 +370,7 @@ class Method:
         Raise the same exceptions as `remote` and `Result.result`.
         """
         if running_loop() is not None:
-            refuse_await(sys._getframe(1), self._name)
+            reject_await(sys._getframe(1), self._name)
         send, encode, name, sealed, timeout_s, reads = self._bound
         return send(encode(name, args, kwargs and _with_owner(kwargs), sealed), timeout_s, reads, waits=True).result()
 
@@ -397,18 +397,18 @@ class TracedCommand(Method):
         self._on_trace = on_trace
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
-        return self._begin(CommandTrace(self._name, self._on_trace, waits=False), args, kwargs)
+        return self._send_traced(CommandTrace(self._name, self._on_trace, waits=False), args, kwargs)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if running_loop() is not None:
-            refuse_await(sys._getframe(1), self._name)
+            reject_await(sys._getframe(1), self._name)
         tracing = CommandTrace(self._name, self._on_trace, waits=True)
         try:
-            return self._begin(tracing, args, kwargs).result()
+            return self._send_traced(tracing, args, kwargs).result()
         finally:
             tracing.end()
 
-    def _begin(self, tracing: CommandTrace, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
+    def _send_traced(self, tracing: CommandTrace, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
         send, encode, name, sealed, timeout_s, reads = self._bound
         call = encode(name, args, _with_owner(kwargs), sealed)
         tracing.encoded()
@@ -430,11 +430,11 @@ class Batch:
     after the block. ``len(batch)`` is the number of commands.
     """
 
-    def __init__(self, access: Access, group: Group, timeout_s: float, fence: str = "") -> None:
+    def __init__(self, access: ClientProvider, group: Group, timeout_s: float, fence: str = "") -> None:
         self._opened = False
         self._fence = fence
         self._packet = Packet()
-        self._packet.collecting = self._packet.whole = True
+        self._packet.collecting = self._packet.atomic = True
         self._access = access
         self._send = access.bind("batch", timeout_s)
         self._group = group
@@ -464,7 +464,7 @@ class Batch:
 
     def _wait(self) -> None:
         if not self._packet.wait(self._timeout_s):
-            self._packet.give_up(range(len(self)), self._timeout_s)
+            self._packet.time_out(range(len(self)), self._timeout_s)
 
     def __getattr__(self, name: str) -> Callable[..., Result]:
         if name.startswith("_"):

@@ -11,14 +11,16 @@ from types import FrameType
 
 from rayraft.errors import BadCall
 
-CACHE = 0  # the opcode of the inline cache entries after an instruction, since Python 3.11
+CACHE_OPCODE = 0  # the opcode of the inline cache entries after an instruction, since Python 3.11
 GET_AWAITABLE = dis.opmap["GET_AWAITABLE"]
 HOW_TO_WAIT = "use result.result(timeout_s=...) to wait for the value, or `await result` in a coroutine"
-FOR_MANY = "use [result.result() for result in results] to wait for several, or `await asyncio.gather(*results)`"
-OF_FUTURES = frozenset({"_condition", "_state", "add_done_callback", "_asyncio_future_blocking"})
+HOW_TO_WAIT_FOR_MANY = (
+    "use [result.result() for result in results] to wait for several, or `await asyncio.gather(*results)`"
+)
+FUTURE_ATTRIBUTES = frozenset({"_condition", "_state", "add_done_callback", "_asyncio_future_blocking"})
 
 
-class ShowsHowToWait(type):
+class UsageHintMeta(type):
     """A metaclass that adds a usage hint to a class's repr, which is all that ``ray.get(result)`` reports."""
 
     def __repr__(cls) -> str:
@@ -27,27 +29,27 @@ class ShowsHowToWait(type):
 
 def no_such_attribute(name: str) -> AttributeError:
     """Return the error for a missing `Result` attribute, such as those that `concurrent.futures.wait` expects."""
-    if name in OF_FUTURES:
-        return AttributeError(f"a rayraft Result is not a concurrent.futures or asyncio future: {FOR_MANY}")
+    if name in FUTURE_ATTRIBUTES:
+        return AttributeError(f"a rayraft Result is not a concurrent.futures or asyncio future: {HOW_TO_WAIT_FOR_MANY}")
     return AttributeError(
         f"a rayraft Result has no attribute {name!r}: {HOW_TO_WAIT}. result.done() checks whether it is ready"
     )
 
 
-def refuse_await(frame: FrameType, method: str) -> None:
+def reject_await(frame: FrameType, method: str) -> None:
     """Raise BadCall if ``frame`` awaits the value of a blocking call, as in ``await handle.put(1)``.
 
     Check this before sending the call. Otherwise a user who retries after the error would apply the command twice.
     """
-    behind = frame.f_code.co_code[frame.f_lasti + 2 :: 2]
-    if next((code for code in behind if code != CACHE), None) == GET_AWAITABLE:
+    next_opcodes = frame.f_code.co_code[frame.f_lasti + 2 :: 2]
+    if next((code for code in next_opcodes if code != CACHE_OPCODE), None) == GET_AWAITABLE:
         raise BadCall(
             f"{method}(...) blocks and returns the value, so it cannot be awaited. Nothing was sent: write `await "
             f"handle.{method}.remote(...)`"
         )
 
 
-def refuse_in_signal_handler() -> None:
+def reject_in_signal_handler() -> None:
     """Raise BadCall inside a signal handler, because the interrupted call holds locks until it returns."""
     if threading.current_thread() is not threading.main_thread():
         return
@@ -69,14 +71,14 @@ def not_a_container(group: str, queries: Collection[str]) -> BadCall:
     )
 
 
-def no_attribute_to_set(group: str, name: str) -> AttributeError:
+def cannot_set_attribute(group: str, name: str) -> AttributeError:
     return AttributeError(
         f"cannot set {name!r} through the handle for {group!r}. Only a command can change it on all nodes: write a "
         f"method decorated with @rayraft.command that sets self.{name}, and call that method"
     )
 
 
-def too_large(size: int, limit: int) -> BadCall:
+def call_too_large(size: int, limit: int) -> BadCall:
     enough = 1 << size.bit_length()
     return BadCall(
         f"the arguments of this call take {size} bytes, which is above the limit of {limit} "

@@ -13,11 +13,11 @@ from functools import cache
 from pathlib import Path
 
 _HAS_PROC = sys.platform == "linux"
-_MARK = 8  # hex digits that identify one boot of a machine and a container on it
-_STATE, _THREADS, _STARTED = 0, 17, 19  # fields of /proc/PID/stat after the program name
+_MACHINE_ID_DIGITS = 8  # hex digits that identify one boot of a machine and a container on it
+_STATE_FIELD, _THREADS_FIELD, _START_TIME_FIELD = 0, 17, 19  # fields of /proc/PID/stat after the program name
 _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
-_named: tuple[int, str] = (0, "")  # this process's PID and name; the PID differs after a fork
-_when_named: list[Callable[[], None]] = []
+_pid_and_name: tuple[int, str] = (0, "")  # this process's PID and name; the PID differs after a fork
+_name_callbacks: list[Callable[[], None]] = []
 
 
 def this_process() -> str:
@@ -26,15 +26,15 @@ def this_process() -> str:
     Pass it to a command that needs to identify its caller. The object can then use `rayraft.on_process_exit` to be
     notified when the process exits.
     """
-    if _named[0] != os.getpid():
-        _announce(process_name())
-    return _named[1]
+    if _pid_and_name[0] != os.getpid():
+        _set_name(process_name())
+    return _pid_and_name[1]
 
 
-def _announce(name: str) -> None:
-    global _named
-    _named = os.getpid(), name
-    for callback in _when_named[:]:
+def _set_name(name: str) -> None:
+    global _pid_and_name
+    _pid_and_name = os.getpid(), name
+    for callback in _name_callbacks[:]:
         callback()
 
 
@@ -44,35 +44,35 @@ def acting_for(process: int) -> Iterator[None]:
 
     Enter this context before connecting to a group.
     """
-    global _named
-    before = _named
-    _announce(process_name(process))
+    global _pid_and_name
+    before = _pid_and_name
+    _set_name(process_name(process))
     try:
         yield
     finally:
-        _named = before
+        _pid_and_name = before
 
 
 def process_name(process: int | None = None) -> str:
     """Return the name of a process of this machine, by default this one, without announcing it to any group."""
     process = process or os.getpid()
-    return f"{os.uname().nodename}/{process}/{_machine()}{_started(process) or 0:x}"
+    return f"{os.uname().nodename}/{process}/{_machine_id()}{_start_time(process) or 0:x}"
 
 
 def is_named() -> bool:
     """Return whether this process's name has been handed out, so that its exit matters."""
-    return _named[0] == os.getpid()
+    return _pid_and_name[0] == os.getpid()
 
 
 def when_named(callback: Callable[[], None]) -> None:
     """Register ``callback`` to run when `this_process` is first called in this process."""
-    _when_named.append(callback)
+    _name_callbacks.append(callback)
 
 
-def has_ended(process: str) -> bool | None:
+def has_exited(process: str) -> bool | None:
     """Return whether a process has exited, or None if it ran on another machine or before the last boot."""
-    _, number, mark = [*process.rsplit("/", 2), "", ""][:3]
-    if not number.isdecimal() or mark[:_MARK] != _machine():
+    _, number, suffix = [*process.rsplit("/", 2), "", ""][:3]
+    if not number.isdecimal() or suffix[:_MACHINE_ID_DIGITS] != _machine_id():
         return None
     try:
         os.kill(int(number), 0)
@@ -80,8 +80,8 @@ def has_ended(process: str) -> bool | None:
         return True
     except PermissionError:  # it exists but belongs to another user
         pass
-    started = _started(int(number))
-    return started is not None and f"{started:x}" != mark[_MARK:]
+    started = _start_time(int(number))
+    return started is not None and f"{started:x}" != suffix[_MACHINE_ID_DIGITS:]
 
 
 def host_of(process: str) -> str:
@@ -95,27 +95,29 @@ def boot_id() -> str:
 
 
 @cache
-def _machine() -> str:
+def _machine_id() -> str:
     container = os.readlink("/proc/self/ns/pid") if _HAS_PROC else ""
-    return hashlib.blake2b(f"{boot_id()}\n{container}".encode(), digest_size=_MARK // 2).hexdigest()
+    return hashlib.blake2b(f"{boot_id()}\n{container}".encode(), digest_size=_MACHINE_ID_DIGITS // 2).hexdigest()
 
 
-def _started(process: int) -> int | None:
+def _start_time(process: int) -> int | None:
     """Return the start time of a process, in ticks since boot.
 
     Return 0 for a zombie process, and None if the time cannot be read.
     """
     if not _HAS_PROC:
-        return _started_by_ps(process)
+        return _start_time_from_ps(process)
     try:
         fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return None
-    has_ended = fields[_STATE] == "Z" and int(fields[_THREADS]) <= 1  # otherwise only its main thread has exited
-    return 0 if has_ended else int(fields[_STARTED])
+    has_ended = (
+        fields[_STATE_FIELD] == "Z" and int(fields[_THREADS_FIELD]) <= 1
+    )  # otherwise only its main thread has exited
+    return 0 if has_ended else int(fields[_START_TIME_FIELD])
 
 
-def _started_by_ps(process: int) -> int | None:
+def _start_time_from_ps(process: int) -> int | None:
     """Like `_start_time`, but in seconds since the epoch, which also distinguishes processes across boots."""
     command = ["/bin/ps", "-o", "stat=", "-o", "lstart=", "-p", str(process)]
     try:

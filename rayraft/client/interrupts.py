@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 
-CHECK_SECONDS = 0.1  # how often a waiting thread checks for cancellation
+CANCEL_CHECK_SECONDS = 0.1  # how often a waiting thread checks for cancellation
 
 # Raises if this thread's work was cancelled, and returns whether cancellation is possible in this process.
 check_cancelled: Callable[[], bool] = lambda: False  # noqa: E731
@@ -19,7 +19,7 @@ check_cancelled: Callable[[], bool] = lambda: False  # noqa: E731
 def wait_for(wait: Callable[[float], bool], timeout_s: float) -> bool:
     """Return whether ``wait(seconds)`` returns True within ``timeout_s``. Raise if this thread is interrupted."""
     deadline = time.monotonic() + timeout_s
-    longest = CHECK_SECONDS
+    longest = CANCEL_CHECK_SECONDS
     while True:
         left = deadline - time.monotonic()
         if wait(max(0.0, min(left, longest))):
@@ -27,4 +27,4 @@ def wait_for(wait: Callable[[float], bool], timeout_s: float) -> bool:
         if left <= longest:
             return False
         may_be_cancelled = check_cancelled() or threading.get_ident() == threading.main_thread().ident
-        longest = CHECK_SECONDS if may_be_cancelled else threading.TIMEOUT_MAX
+        longest = CANCEL_CHECK_SECONDS if may_be_cancelled else threading.TIMEOUT_MAX

@@ -7,48 +7,48 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
 
+from rayraft.client.coalescing import Coalescer
 from rayraft.client.config import ClientConfig
-from rayraft.client.gathering import Gathering
+from rayraft.client.node_errors import NodeErrors
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply
-from rayraft.client.retry import Retried
+from rayraft.client.retry import RetryState
 from rayraft.client.trace import CommandTrace
-from rayraft.client.trouble import Trouble
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import NO_NODE, NodeId
 
-LEARNS_FROM = 4  # roughly how many recent replies the reply size estimate averages over
+REPLY_SIZE_SMOOTHING = 4  # roughly how many recent replies the reply size estimate averages over
 
 
-class Sent(Retried):
+class SentRequest(RetryState):
     """A request that has been sent, and its outcome."""
 
     number: int
     packets: list[Packet]  # the packets whose calls it carries, in order
     data: bytes
-    born: float  # `uptime` when the commands were first sent; the group applied them after that
+    first_sent_at: float  # `uptime` when the commands were first sent; the group applied them after that
     too_stale: frozenset[NodeId] = frozenset()  # nodes whose state may be older than the query allows
     outcome: Reply | BaseException | None = None
     traced: Sequence[CommandTrace] = ()  # one per traced command
-    running: tuple[tuple[int, NodeId], ...] = ()  # outstanding attempts of a query, and their nodes
+    running_attempts: tuple[tuple[int, NodeId], ...] = ()  # outstanding attempts of a query, and their nodes
     suspect: bool = False  # a node was lost while running this query
 
-    def stop_running(self, attempt: int) -> NodeId:
+    def finish_attempt(self, attempt: int) -> NodeId:
         """Record that a query attempt got a reply. Return its node, or NO_NODE if it was not running."""
-        node = dict(self.running).get(attempt, NO_NODE)
-        self.running = tuple(each for each in self.running if each[0] != attempt)
+        node = dict(self.running_attempts).get(attempt, NO_NODE)
+        self.running_attempts = tuple(each for each in self.running_attempts if each[0] != attempt)
         return node
 
     def on_steps(self, steps: LeaderSteps) -> None:
         for tracing in self.traced:
             tracing.leader = steps
 
-    def is_given_up(self, now: float) -> bool:
+    def is_abandoned(self, now: float) -> bool:
         """Return whether all its calls are past their deadlines and no caller is waiting for them."""
         deadline = max((packet.deadline for packet in self.packets), default=inf)
-        return now > deadline and not any(packet.awaited for packet in self.packets)
+        return now > deadline and not any(packet.waiter_count for packet in self.packets)
 
-    def hand_out(self) -> None:
+    def deliver(self) -> None:
         """Deliver each packet's part of the outcome. This is idempotent."""
         start, outcome = 0, self.outcome
         for packet in self.packets:
@@ -68,27 +68,27 @@ class Lane:
     1. Each packet is in exactly one place. If Ctrl-C leaves it in several, ``sent`` takes precedence, then ``waiting``.
     """
 
-    trouble: Trouble
+    node_errors: NodeErrors
     reads: Reads | None = None
-    filling: Packet = field(init=False)
+    current_packet: Packet = field(init=False)
     waiting: deque[Packet] = field(default_factory=deque)
-    sent: dict[int, Sent] = field(default_factory=dict)
+    sent: dict[int, SentRequest] = field(default_factory=dict)
     last_number: int = 0
-    gathering: Gathering = field(default_factory=Gathering)
+    coalescer: Coalescer = field(default_factory=Coalescer)
     from_any_node: bool = False
     deferred: int = 0  # requests in ``sent`` that a node has deferred; they do not hold up other queries
-    weight: float = 1.0  # request plus reply bytes per request byte, since query replies can be large
+    size_factor: float = 1.0  # request plus reply bytes per request byte, since query replies can be large
 
     def __post_init__(self) -> None:
-        self.filling = Packet(self.trouble)
+        self.current_packet = Packet(self.node_errors)
         self.from_any_node = self.reads is not None and self.reads.from_any_node
 
-    def close_filling(self) -> None:
+    def close_current_packet(self) -> None:
         """Queue the packet being filled and start a new one."""
-        if self.filling.calls:
-            self.filling.close()
-            self.waiting.append(self.filling)
-            self.filling = Packet(self.trouble)
+        if self.current_packet.calls:
+            self.current_packet.close()
+            self.waiting.append(self.current_packet)
+            self.current_packet = Packet(self.node_errors)
 
     def next_packets(self, config: ClientConfig, held: bool) -> list[Packet]:
         """Return the queued packets to send in the next request, or an empty list if none should be sent now.
@@ -105,19 +105,19 @@ class Lane:
             return []
         if (held or len(self.sent) - self.deferred >= config.window) and not self._is_worth_a_request(config):
             return []
-        found: list[Packet] = []
+        packets: list[Packet] = []
         size = 0
         for packet in self.waiting:
-            if found and (size + packet.size) * self.weight > config.request_bytes:
+            if packets and (size + packet.size) * self.size_factor > config.request_bytes:
                 break
-            found.append(packet)
+            packets.append(packet)
             size += packet.size
-        return found
+        return packets
 
     def _is_worth_a_request(self, config: ClientConfig) -> bool:
         """Return whether enough is queued to justify another request in flight (`ClientConfig.max_window`)."""
-        under_way = sum(len(sent.data) for sent in self.sent.values())
-        enough = min(max(config.packet_bytes / self.weight, under_way), config.request_bytes / self.weight)
+        in_flight = sum(len(sent.data) for sent in self.sent.values())
+        enough = min(max(config.packet_bytes / self.size_factor, in_flight), config.request_bytes / self.size_factor)
         size = calls = 0
         for packet in self.waiting:
             size, calls = size + packet.size, calls + len(packet.calls)
@@ -125,26 +125,26 @@ class Lane:
                 return True
         return False
 
-    def was_answered(self, request: int, answer: int) -> None:
+    def record_reply_size(self, request: int, reply: int) -> None:
         """Update the reply size estimate from the sizes of a query and its reply, in bytes."""
-        self.weight += (1.0 + answer / request - self.weight) / LEARNS_FROM
+        self.size_factor += (1.0 + reply / request - self.size_factor) / REPLY_SIZE_SMOOTHING
 
-    def under_way(self, first: float = -inf) -> list[Packet]:
+    def in_flight(self, first: float = -inf) -> list[Packet]:
         """Return the packets of the requests numbered ``first`` and above, in order."""
         return [packet for number, sent in sorted(self.sent.items()) if number >= first for packet in sent.packets]
 
     def packets(self) -> list[Packet]:
         """Return all nonempty packets, in order."""
-        return [packet for packet in (*self.under_way(), *self.waiting, self.filling) if packet.calls]
+        return [packet for packet in (*self.in_flight(), *self.waiting, self.current_packet) if packet.calls]
 
-    def unsent_from(self, first: float) -> tuple[dict[int, Sent], deque[Packet]]:
+    def unsent_from(self, first: float) -> tuple[dict[int, SentRequest], deque[Packet]]:
         """Return ``sent`` and ``waiting`` as if the requests numbered ``first`` and above had not been sent."""
         before = {number: sent for number, sent in self.sent.items() if number < first}
-        return before, deque([*self.under_way(first), *self.waiting])
+        return before, deque([*self.in_flight(first), *self.waiting])
 
     def clear(self) -> list[Packet]:
         """Remove and return all packets."""
-        self.close_filling()
+        self.close_current_packet()
         packets = self.packets()
         self.sent, self.waiting = {}, deque()
         return packets
@@ -152,11 +152,11 @@ class Lane:
     def repair(self) -> None:
         """Rebuild the lane's state from ``sent`` and the outcomes of its requests (invariant 1)."""
         for sent in self.sent.values():
-            sent.hand_out()
-            sent.running = ()  # the last attempt may not have been sent, or its reply may be lost
-        under_way = self.under_way()
+            sent.deliver()
+            sent.running_attempts = ()  # the last attempt may not have been sent, or its reply may be lost
+        in_flight = self.in_flight()
         self.sent = {number: sent for number, sent in self.sent.items() if sent.outcome is None}
         self.last_number = max(self.last_number, *self.sent, 0)
-        self.waiting = deque(packet for packet in self.waiting if not packet.done and packet not in under_way)
-        if self.filling in (*self.waiting, *under_way):
-            self.filling = Packet(self.trouble)
+        self.waiting = deque(packet for packet in self.waiting if not packet.done and packet not in in_flight)
+        if self.current_packet in (*self.waiting, *in_flight):
+            self.current_packet = Packet(self.node_errors)

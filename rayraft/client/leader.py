@@ -18,11 +18,13 @@ from rayraft.machine.requests import Status, decode_hint
 from rayraft.raft.types import NO_NODE, NodeId
 
 MAX_WATCHES = 3  # nodes watched at once, so that a survivor reports a new leader
-SILENCE = 10.0  # seconds to avoid an unresponsive node for calls that another node can serve
-RETRY_AFTER = 0.1  # seconds before an unresponsive node is watched again
-AT_ONCE = 1.0  # seconds; a faster watch response with no change means that the node is at its watch limit
-LONGEST_PAUSE = 5.0  # seconds before retrying a node that is at its watch limit
-REFRESH_AFTER = 0.5  # seconds before looking up a lost node, so that the election and pending calls go first
+AVOID_SECONDS = 10.0  # seconds to avoid an unresponsive node for calls that another node can serve
+WATCH_RETRY_SECONDS = 0.1  # seconds before an unresponsive node is watched again
+IMMEDIATE_RESPONSE_SECONDS = (
+    1.0  # seconds; a faster watch response with no change means that the node is at its watch limit
+)
+MAX_WATCH_BACKOFF = 5.0  # seconds before retrying a node that is at its watch limit
+REFRESH_DELAY_SECONDS = 0.5  # seconds before looking up a lost node, so that the election and pending calls go first
 
 
 class View(NamedTuple):
@@ -54,23 +56,23 @@ class LeaderTracker:
         self.term = 0
         self.leader: NodeId = NO_NODE
         self._suspect: NodeId = NO_NODE
-        self._silent: dict[NodeId, float] = {}  # nodes whose last call failed, and until when to avoid them
+        self._avoid_until: dict[NodeId, float] = {}  # nodes whose last call failed, and until when to avoid them
         self._nodes: Sequence[NodeId] = ()
         self._watch_due: dict[NodeId, float] = {}  # the watched nodes, and when to watch each of them again
         self._watched_since: dict[NodeId, float] = {}
-        self._turned_away: dict[NodeId, int] = {}  # consecutive watches that each node declined
-        self._guess = 0
+        self._declined_watches: dict[NodeId, int] = {}  # consecutive watches that each node declined
+        self._round_robin = 0
         self._choose_watched()
 
     def _choose_watched(self) -> None:
         """Keep watching the remaining nodes and add others at random, so that clients spread across nodes."""
         self._nodes = self._endpoints.nodes
-        kept = {node: due for node, due in self._watch_due.items() if node in self._nodes}
-        others = [node for node in self._nodes if node not in kept]
+        retained = {node: due for node, due in self._watch_due.items() if node in self._nodes}
+        others = [node for node in self._nodes if node not in retained]
         self._rng.shuffle(others)
-        self._watch_due = kept | dict.fromkeys(others[: MAX_WATCHES - len(kept)], 0.0)
+        self._watch_due = retained | dict.fromkeys(others[: MAX_WATCHES - len(retained)], 0.0)
 
-    def _learn(self, term: int, leader: NodeId) -> bool:
+    def _update_leader(self, term: int, leader: NodeId) -> bool:
         """Record the leader that a node reported. Return whether the known leader changed."""
         if term < self.term or leader == NO_NODE:
             return False
@@ -83,7 +85,7 @@ class LeaderTracker:
         self.term, self.leader, self._suspect = term, leader, NO_NODE
         return True
 
-    def answered(self, node: NodeId) -> None:
+    def record_success(self, node: NodeId) -> None:
         """Record that ``node`` served a call and is therefore the leader."""
         if self.leader == NO_NODE:
             self.leader = node
@@ -95,47 +97,47 @@ class LeaderTracker:
         if node == self.leader:
             self._suspect = node
 
-    def failed(self, node: NodeId, now: float) -> None:
+    def record_failure(self, node: NodeId, now: float) -> None:
         """Record that a call to ``node`` failed or timed out."""
-        self._silent[node] = now + SILENCE
+        self._avoid_until[node] = now + AVOID_SECONDS
         self.suspect(node)
 
-    def refused(self, node: NodeId, answer: bytes | BaseException, now: float) -> bool:
+    def record_rejection(self, node: NodeId, reply: bytes | BaseException, now: float) -> bool:
         """Record an unsuccessful reply. Return whether the known leader changed."""
-        if isinstance(answer, BaseException):
-            self.failed(node, now)
+        if isinstance(reply, BaseException):
+            self.record_failure(node, now)
             return False
-        self._silent.pop(node, None)
-        if answer[0] != Status.NOT_LEADER:
+        self._avoid_until.pop(node, None)
+        if reply[0] != Status.NOT_LEADER:
             return False
         self.suspect(node)
-        leader, term = decode_hint(answer[1:])
-        return self._learn(term, leader)
+        leader, term = decode_hint(reply[1:])
+        return self._update_leader(term, leader)
 
     def target(self, now: float) -> NodeId:
         """Return the leader or, if it is unknown or unresponsive, another node that may redirect to it."""
         if self.leader != NO_NODE and self.leader != self._suspect:
             return self.leader
-        return self._anyone(now, but={self._suspect})
+        return self._next_node(now, exclude={self._suspect})
 
-    def reader(self, now: float, too_stale: Collection[NodeId]) -> NodeId:
+    def read_target(self, now: float, too_stale: Collection[NodeId]) -> NodeId:
         """Return a node for a query that any node can serve. Prefer the leader if other nodes were ``too_stale``."""
         if too_stale and self.target(now) == self.leader and self.leader not in too_stale:
             return self.leader
-        return self._anyone(now, but=too_stale)
+        return self._next_node(now, exclude=too_stale)
 
-    def _anyone(self, now: float, but: Collection[NodeId]) -> NodeId:
+    def _next_node(self, now: float, exclude: Collection[NodeId]) -> NodeId:
         """Pick nodes round-robin, avoiding those in ``exclude`` and those that failed recently if possible."""
         known = self._endpoints.nodes
-        answering = [node for node in known if self._silent.get(node, 0.0) <= now]
+        answering = [node for node in known if self._avoid_until.get(node, 0.0) <= now]
         nodes = (
-            [node for node in answering if node not in but]
-            or [node for node in known if node not in but]
+            [node for node in answering if node not in exclude]
+            or [node for node in known if node not in exclude]
             or answering
             or known
         )
-        self._guess += 1
-        return nodes[self._guess % len(nodes)]
+        self._round_robin += 1
+        return nodes[self._round_robin % len(nodes)]
 
     def send_watches(self, now: float, done: Callable[[NodeId, bytes | BaseException], None]) -> float:
         """Send the due watches and return when the next is due. ``done`` must forward to `on_watch_response`."""
@@ -146,28 +148,28 @@ class LeaderTracker:
             self._endpoints.watch(node, self.term, self.leader, partial(done, node))
         return min(self._watch_due.values(), default=inf)
 
-    def watched(self, node: NodeId, answer: bytes | BaseException, now: float) -> bool:
+    def on_watch_response(self, node: NodeId, response: bytes | BaseException, now: float) -> bool:
         """Record the response to a watch. Return whether the known leader changed."""
-        if isinstance(answer, BaseException):
-            self._ask_again(node, now + RETRY_AFTER)
-            self.failed(node, now)
-            self._endpoints.refresh(REFRESH_AFTER)
+        if isinstance(response, BaseException):
+            self._schedule_watch(node, now + WATCH_RETRY_SECONDS)
+            self.record_failure(node, now)
+            self._endpoints.refresh(REFRESH_DELAY_SECONDS)
             return False
-        self._silent.pop(node, None)
-        view = View.decode(answer)
+        self._avoid_until.pop(node, None)
+        view = View.decode(response)
         if not set(view.members).issubset(self._endpoints.nodes):
             self._endpoints.refresh()
-        news = self._learn(view.term, view.leader)
+        changed = self._update_leader(view.term, view.leader)
         # A node that responds with no change may be at its watch limit, so retry after a delay.
-        self._ask_again(node, now if news else now + self._pause(node, now))
-        return news
+        self._schedule_watch(node, now if changed else now + self._watch_backoff(node, now))
+        return changed
 
-    def _pause(self, node: NodeId, now: float) -> float:
+    def _watch_backoff(self, node: NodeId, now: float) -> float:
         """Return a delay that doubles with each immediate response, since hundreds of clients may be polling."""
-        at_once = now - self._watched_since.get(node, 0.0) < AT_ONCE
-        times = self._turned_away[node] = self._turned_away.get(node, 0) + 1 if at_once else 0
-        return min(RETRY_AFTER * 2.0**times, LONGEST_PAUSE)
+        at_once = now - self._watched_since.get(node, 0.0) < IMMEDIATE_RESPONSE_SECONDS
+        times = self._declined_watches[node] = self._declined_watches.get(node, 0) + 1 if at_once else 0
+        return min(WATCH_RETRY_SECONDS * 2.0**times, MAX_WATCH_BACKOFF)
 
-    def _ask_again(self, node: NodeId, due: float) -> None:
+    def _schedule_watch(self, node: NodeId, due: float) -> None:
         if node in self._watch_due:  # otherwise the membership has changed
             self._watch_due[node] = due

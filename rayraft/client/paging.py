@@ -6,7 +6,7 @@ from collections import deque
 from typing import Any
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Calling, Steps, wait, wait_async
+from rayraft.client.waiting import LazyCall, Waits, wait, wait_async
 from rayraft.errors import BadCall, QueryAborted
 
 
@@ -54,14 +54,14 @@ class Items:
         self._page: deque[tuple[str, Any]] = deque()
         self._exhausted = False
 
-    def _fill(self) -> Steps[None]:
+    def _fill(self) -> Waits[None]:
         while not (self._page or self._exhausted):
             if self._needs_start:
-                page = list((yield Calling(self._kv.get_many, [self._after])).items())
+                page = list((yield LazyCall(self._kv.get_many, [self._after])).items())
                 self._needs_start = False
             else:
                 try:
-                    page = yield Calling(self._kv.scan, self._prefix, self._page_size, self._after)
+                    page = yield LazyCall(self._kv.scan, self._prefix, self._page_size, self._after)
                 except QueryAborted:
                     if self._page_size == 1:
                         raise

@@ -13,16 +13,16 @@ from math import inf
 from queue import Empty, SimpleQueue
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.download import FETCH_SECONDS, PiecedReply
+from rayraft.client.download import FETCH_EXTRA_SECONDS, ChunkedReply
 from rayraft.client.endpoints import Endpoints
-from rayraft.client.hints import refuse_in_signal_handler, too_large
+from rayraft.client.hints import call_too_large, reject_in_signal_handler
 from rayraft.client.interrupts import wait_for
-from rayraft.client.lane import Lane, Sent
+from rayraft.client.lane import Lane, SentRequest
 from rayraft.client.leader import LeaderTracker
+from rayraft.client.node_errors import NodeErrors, copy_error
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.trace import CommandTrace
-from rayraft.client.trouble import Trouble, own
 from rayraft.errors import ClientClosed, Overloaded, SessionExpired, TooStale
 from rayraft.machine.pieces import has_data, with_flags
 from rayraft.machine.requests import (
@@ -38,17 +38,17 @@ from rayraft.machine.requests import (
 from rayraft.raft.types import NO_NODE, NodeId
 
 MAX_LANES = 16  # query lanes; beyond this, idle ones are dropped
-UNANSWERED = "no node replied to this query before its deadline"
-NOT_AGAIN = "It will not be retried. Is the query slow, or is a majority of the group's nodes down?"
-FORGOTTEN = (
+QUERY_TIMEOUT_MESSAGE = "no node replied to this query before its deadline"
+QUERY_TIMEOUT_ADVICE = "It will not be retried. Is the query slow, or is a majority of the group's nodes down?"
+SESSION_EXPIRED_MESSAGE = (
     "this client's session has expired: the group received no command for ClientConfig.session_ttl seconds, or was "
     "replaced by a new group with the same name. This command may or may not have taken effect, and it will not be "
     "retried because it could be applied twice. Read the state to check whether it took effect"
 )
 # A request's retry timeout is extended by its transfer time at this rate. Retrying a large request too soon would keep
 # the group from replying to the first attempt.
-SLOWEST = 4 << 20
-OPENING = -1  # the key in `Lane.sent` of the request that opens the session
+MIN_BYTES_PER_SECOND = 4 << 20
+OPEN_SESSION_NUMBER = -1  # the key in `Lane.sent` of the request that opens the session
 
 
 class Pipeline(ABC):
@@ -70,25 +70,27 @@ class Pipeline(ABC):
 
     def __init__(self, endpoints: Endpoints, config: ClientConfig, clock: Callable[[], float]) -> None:
         self.config = config
-        self.trouble = Trouble()
+        self.node_errors = NodeErrors()
         self.halted = False  # another shard owns some of the keys, so nothing new is sent
         self._endpoints = endpoints
         self._clock = clock
         self._tracker = LeaderTracker(endpoints, random.Random())
         self._lock = threading.RLock()  # reentrant, because a reply may arrive within the call that sends the request
-        self._commands = Lane(self.trouble)
+        self._commands = Lane(self.node_errors)
         self._queries: dict[Reads, Lane] = {}
-        self._refusal: BaseException | None = None  # why new calls are rejected
-        self._open_calls = self._open_bytes = 0  # calls without a reply
-        self._room = threading.Condition(self._lock)  # notified when pending calls complete
-        self._blocked = 0  # callers waiting for capacity
+        self._rejection: BaseException | None = None  # why new calls are rejected
+        self._pending_calls = self._pending_bytes = 0  # calls without a reply
+        self._capacity_freed = threading.Condition(self._lock)  # notified when pending calls complete
+        self._blocked_callers = 0  # callers waiting for capacity
         self._session = NEW_SESSION
-        self._session_used = clock()
-        self._renewed = False  # the session replaces an expired one and has had no reply yet
+        self._session_used_at = clock()
+        self._session_renewed = False  # the session replaces an expired one and has had no reply yet
         self._thread: threading.Thread | None = None
-        self._wakes: SimpleQueue[None] = SimpleQueue()  # reentrant: the garbage collector may call `_wake` at any time
-        self._wake: Callable[[], None] = partial(self._wakes.put, None)  # makes the thread call `_run_due`
-        self._wakes_always = False  # whether every reply wakes the thread
+        self._wakeups: SimpleQueue[None] = (
+            SimpleQueue()
+        )  # reentrant: the garbage collector may call `_wake` at any time
+        self._wake: Callable[[], None] = partial(self._wakeups.put, None)  # makes the thread call `_run_due`
+        self._wake_on_every_reply = False  # whether every reply wakes the thread
         self._next_due = inf  # when the thread next runs without a wakeup
 
     @abstractmethod
@@ -96,11 +98,11 @@ class Pipeline(ABC):
         """Call `_send_due` and return when to run again, or None to stop the thread. Called without the lock."""
 
     @abstractmethod
-    def _cut_off(self, error: BaseException) -> None:
+    def _on_ray_shutdown(self, error: BaseException) -> None:
         """Close because no more replies can arrive."""
 
     @abstractmethod
-    def _on_other_group(self, lane: Lane, refused: Sent) -> None:
+    def _on_wrong_shard(self, lane: Lane, refused: SentRequest) -> None:
         """Handle a request whose keys belong to another shard."""
 
     # --- the fast path ------------------------------------------------------------------------------------------------
@@ -121,28 +123,28 @@ class Pipeline(ABC):
         """
         size, config = len(call), self.config
         if size > config.max_call_bytes:
-            raise too_large(size, config.max_call_bytes)
+            raise call_too_large(size, config.max_call_bytes)
         if self._lock._is_owned():  # type: ignore[attr-defined]
-            refuse_in_signal_handler()
+            reject_in_signal_handler()
         with self._lock:  # this runs for every call, so per-packet work is done elsewhere
-            is_full = self._open_bytes + size > config.max_open_bytes or self._open_calls >= config.max_open_calls
-            if is_full or self._refusal is not None or self._thread is None:
+            is_full = self._pending_bytes + size > config.max_open_bytes or self._pending_calls >= config.max_open_calls
+            if is_full or self._rejection is not None or self._thread is None:
                 self._admit(size, timeout_s)
             lane = self._commands if reads is None else self._queries.get(reads) or self._lane(reads)
             try:
-                self._open_bytes += size
-                self._open_calls += 1
-                packet, gathering = lane.filling, lane.gathering
+                self._pending_bytes += size
+                self._pending_calls += 1
+                packet, coalescer = lane.current_packet, lane.coalescer
                 result = packet.add(call, timeout_s)
                 if tracing is not None:
                     packet.traced += (tracing,)
-                at_once = gathering.arrived() if gathering.expected else not gathering.in_series
-                if packet.size * lane.weight >= config.packet_bytes or len(packet.calls) >= config.packet_calls:
-                    lane.close_filling()
-                    self._pump(lane, packet if waits else None)
-                elif len(lane.sent) - lane.deferred < config.window and not gathering.expected:
+                at_once = coalescer.count_call() if coalescer.expected else not coalescer.pipelined
+                if packet.size * lane.size_factor >= config.packet_bytes or len(packet.calls) >= config.packet_calls:
+                    lane.close_current_packet()
+                    self._send_queued(lane, packet if waits else None)
+                elif len(lane.sent) - lane.deferred < config.window and not coalescer.expected:
                     if at_once:
-                        self._pump(lane, packet if waits else None)
+                        self._send_queued(lane, packet if waits else None)
                     elif len(packet.calls) == 1:  # the client thread runs once this one blocks, or after 5 ms
                         self._wake()
             except BaseException:
@@ -150,27 +152,27 @@ class Pipeline(ABC):
                 raise
         return result
 
-    def _pump(self, lane: Lane, awaited: Packet | None = None) -> None:
+    def _send_queued(self, lane: Lane, awaited: Packet | None = None) -> None:
         """Send every request that `Lane.next_packets` allows. The caller will block on ``awaited`` immediately."""
-        held = lane.gathering.expected > 0 and lane.gathering.goes_on(time.monotonic())
+        held = lane.coalescer.expected > 0 and lane.coalescer.should_wait(time.monotonic())
         if self.halted:
             return
-        born = 0.0
+        now = 0.0
         if lane.reads is None:
-            born = self._clock()
-            if born - self._session_used > self.config.session_ttl / 2:  # the session may be about to expire
+            now = self._clock()
+            if now - self._session_used_at > self.config.session_ttl / 2:  # the session may be about to expire
                 self._drop_idle_session()
             if self._session == NEW_SESSION:
                 self._open_session()
                 return
         if len(lane.sent) - lane.deferred < self.config.window and not held:
-            lane.close_filling()
+            lane.close_current_packet()
         while lane.waiting and (packets := lane.next_packets(self.config, held)):
             if lane.reads is None and self._session == NEW_SESSION:
                 break  # the last request failed immediately because the session expired
-            self._number_and_send(lane, packets, born, awaited)
+            self._number_and_send(lane, packets, now, awaited)
 
-    def _number_and_send(self, lane: Lane, packets: list[Packet], born: float, awaited: Packet | None) -> None:
+    def _number_and_send(self, lane: Lane, packets: list[Packet], sent_at: float, awaited: Packet | None) -> None:
         calls: list[bytes] = []
         traced: tuple[CommandTrace, ...] = ()
         for packet in packets:
@@ -181,8 +183,8 @@ class Pipeline(ABC):
         if not calls:  # all were withdrawn
             for packet in packets:
                 lane.waiting.popleft()
-                packet.fail(packet.withdrawn())
-            self._free(packets)
+                packet.fail(packet.withdrawn_error())
+            self._release_capacity(packets)
             return
         if lane.reads is not None:
             data = encode_queries(pack(calls), lane.reads.consistency, lane.reads.max_age)
@@ -190,22 +192,22 @@ class Pipeline(ABC):
             answered = min(lane.sent, default=number) - 1
             data = encode_request(self._session, number, answered, calls)
         # The request is in flight from this line on. After Ctrl-C, `_repair` derives the remaining state from it.
-        lane.sent[number] = sent = Sent(number, packets, data, born, traced=traced)
+        lane.sent[number] = sent = SentRequest(number, packets, data, sent_at, traced=traced)
         lane.last_number = number
         for _ in packets:
             lane.waiting.popleft()
         self._attempt(lane, sent, awaited)
 
-    def _attempt(self, lane: Lane, sent: Sent, awaited: Packet | None = None) -> None:
+    def _attempt(self, lane: Lane, sent: SentRequest, awaited: Packet | None = None) -> None:
         """Send or resend a request to a node."""
         now, data = time.monotonic(), sent.data
-        patience = self.config.attempt_timeout + len(data) / SLOWEST  # seconds until another node is tried
+        timeout = self.config.attempt_timeout + len(data) / MIN_BYTES_PER_SECOND  # seconds until another node is tried
         if lane.reads is None:
             sent.node = self._tracker.target(now)
         else:
-            data, patience = self._aim_query(lane, sent, now, patience)
+            data, timeout = self._route_query(lane, sent, now, timeout)
             if not data:
-                sent.due = now + patience
+                sent.due = now + timeout
                 self._wake()
                 return
         sent.attempt += 1
@@ -216,40 +218,40 @@ class Pipeline(ABC):
             send = partial(self._endpoints.submit_traced, on_steps=sent.on_steps)
             for tracing in sent.traced:
                 tracing.sent()
-        call = send(sent.node, data, partial(self._on_answer, lane, sent, attempt))
+        call = send(sent.node, data, partial(self._on_reply, lane, sent, attempt))
         if call is not None:
             if awaited is not None and sent.packets[-1] is awaited:
                 awaited.call = call
             else:
                 call.detach()
         if sent.attempt == attempt and sent.node != NO_NODE:  # otherwise a reply has already arrived
-            sent.due = now + patience
+            sent.due = now + timeout
         if sent.due < self._next_due:  # the client thread must wake up in time to retry
             self._next_due = sent.due
             self._wake()
 
-    def _aim_query(self, lane: Lane, sent: Sent, now: float, patience: float) -> tuple[bytes, float]:
+    def _route_query(self, lane: Lane, sent: SentRequest, now: float, timeout: float) -> tuple[bytes, float]:
         """Pick the node for a query. Return the data to send (empty if it is still running there) and a timeout."""
         if sent.download is not None:
             if not sent.download.is_lost:
                 sent.node = sent.download.node
-                return sent.download.fetch(), patience + FETCH_SECONDS
+                return sent.download.next_request(), timeout + FETCH_EXTRA_SECONDS
             sent.download, sent.suspect = None, True
         if lane.from_any_node:  # hedge early: querying two nodes is harmless
-            sent.node = self._tracker.reader(now, sent.too_stale)
-            patience = min(patience, self.config.hedge_after * 2 ** min(sent.attempt, 20))
+            sent.node = self._tracker.read_target(now, sent.too_stale)
+            timeout = min(timeout, self.config.hedge_after * 2 ** min(sent.attempt, 20))
         else:
             sent.node = self._tracker.target(now)
-        if sent.running and any(node == sent.node for _, node in sent.running):
-            return b"", patience
-        resent = sent.suspect or bool(sent.running)
-        sent.running += ((sent.attempt + 1, sent.node),)
-        return sent.data if is_of_screen(sent.data) else with_flags(sent.data, resent=resent), patience
+        if sent.running_attempts and any(node == sent.node for _, node in sent.running_attempts):
+            return b"", timeout
+        resent = sent.suspect or bool(sent.running_attempts)
+        sent.running_attempts += ((sent.attempt + 1, sent.node),)
+        return sent.data if is_of_screen(sent.data) else with_flags(sent.data, resent=resent), timeout
 
-    def _on_answer(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> None:
+    def _on_reply(self, lane: Lane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> None:
         try:
             if not isinstance(answer, bytes) or answer[0] != Status.OK:
-                self._on_refusal(lane, sent, attempt, answer)
+                self._on_rejection(lane, sent, attempt, answer)
                 return
             for tracing in sent.traced:
                 tracing.answered()
@@ -258,9 +260,11 @@ class Pipeline(ABC):
                 if lane.sent.get(sent.number) is not sent:
                     return
                 sent.outcome = reply
-                self._settle(lane, sent, answer)
-                has_more = bool(lane.waiting or lane.filling.calls or lane.gathering.expected or self._wakes_always)
-            sent.hand_out()
+                self._record_success(lane, sent, answer)
+                has_more = bool(
+                    lane.waiting or lane.current_packet.calls or lane.coalescer.expected or self._wake_on_every_reply
+                )
+            sent.deliver()
             if has_more:
                 self._wake()  # leave sending to the client thread, because this thread may belong to Ray
             for tracing in sent.traced:
@@ -270,33 +274,33 @@ class Pipeline(ABC):
             self._repair(sent)
             raise
 
-    def _settle(self, lane: Lane, sent: Sent, answer: bytes) -> None:
+    def _record_success(self, lane: Lane, sent: SentRequest, answer: bytes) -> None:
         """Record that a request succeeded."""
-        if sent.number == OPENING:
+        if sent.number == OPEN_SESSION_NUMBER:
             self._session = int.from_bytes(answer[1:], "little")
         elif not lane.from_any_node:
-            self._tracker.answered(sent.node)
+            self._tracker.record_success(sent.node)
         del lane.sent[sent.number]
-        if self.trouble.known:
-            self.trouble.served()
+        if self.node_errors.reasons:
+            self.node_errors.clear()
         if lane.reads is None:
-            self._session_used = sent.born
-            self._renewed &= sent.number == OPENING
+            self._session_used_at = sent.first_sent_at
+            self._session_renewed &= sent.number == OPEN_SESSION_NUMBER
         else:
-            lane.was_answered(len(sent.data), len(answer))
-        calls, gathering = self._free(sent.packets), lane.gathering
-        if calls > 1 or gathering.in_series or gathering.rounds_off:
-            gathering.begin(sum(packet.awaited for packet in sent.packets), calls, time.monotonic())
+            lane.record_reply_size(len(sent.data), len(answer))
+        calls, coalescer = self._release_capacity(sent.packets), lane.coalescer
+        if calls > 1 or coalescer.pipelined or coalescer.cooldown_rounds:
+            coalescer.begin(sum(packet.waiter_count for packet in sent.packets), calls, time.monotonic())
 
-    def _free(self, packets: list[Packet]) -> int:
+    def _release_capacity(self, packets: list[Packet]) -> int:
         """Release the capacity of completed packets. Return the number of calls they sent."""
         calls = 0
         for packet in packets:
-            self._open_bytes -= packet.size
-            self._open_calls -= len(packet.calls)
+            self._pending_bytes -= packet.size
+            self._pending_calls -= len(packet.calls)
             calls += packet.sent_calls
-        if self._blocked:
-            self._room.notify_all()
+        if self._blocked_callers:
+            self._capacity_freed.notify_all()
         return calls
 
     # --- other entry points and admission control ---------------------------------------------------------------------
@@ -311,19 +315,19 @@ class Pipeline(ABC):
         """Send a packet of commands as one request. The caller must block on it immediately."""
         with self._lock:
             self._admit(packet.size, timeout_s)
-            if self._commands.gathering.expected:
-                self._commands.gathering.arrived()
+            if self._commands.coalescer.expected:
+                self._commands.coalescer.count_call()
             self._send_packet(self._commands, packet, awaited=packet)
 
     def _send_packet(self, lane: Lane, packet: Packet, awaited: Packet | None = None) -> None:
         try:
-            lane.close_filling()  # earlier calls must be sent first
-            self._open_bytes += packet.size
-            self._open_calls += len(packet.calls)
-            packet.trouble = self.trouble
+            lane.close_current_packet()  # earlier calls must be sent first
+            self._pending_bytes += packet.size
+            self._pending_calls += len(packet.calls)
+            packet.node_errors = self.node_errors
             packet.close()
             lane.waiting.append(packet)
-            self._pump(lane, awaited)
+            self._send_queued(lane, awaited)
         except BaseException:
             self._repair()
             raise
@@ -331,34 +335,36 @@ class Pipeline(ABC):
     def _admit(self, size: int, timeout_s: float) -> None:
         """Wait for ``size`` bytes of capacity and start the thread. Raise Overloaded or the rejection error."""
         config, deadline = self.config, time.monotonic() + timeout_s
-        while self._refusal is None and self._open_calls:  # a call above the limit is sent alone
-            if self._open_bytes + size <= config.max_open_bytes and self._open_calls < config.max_open_calls:
+        while self._rejection is None and self._pending_calls:  # a call above the limit is sent alone
+            if self._pending_bytes + size <= config.max_open_bytes and self._pending_calls < config.max_open_calls:
                 break
-            if not self._wait_for_room(deadline - time.monotonic()):
-                why = str(self.trouble) or "make fewer concurrent calls, or check that a majority of the nodes is up"
+            if not self._wait_for_capacity(deadline - time.monotonic()):
+                why = (
+                    str(self.node_errors) or "make fewer concurrent calls, or check that a majority of the nodes is up"
+                )
                 raise Overloaded(
-                    f"{self._open_calls} calls ({self._open_bytes} bytes) are pending and no capacity became "
+                    f"{self._pending_calls} calls ({self._pending_bytes} bytes) are pending and no capacity became "
                     f"available within {timeout_s} s, so this call was not sent: {why}"
-                ) from self.trouble.cause
-        if self._refusal is not None:
-            raise own(self._refusal)
+                ) from self.node_errors.cause
+        if self._rejection is not None:
+            raise copy_error(self._rejection)
         if self._thread is None:
             self._start_thread()
 
-    def _wait_for_room(self, timeout_s: float) -> bool:
+    def _wait_for_capacity(self, timeout_s: float) -> bool:
         """Release the lock until capacity is freed. Return False if none is freed within ``timeout_s`` seconds."""
-        self._blocked += 1
+        self._blocked_callers += 1
         try:
-            return wait_for(self._room.wait, timeout_s)
+            return wait_for(self._capacity_freed.wait, timeout_s)
         finally:
-            self._blocked -= 1
+            self._blocked_callers -= 1
 
     def _recount(self) -> None:
         """Recount the pending calls and wake all callers waiting for capacity."""
         packets = self._packets()
-        self._open_bytes = sum(packet.size for packet in packets)
-        self._open_calls = sum(len(packet.calls) for packet in packets)
-        self._room.notify_all()
+        self._pending_bytes = sum(packet.size for packet in packets)
+        self._pending_calls = sum(len(packet.calls) for packet in packets)
+        self._capacity_freed.notify_all()
 
     def _lane(self, reads: Reads | None) -> Lane:
         """Return the lane for ``reads``. Each ``max_staleness_s`` needs its own, so excess idle lanes are dropped."""
@@ -366,7 +372,7 @@ class Pipeline(ABC):
             return self._commands
         if reads not in self._queries and len(self._queries) >= MAX_LANES:
             self._queries = {reads: lane for reads, lane in self._queries.items() if lane.packets()}
-        return self._queries.setdefault(reads, Lane(self.trouble, reads))
+        return self._queries.setdefault(reads, Lane(self.node_errors, reads))
 
     def _lanes(self) -> list[Lane]:
         return [self._commands, *self._queries.values()]
@@ -389,9 +395,9 @@ class Pipeline(ABC):
                 return
         while (due := self._run_due()) is not None:
             with contextlib.suppress(Empty):
-                self._wakes.get(timeout=None if due == inf else max(0.0, due - time.monotonic()))
+                self._wakeups.get(timeout=None if due == inf else max(0.0, due - time.monotonic()))
                 while True:
-                    self._wakes.get_nowait()
+                    self._wakeups.get_nowait()
 
     def _send_due(self, now: float, latest: float) -> float:
         """Send everything that is due and return when to run again, no later than ``latest``."""
@@ -399,26 +405,32 @@ class Pipeline(ABC):
         for lane in self._lanes():
             for number, sent in sorted(lane.sent.items()):
                 if sent.due <= now and lane.sent.get(number) is sent:  # it may have completed during this loop
-                    if lane.reads is not None and sent.is_given_up(now):
-                        self._fail(lane, sent, self.trouble.timeout(UNANSWERED, NOT_AGAIN, outcome_known=True))
+                    if lane.reads is not None and sent.is_abandoned(now):
+                        self._fail(
+                            lane,
+                            sent,
+                            self.node_errors.timeout_error(
+                                QUERY_TIMEOUT_MESSAGE, QUERY_TIMEOUT_ADVICE, outcome_known=True
+                            ),
+                        )
                         continue
                     if sent.node != NO_NODE:  # the node timed out, so the leader may have changed
-                        self.trouble.lost(sent.node)
-                        self._tracker.failed(sent.node, now)
+                        self.node_errors.record_unreachable(sent.node)
+                        self._tracker.record_failure(sent.node, now)
                     self._attempt(lane, sent)
             if lane.reads is not None:
                 lane.deferred = sum(sent.download is not None for sent in lane.sent.values())
-            self._pump(lane)
-            due = min(due, lane.gathering.due, *(sent.due for sent in lane.sent.values()))
+            self._send_queued(lane)
+            due = min(due, lane.coalescer.due, *(sent.due for sent in lane.sent.values()))
         self._next_due = min(due, self._tracker.send_watches(now, self._on_watch))
         return self._next_due
 
     def _on_watch(self, node: NodeId, answer: bytes | BaseException) -> None:
         if isinstance(answer, ClientClosed):
-            self._cut_off(answer)
+            self._on_ray_shutdown(answer)
             return
         with self._lock:
-            if self._tracker.watched(node, answer, time.monotonic()):
+            if self._tracker.on_watch_response(node, answer, time.monotonic()):
                 self._resend_all()
         self._wake()
 
@@ -433,22 +445,24 @@ class Pipeline(ABC):
 
     # --- rejections ---------------------------------------------------------------------------------------------------
 
-    def _on_refusal(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> None:
+    def _on_rejection(self, lane: Lane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> None:
         if isinstance(answer, ClientClosed):  # Ray was shut down in this process
-            self._cut_off(answer)
+            self._on_ray_shutdown(answer)
             return
         with self._lock:
             if lane.sent.get(sent.number) is not sent:
                 return  # already completed
-            if not (sent.attempt == attempt if lane.reads is None else self._is_refused(lane, sent, attempt, answer)):
+            if not (
+                sent.attempt == attempt if lane.reads is None else self._is_query_rejected(lane, sent, attempt, answer)
+            ):
                 return  # after a retry, only the latest attempt counts
-            self.trouble.note(sent.node, answer)
-            new_leader = self._tracker.refused(sent.node, answer, time.monotonic())
+            self.node_errors.record_reply(sent.node, answer)
+            new_leader = self._tracker.record_rejection(sent.node, answer, time.monotonic())
             match answer[0] if isinstance(answer, bytes) else None:
                 case Status.SESSION_EXPIRED:
-                    self._on_expired(sent)
+                    self._on_session_expired(sent)
                 case Status.ELSEWHERE:
-                    self._on_other_group(lane, sent)
+                    self._on_wrong_shard(lane, sent)
                 case Status.TOO_STALE:
                     self._on_too_stale(lane, sent)
                 case Status.FAILED:
@@ -461,34 +475,34 @@ class Pipeline(ABC):
                     if not new_leader or lane.from_any_node:
                         self._back_off(sent)
 
-    def _is_refused(self, lane: Lane, sent: Sent, attempt: int, answer: bytes | BaseException) -> bool:
+    def _is_query_rejected(self, lane: Lane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> bool:
         """Return whether the query's current node rejected it. If the reply is a chunk, add it to the download."""
-        node, download = sent.stop_running(attempt), sent.download
+        node, download = sent.finish_attempt(attempt), sent.download
         is_fetch = download is not None and node == NO_NODE and attempt == sent.attempt
         if isinstance(answer, BaseException):
             sent.suspect = True
         elif answer[0] == Status.PIECE:
             if download is None and node != NO_NODE:
-                self._on_piece(lane, sent, node, answer)
+                self._on_chunk(lane, sent, node, answer)
             elif download is not None and (is_fetch or has_data(answer)):  # data may be late on a slow network
-                self._on_piece(lane, sent, download.node, answer)
+                self._on_chunk(lane, sent, download.node, answer)
             return False
         elif is_fetch:  # the node has dropped the query
             sent.download = None
         return is_fetch or (download is None and node == sent.node != NO_NODE)
 
-    def _on_piece(self, lane: Lane, sent: Sent, node: NodeId, answer: bytes) -> None:
-        if (pieces := sent.on_piece(node, answer)) is not None:
-            sent.outcome = PiecedReply(pieces=pieces)
-            self._settle(lane, sent, answer)
-            sent.hand_out()
+    def _on_chunk(self, lane: Lane, sent: SentRequest, node: NodeId, answer: bytes) -> None:
+        if (pieces := sent.on_chunk(node, answer)) is not None:
+            sent.outcome = ChunkedReply(chunks=pieces)
+            self._record_success(lane, sent, answer)
+            sent.deliver()
         self._wake()
 
-    def _back_off(self, sent: Sent) -> None:
+    def _back_off(self, sent: SentRequest) -> None:
         sent.back_off(self.config)
         self._wake()
 
-    def _on_too_stale(self, lane: Lane, sent: Sent) -> None:
+    def _on_too_stale(self, lane: Lane, sent: SentRequest) -> None:
         """Try the leader next, since it has the latest state. If there is no leader, try each remaining node."""
         sent.too_stale |= {sent.node}
         leader_was_asked = sent.node == self._tracker.leader and sent.node == self._tracker.target(time.monotonic())
@@ -502,39 +516,45 @@ class Pipeline(ABC):
         )
         self._fail(lane, sent, TooStale(error))
 
-    def _fail(self, lane: Lane, sent: Sent, error: BaseException) -> None:
+    def _fail(self, lane: Lane, sent: SentRequest, error: BaseException) -> None:
         sent.outcome = error
         del lane.sent[sent.number]
-        self._free(sent.packets)
-        sent.hand_out()
+        self._release_capacity(sent.packets)
+        sent.deliver()
 
     # --- sessions -----------------------------------------------------------------------------------------------------
 
     def _open_session(self) -> None:
         """Request a session if commands are waiting for one."""
         lane = self._commands
-        if OPENING not in lane.sent and (lane.waiting or lane.filling.calls):
+        if OPEN_SESSION_NUMBER not in lane.sent and (lane.waiting or lane.current_packet.calls):
             nonce = random.SystemRandom().getrandbits(63)
             opening = encode_opening(nonce, int(self.config.session_ttl * 1000))
-            sent = lane.sent[OPENING] = Sent(OPENING, [], opening, self._clock())
+            sent = lane.sent[OPEN_SESSION_NUMBER] = SentRequest(OPEN_SESSION_NUMBER, [], opening, self._clock())
             self._attempt(lane, sent)
 
     def _drop_idle_session(self) -> None:
         if not self._commands.sent:  # invariant 3
             self._session, self._commands.last_number = NEW_SESSION, 0
 
-    def _on_expired(self, refused: Sent) -> None:
+    def _on_session_expired(self, refused: SentRequest) -> None:
         """Replace the expired session (invariant 3).
 
         A request rejected on its first attempt was not applied. Neither was any later request, because the group
         applies request numbers without gaps.
         """
-        lane, error = self._commands, SessionExpired(FORGOTTEN)
-        lost, waiting = lane.unsent_from(refused.number if refused.attempt == 1 and not self._renewed else inf)
+        lane, error = self._commands, SessionExpired(SESSION_EXPIRED_MESSAGE)
+        lost, waiting = lane.unsent_from(refused.number if refused.attempt == 1 and not self._session_renewed else inf)
         for sent in lost.values():
             sent.outcome = error
         # A single statement, so that Ctrl-C arrives either before or after it.
-        lane.sent, lane.waiting, lane.last_number, self._session, self._renewed = lost, waiting, 0, NEW_SESSION, True
+        lane.sent, lane.waiting, lane.last_number, self._session, self._session_renewed = (
+            lost,
+            waiting,
+            0,
+            NEW_SESSION,
+            True,
+        )
         self._repair()
 
     def _end_session(self) -> None:
@@ -548,7 +568,7 @@ class Pipeline(ABC):
 
     # --- Ctrl-C -------------------------------------------------------------------------------------------------------
 
-    def _repair(self, ended: Sent | None = None) -> None:
+    def _repair(self, ended: SentRequest | None = None) -> None:
         """Restore the invariants after Ctrl-C at any point, so that the client thread can continue.
 
         ``ended`` is a request that may no longer be in any lane. The repair can be retried if it is interrupted.
@@ -557,6 +577,6 @@ class Pipeline(ABC):
             for lane in self._lanes():
                 lane.repair()
             if ended is not None:
-                ended.hand_out()
+                ended.deliver()
             self._recount()
         self._wake()

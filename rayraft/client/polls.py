@@ -13,28 +13,28 @@ from typing import TypeAlias
 import msgspec
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.download import FETCH_SECONDS
+from rayraft.client.download import FETCH_EXTRA_SECONDS
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.leader import LeaderTracker
-from rayraft.client.retry import Retried
+from rayraft.client.retry import RetryState
 from rayraft.client.uptime import uptime
 from rayraft.machine.feed import News, Poll, decode_news, encode
 from rayraft.machine.requests import Status
 from rayraft.machine.shards import Elsewhere
 from rayraft.raft.types import NO_NODE
 
-LONGEST = 45.0  # seconds without a response before a poll is resent; a node responds within 30 s
-GONE_SECONDS = 10.0  # grace period for a group that was shut down to restart before its polls fail
+POLL_TIMEOUT_SECONDS = 45.0  # seconds without a response before a poll is resent; a node responds within 30 s
+RESTART_GRACE_SECONDS = 10.0  # grace period for a group that was shut down to restart before its polls fail
 
-OnNews: TypeAlias = Callable[[News | BaseException], None]
+PollCallback: TypeAlias = Callable[[News | BaseException], None]
 
 
-class OpenPoll(Retried):
+class PendingPoll(RetryState):
     """A poll awaiting its response."""
 
     request: bytes
-    on_news: OnNews
-    sent: float = 0.0  # `uptime` when it was last sent
+    on_response: PollCallback
+    sent_at: float = 0.0  # `uptime` when it was last sent
 
 
 @dataclass(slots=True, eq=False)
@@ -50,82 +50,84 @@ class Polls:
     _config: ClientConfig
     _lock: threading.RLock
     _wake: Callable[[], None]
-    _open: dict[OpenPoll, None] = field(default_factory=dict)
-    _gone_since: float = inf
+    _pending: dict[PendingPoll, None] = field(default_factory=dict)
+    _shut_down_since: float = inf
 
-    def add(self, poll: Poll, on_news: OnNews) -> Callable[[], None]:
+    def add(self, poll: Poll, on_response: PollCallback) -> Callable[[], None]:
         """Send a poll and return a function that cancels it.
 
         ``on_response`` receives the response or an error, on any thread and without the lock held.
         """
-        opened = OpenPoll(encode(msgspec.structs.replace(poll, pieces=True)), on_news)
-        self._open[opened] = None
+        opened = PendingPoll(encode(msgspec.structs.replace(poll, pieces=True)), on_response)
+        self._pending[opened] = None
         self._send(opened)
         self._wake()
 
         def withdraw() -> None:
             with self._lock:
-                self._open.pop(opened, None)
+                self._pending.pop(opened, None)
 
         return withdraw
 
-    def end(self) -> list[OpenPoll]:
+    def take_all(self) -> list[PendingPoll]:
         """Remove and return the pending polls, which will get no response."""
-        polls, self._open = list(self._open), {}
+        polls, self._pending = list(self._pending), {}
         return polls
 
     def send_due(self, now: float) -> float:
         """Send the polls that are due and return when to run again."""
         leader = self._tracker.leader
-        for poll in list(self._open):
+        for poll in list(self._pending):
             has_moved = poll.node not in (NO_NODE, leader) and self._tracker.target(now) == leader
-            if poll in self._open and (poll.due <= now or (has_moved and poll.download is None)):
+            if poll in self._pending and (poll.due <= now or (has_moved and poll.download is None)):
                 self._send(poll)
-        return min((poll.due for poll in self._open), default=inf)
+        return min((poll.due for poll in self._pending), default=inf)
 
-    def in_vain(self, now: float) -> list[OpenPoll]:
+    def take_expired(self, now: float) -> list[PendingPoll]:
         """Return the polls to fail because the group was shut down and the grace period has passed."""
-        self._gone_since = inf if self._endpoints.gone is None else min(self._gone_since, now)
-        return self.end() if now - self._gone_since > GONE_SECONDS else []
+        self._shut_down_since = inf if self._endpoints.shutdown_error is None else min(self._shut_down_since, now)
+        return self.take_all() if now - self._shut_down_since > RESTART_GRACE_SECONDS else []
 
-    def _send(self, poll: OpenPoll) -> None:
+    def _send(self, poll: PendingPoll) -> None:
         now = time.monotonic()
         poll.attempt += 1
-        done = partial(self._on_answer, poll, poll.attempt)
+        done = partial(self._on_response, poll, poll.attempt)
         if poll.download is not None and not poll.download.is_lost:
-            poll.node, poll.due = poll.download.node, now + self._config.attempt_timeout + FETCH_SECONDS
-            if (call := self._endpoints.query(poll.node, poll.download.fetch(), done)) is not None:
+            poll.node, poll.due = poll.download.node, now + self._config.attempt_timeout + FETCH_EXTRA_SECONDS
+            if (call := self._endpoints.query(poll.node, poll.download.next_request(), done)) is not None:
                 call.detach()
             return
-        poll.download, poll.node, poll.due = None, self._tracker.target(now), now + LONGEST
-        poll.sent = uptime()
+        poll.download, poll.node, poll.due = None, self._tracker.target(now), now + POLL_TIMEOUT_SECONDS
+        poll.sent_at = uptime()
         self._endpoints.poll(poll.node, poll.request, done)
 
-    def _on_answer(self, poll: OpenPoll, attempt: int, answer: bytes | BaseException) -> None:
+    def _on_response(self, poll: PendingPoll, attempt: int, answer: bytes | BaseException) -> None:
         with self._lock:
-            if poll not in self._open or poll.attempt != attempt:
+            if poll not in self._pending or poll.attempt != attempt:
                 return
             pieces = None
             if isinstance(answer, bytes) and answer[0] == Status.PIECE:
-                if (pieces := poll.on_piece(poll.node, answer)) is None:
+                if (pieces := poll.on_chunk(poll.node, answer)) is None:
                     self._wake()
                     return
             elif not isinstance(answer, bytes) or answer[0] not in (Status.OK, Status.ELSEWHERE):
                 if isinstance(answer, bytes):
                     poll.download = None
-                self._tracker.refused(poll.node, answer, time.monotonic())
+                self._tracker.record_rejection(poll.node, answer, time.monotonic())
                 poll.back_off(self._config)
                 self._wake()
                 return
-            del self._open[poll]
-            self._tracker.answered(poll.node)
+            del self._pending[poll]
+            self._tracker.record_success(poll.node)
         if answer[0] == Status.ELSEWHERE:
-            poll.on_news(Elsewhere())
+            poll.on_response(Elsewhere())
         else:
-            poll.on_news(_news(answer[1:] if pieces is None else b"".join(pieces), uptime() - poll.sent))
+            poll.on_response(
+                _decode_response(answer[1:] if pieces is None else b"".join(pieces), uptime() - poll.sent_at)
+            )
 
 
-def _news(answer: bytes, took: float) -> News:
+def _decode_response(answer: bytes, took: float) -> News:
     """Decode a response that arrived ``took`` seconds after its request, making ``trust`` relative to now."""
-    news = decode_news(answer)
-    return news if news.trust is None else msgspec.structs.replace(news, trust=news.trust - took)
+    response = decode_news(answer)
+    return response if response.trust is None else msgspec.structs.replace(response, trust=response.trust - took)

@@ -38,4 +38,4 @@ class Reads:
 
 
 LINEARIZABLE = Reads()
-FOR_SCREEN = Reads(max_age=OF_SCREEN)  # linearizable reads made by monitoring tools
+MONITORING_READS = Reads(max_age=OF_SCREEN)  # linearizable reads made by monitoring tools

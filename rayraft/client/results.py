@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
 from msgspec import Struct, field
 
-from rayraft.client.endpoints import Pending
-from rayraft.client.hints import HOW_TO_WAIT, ShowsHowToWait, no_such_attribute
+from rayraft.client.endpoints import PendingReply
+from rayraft.client.hints import HOW_TO_WAIT, UsageHintMeta, no_such_attribute
 from rayraft.client.interrupts import wait_for
+from rayraft.client.node_errors import NodeErrors, copy_error
 from rayraft.client.trace import CommandTrace
-from rayraft.client.trouble import Trouble, own
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.arguments import PLAIN
 from rayraft.machine.calls import decode_results, unwrap
@@ -29,7 +29,7 @@ else:
     Value = TypeVar("Value", covariant=True)  # `TypeVar` accepts a default only since Python 3.13
 
 WITHDRAWN = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
-SLACK = 0.005  # seconds that a timeout may fire late, so that coroutines can share a timer
+TIMER_SLACK_SECONDS = 0.005  # seconds that a timeout may fire late, so that coroutines can share a timer
 
 
 class Reply(Struct, eq=False):
@@ -51,26 +51,28 @@ class Reply(Struct, eq=False):
 class SharedTimer:
     """A timeout shared by coroutines that started waiting together. One timer each would cost 20% of a call."""
 
-    __slots__ = ("_arrivals", "_handle", "_loop", "_when")
+    __slots__ = ("_futures", "_handle", "_loop", "_when")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, arrival: asyncio.Future[bool], deadline: float) -> None:
-        self._loop, self._when, self._arrivals = loop, deadline + SLACK, {arrival}
-        self._handle = loop.call_at(self._when, self._ring)
+    def __init__(self, loop: asyncio.AbstractEventLoop, future: asyncio.Future[bool], deadline: float) -> None:
+        self._loop, self._when, self._futures = loop, deadline + TIMER_SLACK_SECONDS, {future}
+        self._handle = loop.call_at(self._when, self._fire)
 
-    def join(self, loop: asyncio.AbstractEventLoop, arrival: asyncio.Future[bool], deadline: float) -> bool:
+    def join(self, loop: asyncio.AbstractEventLoop, future: asyncio.Future[bool], deadline: float) -> bool:
         """Add a future if its deadline matches this timer's, and return whether it was added."""
-        fits = loop is self._loop and len(self._arrivals) > 0 and deadline <= self._when <= deadline + SLACK
+        fits = (
+            loop is self._loop and len(self._futures) > 0 and deadline <= self._when <= deadline + TIMER_SLACK_SECONDS
+        )
         if fits:
-            self._arrivals.add(arrival)
+            self._futures.add(future)
         return fits
 
-    def _ring(self) -> None:
-        _arrive([*self._arrivals], False)
-        self._arrivals.clear()
+    def _fire(self) -> None:
+        _resolve_futures([*self._futures], False)
+        self._futures.clear()
 
-    def discard(self, arrival: asyncio.Future[bool]) -> None:
-        self._arrivals.discard(arrival)
-        if not self._arrivals:
+    def discard(self, future: asyncio.Future[bool]) -> None:
+        self._futures.discard(future)
+        if not self._futures:
             self._handle.cancel()
 
 
@@ -86,45 +88,45 @@ class Packet(Struct, eq=False):
     5. ``deadline`` is set by `close`. Every call in the packet has timed out by that deadline.
     """
 
-    trouble: Trouble | None = None  # explains why there is no reply
+    node_errors: NodeErrors | None = None  # explains why there is no reply
     calls: list[bytes] = []  # includes withdrawn calls, so that positions are stable
     sent_calls: int = 0  # the number of calls not withdrawn
     size: int = 0
     sealed: bool = False
-    patience: float = 0.0  # the longest timeout of its calls, in seconds
+    max_timeout: float = 0.0  # the longest timeout of its calls, in seconds
     deadline: float = inf
-    hopeless_at: float = inf  # when to stop waiting for a group that was shut down
+    stop_waiting_at: float = inf  # when to stop waiting for a group that was shut down
     collecting: bool = False  # True for a batch until its block exits cleanly; nothing is sent until then
     done: bool = False
     error: BaseException | None = None  # why it completed without a reply
     traced: tuple[CommandTrace, ...] = ()  # one per traced call
-    order: tuple[int, ...] = ()  # sort key among packets rerouted to other shards
-    whole: bool = False  # all of its calls take effect together, or none does
-    must_arrive: bool = False  # the client stays open for it, regardless of the deadline
-    then: Callable[[], None] | None = None  # called on completion
+    sort_key: tuple[int, ...] = ()  # sort key among packets rerouted to other shards
+    atomic: bool = False  # all of its calls take effect together, or none does
+    must_deliver: bool = False  # the client stays open for it, regardless of the deadline
+    on_complete: Callable[[], None] | None = None  # called on completion
     timer: SharedTimer | None = None  # the timer of the most recent awaiting coroutines
-    call: Pending | None = None  # the call in flight, if the first waiter is to receive the reply itself
+    call: PendingReply | None = None  # the call in flight, if the first waiter is to receive the reply itself
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _waiters: list[threading.Lock] = []  # one per waiting thread, released to wake it
     _reply: Reply | None = None
     _start: int = 0
     _decoded: list[Any] | None = None
     # Callers in the same event loop are woken together, because each wakeup costs a system call.
-    _arrivals: dict[asyncio.AbstractEventLoop, list[asyncio.Future[bool]]] = {}
+    _futures: dict[asyncio.AbstractEventLoop, list[asyncio.Future[bool]]] = {}
 
     def add(self, call: bytes, timeout_s: float) -> Result:
         calls = self.calls
         calls.append(call)
         self.sent_calls += 1
         self.size += len(call)
-        if timeout_s > self.patience:
-            self.patience = timeout_s
+        if timeout_s > self.max_timeout:
+            self.max_timeout = timeout_s
         return Result(self, len(calls) - 1, timeout_s)
 
     def close(self) -> None:
         """Set the deadline. No calls are added afterwards."""
         if self.deadline == inf:
-            self.deadline = time.monotonic() + self.patience
+            self.deadline = time.monotonic() + self.max_timeout
 
     def seal(self) -> list[bytes]:
         """Freeze the packet and return the calls to send."""
@@ -146,15 +148,15 @@ class Packet(Struct, eq=False):
                 self.calls[position] = WITHDRAWN
             return True
 
-    def give_up(self, positions: Sequence[int], timeout_s: float) -> None:
+    def time_out(self, positions: Sequence[int], timeout_s: float) -> None:
         """Withdraw these timed-out calls and raise CommandTimeout, unless the reply has just arrived.
 
         With empty ``positions``, the caller only stops waiting and the calls continue.
         """
         if positions and self.withdraw(positions):
-            raise self.withdrawn()
+            raise self.withdrawn_error()
         if not self.done:
-            span = f" within {timeout_s} s" if self.hopeless_at == inf else ""
+            span = f" within {timeout_s} s" if self.stop_waiting_at == inf else ""
             raise self._timeout(
                 f"no reply{span}",
                 "A command may still take effect, at most once: call result() again to keep waiting, or read the "
@@ -162,13 +164,13 @@ class Packet(Struct, eq=False):
                 outcome_known=False,
             )
 
-    def withdrawn(self) -> CommandTimeout:
+    def withdrawn_error(self) -> CommandTimeout:
         return self._timeout(
             "the call could not be sent before its deadline", "It was withdrawn and has no effect", outcome_known=True
         )
 
     def _timeout(self, message: str, advice: str, *, outcome_known: bool) -> CommandTimeout:
-        return (self.trouble or Trouble()).timeout(message, advice, outcome_known=outcome_known)
+        return (self.node_errors or NodeErrors()).timeout_error(message, advice, outcome_known=outcome_known)
 
     def check_sent(self) -> None:
         """Raise BadCall if the packet is an unsent batch, which cannot get a reply."""
@@ -187,13 +189,13 @@ class Packet(Struct, eq=False):
             # Wake a waiter even if already done, because Ctrl-C may have interrupted an earlier attempt here.
             if self._waiters and self._waiters[0].locked():
                 self._waiters[0].release()
-        if self._arrivals:
+        if self._futures:
             self._wake_coroutines(answered=True)
-        if self.then is not None:
-            then, self.then = self.then, None
+        if self.on_complete is not None:
+            then, self.on_complete = self.on_complete, None
             then()
 
-    def dismiss(self) -> None:
+    def release_waiters(self) -> None:
         """Release all waiters because no reply is expected. One may still arrive later."""
         with self._lock:
             waiters, self._waiters = self._waiters, []
@@ -204,32 +206,32 @@ class Packet(Struct, eq=False):
 
     def _wake_coroutines(self, *, answered: bool) -> None:
         with self._lock:
-            awaiting, self._arrivals = self._arrivals, {}
-        for loop, arrivals in awaiting.items():
+            awaiting, self._futures = self._futures, {}
+        for loop, futures in awaiting.items():
             with contextlib.suppress(RuntimeError):  # the loop was closed, so it has no waiters
-                loop.call_soon_threadsafe(_arrive, arrivals, answered)
+                loop.call_soon_threadsafe(_resolve_futures, futures, answered)
 
     def abandon(self, error: BaseException) -> None:
         """Fail in a forked child, which lacks the waiting threads and may have inherited a held lock."""
         self._lock = threading.Lock()
-        self._waiters, self._arrivals, self.call = [], {}, None
+        self._waiters, self._futures, self.call = [], {}, None
         self.error, self.done = error, True
 
     @property
-    def awaited(self) -> int:
+    def waiter_count(self) -> int:
         """The number of callers waiting for completion."""
         with self._lock:
             if self.done:
                 return 0
             threads = len(self._waiters)
-            return threads + sum(map(len, self._arrivals.values())) if self._arrivals else threads
+            return threads + sum(map(len, self._futures.values())) if self._futures else threads
 
     def wait(self, timeout_s: float) -> bool:
         """Wait up to ``timeout_s`` seconds for completion, and return whether the packet completed."""
         deadline = time.monotonic() + timeout_s
         waiter = threading.Lock()
         waiter.acquire()
-        call: Pending | None = None
+        call: PendingReply | None = None
         try:
             with self._lock:
                 if self.done:
@@ -256,42 +258,42 @@ class Packet(Struct, eq=False):
             if self._waiters and self.done and self._waiters[0].locked():
                 self._waiters[0].release()
 
-    def arrival(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[bool] | None:
+    def completion_future(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[bool] | None:
         """Return a future on ``loop`` that resolves to True on completion, or None if already complete.
 
         The future resolves to False if the caller should stop waiting.
         """
         if self.done:
             return None
-        arrival = loop.create_future()
+        future = loop.create_future()
         with self._lock:
             if self.done:
                 return None
-            self._arrivals.setdefault(loop, []).append(arrival)
-        return arrival
+            self._futures.setdefault(loop, []).append(future)
+        return future
 
-    def stop_awaiting(self, loop: asyncio.AbstractEventLoop, arrival: asyncio.Future[bool]) -> None:
+    def stop_awaiting(self, loop: asyncio.AbstractEventLoop, future: asyncio.Future[bool]) -> None:
         """Unregister a future from `completion_future` that is no longer awaited."""
         with self._lock, contextlib.suppress(KeyError, ValueError):
-            self._arrivals[loop].remove(arrival)
+            self._futures[loop].remove(future)
 
     def outcome(self, position: int) -> Any:
         """Return the result of one call, or raise its exception."""
         if self.calls[position] is WITHDRAWN:
-            raise self.withdrawn()
+            raise self.withdrawn_error()
         result = (self._decoded or self.results())[position]
         return result if type(result) in PLAIN else unwrap(result)
 
     def outcomes(self) -> list[Any]:
         """Return the results of all calls in order, or raise the first exception among them."""
         if self.sent_calls < len(self.calls):
-            raise self.withdrawn()
+            raise self.withdrawn_error()
         return [result if type(result) in PLAIN else unwrap(result) for result in self.results()]
 
     def results(self) -> list[Any]:
         """Return the raw results, or raise the error that the packet failed with."""
         if self.error is not None:
-            raise own(self.error)
+            raise copy_error(self.error)
         if self._decoded is None:
             assert self._reply is not None
             results = self._reply.results()
@@ -304,7 +306,7 @@ class Packet(Struct, eq=False):
         return self._decoded
 
 
-class Result(Generic[Value], metaclass=ShowsHowToWait):
+class Result(Generic[Value], metaclass=UsageHintMeta):
     """The result of a call that may still be in flight. ``handle.method.remote(...)`` returns it immediately.
 
     Use ``result.result()`` to wait for the value, ``await result`` in a coroutine, and ``result.done()`` to check
@@ -353,7 +355,7 @@ class Result(Generic[Value], metaclass=ShowsHowToWait):
                 packet.check_sent()
             timeout_s = self._timeout_s if timeout_s is None else timeout_s
             if not packet.wait(timeout_s):
-                packet.give_up((self._position,) if timeout_s >= self._timeout_s else (), timeout_s)
+                packet.time_out((self._position,) if timeout_s >= self._timeout_s else (), timeout_s)
         return packet.outcome(self._position)  # type: ignore[no-any-return]
 
     def __await__(self) -> Generator[Any, None, Value]:
@@ -361,19 +363,19 @@ class Result(Generic[Value], metaclass=ShowsHowToWait):
         packet, timeout_s = self._packet, self._timeout_s
         packet.check_sent()
         loop = asyncio.get_running_loop()
-        arrival = packet.arrival(loop)
-        if arrival is not None:
+        future = packet.completion_future(loop)
+        if future is not None:
             timer, deadline = packet.timer, loop.time() + timeout_s
-            if timer is None or not timer.join(loop, arrival, deadline):
-                timer = packet.timer = SharedTimer(loop, arrival, deadline)
+            if timer is None or not timer.join(loop, future, deadline):
+                timer = packet.timer = SharedTimer(loop, future, deadline)
             try:
-                arrived = yield from arrival
+                arrived = yield from future
             finally:
-                timer.discard(arrival)
+                timer.discard(future)
                 if not packet.done:
-                    packet.stop_awaiting(loop, arrival)
+                    packet.stop_awaiting(loop, future)
             if not arrived:
-                packet.give_up((self._position,), timeout_s)
+                packet.time_out((self._position,), timeout_s)
         return packet.outcome(self._position)  # type: ignore[no-any-return]
 
     # --- helpful errors for common mistakes ---------------------------------------------------------------------------
@@ -397,7 +399,7 @@ class Result(Generic[Value], metaclass=ShowsHowToWait):
         return f"<rayraft Result, {state}: {HOW_TO_WAIT}>"
 
 
-def _arrive(arrivals: Sequence[asyncio.Future[bool]], answered: bool) -> None:
-    for arrival in arrivals:
-        if not arrival.done():  # a future is already done if its caller was cancelled or timed out
-            arrival.set_result(answered)
+def _resolve_futures(futures: Sequence[asyncio.Future[bool]], answered: bool) -> None:
+    for future in futures:
+        if not future.done():  # a future is already done if its caller was cancelled or timed out
+            future.set_result(answered)

@@ -12,7 +12,7 @@ from rayraft.machine.pieces import decode_piece
 from rayraft.raft.types import NO_NODE, NodeId
 
 
-class Retried(Struct, eq=False, kw_only=True):
+class RetryState(Struct, eq=False, kw_only=True):
     """Retry state for a request that is resent until it gets a reply. Rejections of earlier attempts are ignored."""
 
     node: NodeId = NO_NODE  # the node whose reply is outstanding
@@ -21,11 +21,11 @@ class Retried(Struct, eq=False, kw_only=True):
     backoff: float = 0.0
     download: Download | None = None  # set once a node defers the reply; attempts then fetch chunks from it
 
-    def on_piece(self, node: NodeId, answer: bytes) -> list[bytes] | None:
+    def on_chunk(self, node: NodeId, reply: bytes) -> list[bytes] | None:
         """Add a chunk of the reply. Return all chunks if it was the last; otherwise schedule the next fetch."""
-        download = self.download = self.download or Download(node, decode_piece(answer).ticket)
-        if download.add(answer):
-            return download.pieces
+        download = self.download = self.download or Download(node, decode_piece(reply).ticket)
+        if download.add(reply):
+            return download.chunks
         self.node, self.due = NO_NODE, 0.0
         return None
 

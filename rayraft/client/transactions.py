@@ -15,9 +15,9 @@ from rayraft.errors import BadCall, CommandTimeout
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
-FIRST_PAUSE, LONGEST_PAUSE = 0.001, 0.2  # seconds before a retry; doubles each time
+INITIAL_BACKOFF, MAX_BACKOFF = 0.001, 0.2  # seconds before a retry; doubles each time
 _MISSING = object()
-_DICE = random.Random()
+_JITTER_RNG = random.Random()
 
 
 class transaction(Generic[Arguments, Value]):
@@ -58,7 +58,7 @@ class transaction(Generic[Arguments, Value]):
                 "created by an older version, call kv.cluster.upgrade(rayraft.KeyValue) and then "
                 "rayraft.connect(...) again"
             )
-        deadline, pause = time.monotonic() + kv._timeout_s, FIRST_PAUSE
+        deadline, pause = time.monotonic() + kv._timeout_s, INITIAL_BACKOFF
         while True:
             view = TransactionView(kv)
             try:
@@ -75,8 +75,8 @@ class transaction(Generic[Arguments, Value]):
                     "its logic into a command of your own class, since commands run one at a time",
                     outcome_known=True,
                 )
-            time.sleep(_DICE.uniform(0, pause))
-            pause = min(2 * pause, LONGEST_PAUSE)
+            time.sleep(_JITTER_RNG.uniform(0, pause))
+            pause = min(2 * pause, MAX_BACKOFF)
 
     def remote(self, kv: Handle, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
         """Return a coroutine that runs the function in a thread."""
@@ -98,17 +98,17 @@ class TransactionView:
         self._scanned: dict[str, list[str]] = {}
         self._written: dict[str, Any] = {}  # _MISSING: deleted
         # For written keys; None keeps the current expiry.
-        self._ends: dict[str, tuple[float | None, str | bool] | None] = {}
+        self._expiries: dict[str, tuple[float | None, str | bool] | None] = {}
 
     def _fetch(self, keys: list[str]) -> None:
         new = [key for key in keys if key not in self._read]
         if not new:
             return
-        found = self._kv.read(new)
-        if found is None:
+        items = self._kv.read(new)
+        if items is None:
             self._kv.follow()
-            found = self._kv.read(new)
-        self._read |= {key: found.get(key, (_MISSING, 0)) for key in new}
+            items = self._kv.read(new)
+        self._read |= {key: items.get(key, (_MISSING, 0)) for key in new}
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of ``key``, or ``default`` if it does not exist."""
@@ -143,15 +143,15 @@ class TransactionView:
         if not isinstance(key, str):
             raise TypeError(f"a key must be a string, not {type(key).__name__}")
         self._written[key] = value
-        self._ends.pop(key, None)
+        self._expiries.pop(key, None)
         if ttl is not None or owned:
-            self._ends[key] = ttl, this_process() if owned else False
+            self._expiries[key] = ttl, this_process() if owned else False
 
     def increment(self, key: str, by: Any = 1) -> Any:
         """Add ``by`` to the number at ``key``, which defaults to 0, and return the new value."""
         value = self.get(key, 0) + by
         if key not in self._written:
-            self._ends[key] = None
+            self._expiries[key] = None
         self._written[key] = value
         return value
 
@@ -159,7 +159,7 @@ class TransactionView:
         if key not in self:
             raise KeyError(key)
         self._written[key] = _MISSING
-        self._ends.pop(key, None)
+        self._expiries.pop(key, None)
 
     def _versions(self) -> dict[str, int]:
         return {key: version for key, (_, version) in self._read.items()}
@@ -174,9 +174,9 @@ class TransactionView:
         if not self._written:
             return self.is_valid()
         put = {key: value for key, value in self._written.items() if value is not _MISSING}
-        gone = [key for key, value in self._written.items() if value is _MISSING]
+        deleted = [key for key, value in self._written.items() if value is _MISSING]
         if not self._read and not self._scanned:
             self._kv.follow()
-        ends = [self._ends] if self._ends else []  # a class stored by an older version lacks this parameter
-        done: bool = self._kv.commit(self._versions(), self._scanned, put, gone, *ends)
+        expiries = [self._expiries] if self._expiries else []  # a class stored by an older version lacks this parameter
+        done: bool = self._kv.commit(self._versions(), self._scanned, put, deleted, *expiries)
         return done

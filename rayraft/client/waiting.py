@@ -15,7 +15,7 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextvars import copy_context
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
-from rayraft.client.hints import refuse_await
+from rayraft.client.hints import reject_await
 from rayraft.client.interrupts import wait_for
 
 Owner = TypeVar("Owner")
@@ -23,10 +23,10 @@ Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 # Long enough for a leaderless group to elect a leader. A caller with a shorter timeout still waits this long for the
 # group's reply, because a missing reply would say nothing about the outcome.
-ANSWER_SECONDS = 2.0
+MIN_REPLY_TIMEOUT_SECONDS = 2.0
 
 
-class Awaited(Protocol):
+class Waitable(Protocol):
     """What a generator can wait for: `rayraft.client.results.Result`, `Calling`, `Either` or `Arrival`."""
 
     def result(self) -> Any: ...
@@ -34,10 +34,10 @@ class Awaited(Protocol):
     def __await__(self) -> Generator[Any, None, Any]: ...
 
 
-class Arrival(Future[Any]):
+class WaitableFuture(Future[Any]):
     """A future that threads and coroutines can wait for with a timeout. A timeout does not cancel it."""
 
-    def offer(self, outcome: Any) -> None:
+    def resolve(self, outcome: Any) -> None:
         """Set the result, or the exception if ``outcome`` is one. Later calls are ignored."""
         try:
             if isinstance(outcome, BaseException):
@@ -54,78 +54,78 @@ class Arrival(Future[Any]):
         except BaseException as error:
             self.set_exception(error)
 
-    def has_come(self, timeout_s: float) -> bool:
+    def wait_done(self, timeout_s: float) -> bool:
         """Block for up to ``timeout_s`` seconds and return whether the future is done."""
         with contextlib.suppress(FutureTimeout):
             self.exception(timeout_s)
         return self.done()
 
-    def within(self, timeout_s: float | None) -> Within:
+    def with_timeout(self, timeout_s: float | None) -> TimedWait:
         """Return a view of this future that raises TimeoutError after ``timeout_s`` seconds."""
-        return Within(self, timeout_s)
+        return TimedWait(self, timeout_s)
 
     def __await__(self) -> Generator[Any, None, Any]:
-        return Within(self, None).__await__()
+        return TimedWait(self, None).__await__()
 
 
-class Within:
-    __slots__ = ("_arrival", "_deadline")
+class TimedWait:
+    __slots__ = ("_deadline", "_future")
 
-    def __init__(self, arrival: Arrival, timeout_s: float | None) -> None:
-        self._arrival = arrival
+    def __init__(self, future: WaitableFuture, timeout_s: float | None) -> None:
+        self._future = future
         self._deadline = time.monotonic() + (threading.TIMEOUT_MAX if timeout_s is None else timeout_s)
 
     def _seconds_left(self) -> float:
         return max(0.0, self._deadline - time.monotonic())
 
     def result(self) -> Any:
-        if not self._arrival.done() and not wait_for(self._arrival.has_come, self._seconds_left()):
+        if not self._future.done() and not wait_for(self._future.wait_done, self._seconds_left()):
             raise TimeoutError
-        return self._arrival.result()
+        return self._future.result()
 
     def __await__(self) -> Generator[Any, None, Any]:
-        if not self._arrival.done():
+        if not self._future.done():
             loop = asyncio.get_running_loop()
             arrived: asyncio.Future[None] = loop.create_future()
 
             def wake(_: Any = None) -> None:
                 with contextlib.suppress(RuntimeError):  # the loop was closed, so it has no waiters
-                    loop.call_soon_threadsafe(_set, arrived)
+                    loop.call_soon_threadsafe(_resolve, arrived)
 
-            self._arrival.add_done_callback(wake)
-            timer = loop.call_later(self._seconds_left(), _set, arrived)
+            self._future.add_done_callback(wake)
+            timer = loop.call_later(self._seconds_left(), _resolve, arrived)
             try:
                 yield from arrived
             finally:
                 timer.cancel()
-            if not self._arrival.done():
+            if not self._future.done():
                 raise TimeoutError
-        return self._arrival.result()
+        return self._future.result()
 
 
-def _set(arrived: asyncio.Future[None]) -> None:
+def _resolve(arrived: asyncio.Future[None]) -> None:
     if not arrived.done():
         arrived.set_result(None)
 
 
-class Limits:
+class Timeouts:
     """The two timeouts of a request: the caller's for waiting in line, and the handle's for the reply."""
 
     def __init__(self, timeout_s: float | None, call_s: float) -> None:
-        self.answer_s = call_s if timeout_s is None else min(call_s, max(timeout_s, ANSWER_SECONDS))
-        self._began = time.monotonic()
+        self.reply_timeout_s = call_s if timeout_s is None else min(call_s, max(timeout_s, MIN_REPLY_TIMEOUT_SECONDS))
+        self._started_at = time.monotonic()
         self.timeout_s = timeout_s
 
     @property
     def seconds_left(self) -> float | None:
-        return None if self.timeout_s is None else max(0.0, self._began + self.timeout_s - time.monotonic())
+        return None if self.timeout_s is None else max(0.0, self._started_at + self.timeout_s - time.monotonic())
 
     @property
-    def seconds_to_answer(self) -> float:
-        return max(0.001, self._began + self.answer_s - time.monotonic())
+    def reply_seconds_left(self) -> float:
+        return max(0.001, self._started_at + self.reply_timeout_s - time.monotonic())
 
 
-class Calling:
+class LazyCall:
     """A method call that is sent only when it is waited for, so that a thread can receive the reply itself."""
 
     __slots__ = ("_args", "_kwargs", "_method")
@@ -140,21 +140,21 @@ class Calling:
         return self._method.remote(*self._args, **self._kwargs).__await__()  # type: ignore[no-any-return]
 
 
-class Either:
+class SyncOrAsync:
     """An operation with separate implementations for threads and coroutines."""
 
-    def __init__(self, here: Callable[[], Any], later: Callable[[], Awaitable[Any]] | None = None) -> None:
+    def __init__(self, blocking: Callable[[], Any], asynchronous: Callable[[], Awaitable[Any]] | None = None) -> None:
         """Without ``asynchronous``, a coroutine runs ``blocking`` in a thread."""
-        self.result = here
-        self._later = later or (lambda: in_thread(here))
+        self.result = blocking
+        self._asynchronous = asynchronous or (lambda: in_thread(blocking))
 
     def __await__(self) -> Generator[Any, None, Any]:
-        return self._later().__await__()
+        return self._asynchronous().__await__()
 
 
-def in_thread(work: Callable[[], Any]) -> Arrival:
+def in_thread(work: Callable[[], Any]) -> WaitableFuture:
     """Run ``work`` in a new thread with the current context. A pool could deadlock on interdependent runs."""
-    done = Arrival()
+    done = WaitableFuture()
     threading.Thread(target=copy_context().run, args=(done.compute, work), name="rayraft-run", daemon=True).start()
     return done
 
@@ -166,73 +166,77 @@ def task_or_thread() -> object:
 
 # --- generator-based methods ------------------------------------------------------------------------------------------
 
-Steps = Generator[Awaited, Any, Value]
+Waits = Generator[Waitable, Any, Value]
 
 
-class both(Generic[Owner, Arguments, Value]):
+class sync_and_async(Generic[Owner, Arguments, Value]):
     """Turn a generator method that yields what it waits for into a method for both threads and coroutines.
 
     ``lock.acquire(...)`` blocks its thread, and ``await lock.acquire.remote(...)`` waits in a coroutine.
     """
 
-    def __init__(self, steps: Callable[Concatenate[Owner, Arguments], Steps[Value]]) -> None:
-        self._steps = steps
-        functools.update_wrapper(cast(Any, self), steps)
+    def __init__(self, generator: Callable[Concatenate[Owner, Arguments], Waits[Value]]) -> None:
+        self._generator = generator
+        functools.update_wrapper(cast(Any, self), generator)
 
     @overload
-    def __get__(self, instance: None, owner: type) -> both[Owner, Arguments, Value]: ...
+    def __get__(self, instance: None, owner: type) -> sync_and_async[Owner, Arguments, Value]: ...
     @overload
-    def __get__(self, instance: Owner, owner: type) -> Both[Arguments, Value]: ...
+    def __get__(self, instance: Owner, owner: type) -> SyncAndAsyncMethod[Arguments, Value]: ...
     def __get__(self, instance: Any, owner: type) -> Any:
-        return self if instance is None else Both(functools.partial(self._steps, instance), self._steps.__name__)
+        return (
+            self
+            if instance is None
+            else SyncAndAsyncMethod(functools.partial(self._generator, instance), self._generator.__name__)
+        )
 
 
-class Both(Generic[Arguments, Value]):
+class SyncAndAsyncMethod(Generic[Arguments, Value]):
     """A bound method created by `both`."""
 
-    __slots__ = ("_name", "steps")
+    __slots__ = ("_name", "generator")
 
-    def __init__(self, steps: Callable[Arguments, Steps[Value]], name: str) -> None:
-        self.steps = steps  # for use with ``yield from`` in other generators
+    def __init__(self, generator: Callable[Arguments, Waits[Value]], name: str) -> None:
+        self.generator = generator  # for use with ``yield from`` in other generators
         self._name = name
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         if running_loop() is not None:
-            refuse_await(sys._getframe(1), self._name)
-        return wait(self.steps(*args, **kwargs))
+            reject_await(sys._getframe(1), self._name)
+        return wait(self.generator(*args, **kwargs))
 
     def remote(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
         """Return a coroutine that does the same without blocking the event loop."""
-        return wait_async(self.steps(*args, **kwargs))
+        return wait_async(self.generator(*args, **kwargs))
 
 
-def wait(steps: Steps[Value]) -> Value:
+def wait(generator: Waits[Value]) -> Value:
     """Run the generator in this thread. Exceptions from waits, including Ctrl-C, are thrown into it."""
     try:
-        awaited = next(steps)
+        awaited = next(generator)
         while True:
             try:
                 value = awaited.result()
             except BaseException as error:
-                awaited = steps.throw(error)
+                awaited = generator.throw(error)
             else:
-                awaited = steps.send(value)
+                awaited = generator.send(value)
     except StopIteration as end:
         result: Value = end.value
         return result
 
 
-async def wait_async(steps: Steps[Value]) -> Value:
+async def wait_async(generator: Waits[Value]) -> Value:
     """Run the generator in this coroutine. Exceptions from waits, including cancellation, are thrown into it."""
     try:
-        awaited = next(steps)
+        awaited = next(generator)
         while True:
             try:
                 value = await awaited
             except BaseException as error:
-                awaited = steps.throw(error)
+                awaited = generator.throw(error)
             else:
-                awaited = steps.send(value)
+                awaited = generator.send(value)
     except StopIteration as end:
         result: Value = end.value
         return result

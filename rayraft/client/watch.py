@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Arrival, Calling, Limits, Steps, both
+from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, Waits, sync_and_async
 from rayraft.errors import BadCall, ClientClosed
 from rayraft.machine.calls import decode_results, unwrap
 from rayraft.machine.feed import FROM_NOW, News, Poll, decode_value
@@ -70,7 +70,7 @@ def watch(
     if not isinstance(key or prefix, str) or not number.lstrip("-").isdecimal():
         raise BadCall(f"watch(handle, prefix, after=position) takes the position of a change, not {after!r}")
     topic = prefix if key is None else key
-    whole = not handle._only_here
+    whole = not handle._single_shard
     return Watch(handle, Poll(home, int(number), topic, key is not None, whole=whole, old=bool(old)))
 
 
@@ -85,96 +85,96 @@ class Watch:
         self._handle = handle
         self._connect(poll)
         # A key-value store publishes nothing until asked to. It can send its full state, so the watch can start later.
-        self._must_follow = "follow" in handle._group.commands
-        self._begins = poll.after == FROM_NOW
+        self._must_enable_feed = "follow" in handle._group.commands
+        self._is_first_response = poll.after == FROM_NOW
         self._poll = poll
         # An event's value is decoded on delivery, because decoding may raise an exception.
         self._ready: deque[tuple[Change, bytes | None]] = deque()
-        self._reached = ""
+        self._delivered_position = ""
         self._lock = threading.Lock()  # two threads may share a watch
-        self._news = Arrival()
-        self._withdraw: Callable[[], None] = lambda: None
-        if not self._must_follow:
-            self._ask()
+        self._response = WaitableFuture()
+        self._cancel_poll: Callable[[], None] = lambda: None
+        if not self._must_enable_feed:
+            self._send_poll()
 
     def _connect(self, poll: Poll, *, again: bool = False) -> None:
-        handle = self._handle._of_topic(poll.topic, exact=poll.exact, again=again)
-        self._client, self._lifeline = handle._access.client(handle._timeout_s)  # the token keeps the client open
+        handle = self._handle._handle_for_topic(poll.topic, exact=poll.exact, again=again)
+        self._client, self._keep_alive = handle._access.client(handle._timeout_s)  # the token keeps the client open
 
-    def _ask(self) -> None:
-        self._news = news = Arrival()
+    def _send_poll(self) -> None:
+        self._response = future = WaitableFuture()
         while True:
             try:
-                self._withdraw = self._client.poll(self._poll, news.offer)
+                self._cancel_poll = self._client.poll(self._poll, future.resolve)
                 return
             except Elsewhere:
                 self._connect(self._poll, again=True)
 
-    def _begin_elsewhere(self) -> None:
+    def _resume_on_new_shard(self) -> None:
         """Resume at the shard that now owns the keys, which has not seen their earlier changes."""
         self._poll = replace(self._poll, home="", after=FROM_NOW)
         self._connect(self._poll, again=True)
-        self._ask()
+        self._send_poll()
 
     @property
     def position(self) -> str:
         """The position delivered so far, for the ``after`` argument of `watch`. It advances even without changes."""
-        return self._reached if self._ready else _position(self._poll.home, self._poll.after)
+        return self._delivered_position if self._ready else _position(self._poll.home, self._poll.after)
 
-    @both
-    def next(self, timeout_s: float | None = None) -> Steps[Change]:
+    @sync_and_async
+    def next(self, timeout_s: float | None = None) -> Waits[Change]:
         """Wait for the next change and return it. Raises TimeoutError after ``timeout_s`` seconds."""
-        limits = Limits(timeout_s, self._handle._timeout_s)
-        if self._must_follow:
-            yield Calling(self._handle.options(timeout_s=limits.seconds_to_answer).follow)
+        limits = Timeouts(timeout_s, self._handle._timeout_s)
+        if self._must_enable_feed:
+            yield LazyCall(self._handle.options(timeout_s=limits.reply_seconds_left).follow)
             with self._lock:
-                if self._must_follow:
-                    self._must_follow = False
-                    self._ask()
+                if self._must_enable_feed:
+                    self._must_enable_feed = False
+                    self._send_poll()
         while True:
             with self._lock:
                 if self._ready:
                     change, data = self._ready.popleft()
-                    self._reached = change.position
+                    self._delivered_position = change.position
                     break
-                news = self._news
+                future = self._response
             try:
-                found: News = yield news.within(limits.seconds_left)
+                response: News = yield future.with_timeout(limits.seconds_left)
             except Elsewhere:
                 with self._lock:
-                    if news is self._news:
-                        self._begin_elsewhere()
+                    if future is self._response:
+                        self._resume_on_new_shard()
                 continue
             with self._lock:
-                if news is self._news:  # no other thread has handled it
-                    self._on_news(found)
+                if future is self._response:  # no other thread has handled it
+                    self._on_response(response)
         return change if data is None else change._replace(value=decode_value(data))
 
-    def _on_news(self, news: News) -> None:
-        if news.state is not None:
-            self._ready.extend((change, None) for change in self._state_as_changes(news))
-        for number, topic, data in news.events:
-            kind, data = (DELETE, news.old.get(number)) if data is None else (PUT, data)
-            self._ready.append((Change(kind, topic, None, _position(news.home, number)), data))
-        self._begins = False
-        self._poll = replace(self._poll, home=news.home, after=news.position)
-        self._ask()
+    def _on_response(self, response: News) -> None:
+        if response.state is not None:
+            self._ready.extend((change, None) for change in self._state_as_changes(response))
+        for number, topic, data in response.events:
+            kind, data = (DELETE, response.old.get(number)) if data is None else (PUT, data)
+            self._ready.append((Change(kind, topic, None, _position(response.home, number)), data))
+        self._is_first_response = False
+        self._poll = replace(self._poll, home=response.home, after=response.position)
+        self._send_poll()
 
-    def _state_as_changes(self, news: News) -> list[Change]:
+    def _state_as_changes(self, response: News) -> list[Change]:
         """Return the full state as changes. Only the last has a position, since a watch cannot resume midway."""
         poll = self._poll
-        items = unwrap(decode_results(news.state)[0]) if news.state else []
+        items = unwrap(decode_results(response.state)[0]) if response.state else []
         changes = [Change(PUT, key, value, "") for key, value in items if key == poll.topic or not poll.exact]
-        if not self._begins:
+        if not self._is_first_response:
             changes.insert(0, Change(RESET, poll.topic, None, ""))
         if changes:
-            changes[-1] = changes[-1]._replace(position=_position(news.home, news.position))
+            changes[-1] = changes[-1]._replace(position=_position(response.home, response.position))
         return changes
 
     def close(self) -> None:
         """Close the watch. A loop that is waiting for a change raises ClientClosed."""
-        self._withdraw()
-        self._news.offer(ClientClosed("this watch was closed"))
+        self._cancel_poll()
+        self._response.resolve(ClientClosed("this watch was closed"))
 
     def __iter__(self) -> Iterator[Change]:
         return self

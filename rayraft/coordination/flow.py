@@ -16,8 +16,17 @@ from functools import partial
 from typing import Any, Final, NoReturn
 
 from rayraft.client.handle import Handle
-from rayraft.client.hints import refuse_await
-from rayraft.client.waiting import Both, Calling, Either, Limits, Steps, both, in_thread, wait_async
+from rayraft.client.hints import reject_await
+from rayraft.client.waiting import (
+    LazyCall,
+    SyncAndAsyncMethod,
+    SyncOrAsync,
+    Timeouts,
+    Waits,
+    in_thread,
+    sync_and_async,
+    wait_async,
+)
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.mailbox import check_handle, not_a_coordinator
@@ -61,21 +70,21 @@ CLEANUP_SECONDS = 10.0  # how long `Flow.result` waits for a cancelled run to cl
 _pools: weakref.WeakKeyDictionary[Handle, dict[str, str]] = weakref.WeakKeyDictionary()
 
 
-class _Result(Both[[float | None], Any]):
+class _Result(SyncAndAsyncMethod[[float | None], Any]):
     """`Flow.result` bound to a run. Its generator returns an `Outcome`, since it cannot raise StopIteration."""
 
     def __call__(self, timeout: float | None = None) -> Any:
         if running_loop() is not None:
-            refuse_await(sys._getframe(1), self._name)
-        return take_steps(self.steps(timeout)).get()
+            reject_await(sys._getframe(1), self._name)
+        return take_steps(self.generator(timeout)).get()
 
     async def remote(self, timeout: float | None = None) -> Any:
-        return (await wait_async(self.steps(timeout))).get()
+        return (await wait_async(self.generator(timeout))).get()
 
 
-class _result(both[Any, ..., Any]):
+class _result(sync_and_async[Any, ..., Any]):
     def __get__(self, instance: Any, owner: type) -> Any:
-        return self if instance is None else _Result(partial(self._steps, instance), "result")
+        return self if instance is None else _Result(partial(self._generator, instance), "result")
 
 
 class Flow(Structure):
@@ -152,7 +161,7 @@ class Flow(Structure):
     # --- execution ----------------------------------------------------------------------------------------------------
 
     @_result
-    def result(self, timeout: float | None = None) -> Steps[Any]:
+    def result(self, timeout: float | None = None) -> Waits[Any]:
         """Return the workflow's return value, or raise its exception.
 
         This process executes the run unless another process is already doing so, and takes over if that process dies.
@@ -164,25 +173,25 @@ class Flow(Structure):
         limit = seconds(timeout)
         if isinstance(scope := SCOPE.get(), Branch):
             return (yield from child_result(scope, self, limit))
-        return (yield from self._finish(Limits(limit, self._coordinator._timeout_s), None))
+        return (yield from self._finish(Timeouts(limit, self._coordinator._timeout_s), None))
 
     def _future(self) -> StepResult:
         """Return a future for the result, for use with `rayraft.wait` and similar functions."""
         if isinstance(scope := SCOPE.get(), Branch):
             return ChildResult(scope, self).start()
         future = StepResult(f"the run {self.name!r}")
-        finishing = wait_async(self._finish(Limits(None, self._coordinator._timeout_s), None))
+        finishing = wait_async(self._finish(Timeouts(None, self._coordinator._timeout_s), None))
         workshop.begin(finishing).add_done_callback(lambda done: future.arrival.compute(done.result))
         return future
 
-    def _finish(self, limits: Limits, parent: TakenRun | None) -> Steps[Outcome]:
+    def _finish(self, limits: Timeouts, parent: TakenRun | None) -> Waits[Outcome]:
         """Execute the run or wait for it, and return its outcome."""
         if self._is_started and (outcome := (yield from self._outcome(must_exist=False))) is not None:
             return outcome
         code, signature = (self._code if self._is_started or parent else None) or self._pack(parent, must=False)
-        cleanup: Limits | None = None  # set once the run is known to be cancelled
+        cleanup: Timeouts | None = None  # set once the run is known to be cancelled
 
-        def send(data: bytes, *submission: Any) -> Steps[Any]:
+        def send(data: bytes, *submission: Any) -> Waits[Any]:
             awaits_cleanup = [cleanup is not None or parent is not None] if submission else []
             wait, again = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
             return join(self._coordinator, self.name, wait, data, True, again, *submission, *awaits_cleanup)
@@ -195,7 +204,9 @@ class Flow(Structure):
             self._is_fresh, outcome = False, None
             if run == CANCELLED:
                 left = limits.seconds_left
-                cleanup = Limits(CLEANUP_SECONDS if left is None else min(left, CLEANUP_SECONDS), limits.answer_s)
+                cleanup = Timeouts(
+                    CLEANUP_SECONDS if left is None else min(left, CLEANUP_SECONDS), limits.reply_timeout_s
+                )
                 continue
             if run is not None:
                 outcome = yield from (self._outcome() if run is False else self._work(run, code, limits))
@@ -210,16 +221,16 @@ class Flow(Structure):
                     late = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
                     raise TimeoutError(f"{late} (state: {status['state']})")
 
-    def _work(self, run: TakenRun, code: PackedCode, limits: Limits) -> Steps[Outcome | None]:
+    def _work(self, run: TakenRun, code: PackedCode, limits: Timeouts) -> Waits[Outcome | None]:
         """Execute the run in this process. With a timeout, use another thread, which outlives the timeout."""
         working = partial(work, run, self._function, code.classes.copy() if self._function else None)
         try:
             if limits.seconds_left is None:
-                outcome: Outcome | None = yield Either(working)
+                outcome: Outcome | None = yield SyncOrAsync(working)
             else:
                 done = in_thread(working)
                 with suppress(TimeoutError):
-                    yield done.within(limits.seconds_left)
+                    yield done.with_timeout(limits.seconds_left)
                 outcome = done.result() if done.done() else None
         except FlowStopped as error:
             return Outcome(error=error)
@@ -230,12 +241,12 @@ class Flow(Structure):
             return (yield from self._outcome())
         return outcome
 
-    def _outcome(self, *, must_exist: bool = True) -> Steps[Outcome | None]:
+    def _outcome(self, *, must_exist: bool = True) -> Waits[Outcome | None]:
         group = self._coordinator
         if has_lifecycle(group):
-            found = yield Calling(group.run_outcome, self.name)
+            found = yield LazyCall(group.run_outcome, self.name)
         else:
-            found = (stored := (yield Calling(group.run, self.name, sys.maxsize))) and [*stored[1:3], ""]
+            found = (stored := (yield LazyCall(group.run, self.name, sys.maxsize))) and [*stored[1:3], ""]
         if found is None and must_exist:
             raise BadCall(
                 f"the run {self.name!r} does not exist: create it with rayraft.Flow(coordinator, name, function, ...)"
@@ -259,8 +270,8 @@ class Flow(Structure):
             )
         return CancelledError(f"the run {self.name!r} was cancelled{more}: retry() resumes it")
 
-    @both
-    def start(self, delay: float | timedelta | datetime = 0) -> Steps[Flow]:
+    @sync_and_async
+    def start(self, delay: float | timedelta | datetime = 0) -> Waits[Flow]:
         """Submit the run to Ray's workers, which execute it even if this process exits. Return this `Flow`.
 
         The workers use this process's Ray runtime environment. ``delay`` postpones the start by a duration or until a
@@ -273,19 +284,19 @@ class Flow(Structure):
         self._is_fresh, self._is_started = False, True
         return self
 
-    def _start(self, code: PackedCode, signature: bytes, delay: float, parent: TakenRun | None) -> Steps[None]:
+    def _start(self, code: PackedCode, signature: bytes, delay: float, parent: TakenRun | None) -> Waits[None]:
         group, modules = self._coordinator, code.modules.digest if has_lifecycle(self._coordinator) else ""
         host = host_for(group)
-        ensure_workers = Either(lambda: host.ensure_workers(group, *filter(None, [modules])))
+        ensure_workers = SyncOrAsync(lambda: host.ensure_workers(group, *filter(None, [modules])))
         pools = _pools.setdefault(group, {})
 
-        def send(data: bytes, *submission: Any) -> Steps[Any]:
+        def send(data: bytes, *submission: Any) -> Waits[Any]:
             while True:
                 # Create the pool before the run, because this process may exit between the two.
                 if (pool := pools.get(modules)) is None:
                     pool = pools[modules] = yield ensure_workers
                 rest = () if pool == SHARED_POOL and not submission else (pool, *submission)
-                if (answer := (yield Calling(group.begin_run, self.name, data, host.now(), delay, *rest))) != CLOSED:
+                if (answer := (yield LazyCall(group.begin_run, self.name, data, host.now(), delay, *rest))) != CLOSED:
                     return answer
                 pools.pop(modules, None)
 
@@ -319,13 +330,13 @@ class Flow(Structure):
 
     def _submit(
         self,
-        send: Callable[..., Steps[Any]],
+        send: Callable[..., Waits[Any]],
         code: PackedCode,
         signature: bytes,
         parent: TakenRun | None,
         *,
         keep: bool,
-    ) -> Steps[Any]:
+    ) -> Waits[Any]:
         """Call ``send(code, submission)`` until the coordinator accepts it. Omit the code if arguments conflict."""
         group, data = self._coordinator, code.data
         is_child = parent is not None and parent.coordinator.name == group.name
@@ -347,16 +358,16 @@ class Flow(Structure):
             if answer not in (NO_MODULES, UNSIGNED, CONFLICT):
                 return answer
 
-    def _may_replace(self, signature: bytes, *, keep: bool) -> Steps[bool]:
+    def _may_replace(self, signature: bytes, *, keep: bool) -> Waits[bool]:
         """Compare the arguments with those of a stored run for which the coordinator has no signature."""
-        found = yield Calling(self._coordinator.run, self.name, sys.maxsize)
+        found = yield LazyCall(self._coordinator.run, self.name, sys.maxsize)
         if found is None or not (keep or (yield from self._status()).get("kept")):
             return True
         with suppress(Exception):  # the run is done, or its code cannot be loaded here
             return signature_of(loads_result(found[0])) == signature
         return True
 
-    def _report_conflict(self) -> Steps[None]:
+    def _report_conflict(self) -> Waits[None]:
         problem = f"the run {self.name!r} already exists with different arguments"
         advice = "Use another name, or forget() the run first"
         if (yield from self._status())["state"] == FAILED:
@@ -365,16 +376,16 @@ class Flow(Structure):
 
     # --- inspection and control ---------------------------------------------------------------------------------------
 
-    @both
-    def send(self, message: Any) -> Steps[None]:
+    @sync_and_async
+    def send(self, message: Any) -> Waits[None]:
         """Send a message to the run. The message is queued until the workflow calls `rayraft.receive`."""
         scope = SCOPE.get()
         data = scope.run.classes.dumps(message, portable=True) if isinstance(scope, Branch) else pickled(message)
         fitting(self._coordinator, "the message", data)
         refusal = BadCall(f"cannot deliver the message: the run {self.name!r} has not started or has already finished")
 
-        def sending() -> Steps[None]:
-            if not (yield Calling(self._coordinator.send_to_run, self.name, data)):
+        def sending() -> Waits[None]:
+            if not (yield LazyCall(self._coordinator.send_to_run, self.name, data)):
                 raise refusal
 
         group = self._coordinator
@@ -384,16 +395,16 @@ class Flow(Structure):
             yield from recorded(self, "send", sending)
             yield from self._restore_workers()
 
-    def _restore_workers(self) -> Steps[None]:
+    def _restore_workers(self) -> Waits[None]:
         """Ensure that a waiting run gets a worker. Without a supervisor, nothing else restarts killed actors."""
         group = self._coordinator
         if "lacks_workers" in group._group.queries and not isinstance(SCOPE.get(), Branch):
             with suppress(Exception):  # the caller must not repeat a command that has taken effect
-                if (yield Calling(group.lacks_workers, self.name)):
-                    yield in_thread(partial(host_for(group).restore_workers, group)).within(RESTORE_SECONDS)
+                if (yield LazyCall(group.lacks_workers, self.name)):
+                    yield in_thread(partial(host_for(group).restore_workers, group)).with_timeout(RESTORE_SECONDS)
 
-    @both
-    def status(self) -> Steps[dict[str, Any]]:
+    @sync_and_async
+    def status(self) -> Waits[dict[str, Any]]:
         """Return the run's ``state``, the number of recorded ``steps``, and other details.
 
         The states are ``working``, ``waiting`` (for one of Ray's workers), ``left`` (until an application calls
@@ -402,12 +413,12 @@ class Flow(Structure):
         """
         return (yield from recorded(self, "status", self._status, has_effect=False))  # type: ignore[no-any-return]
 
-    def _status(self) -> Steps[dict[str, Any]]:
-        found = yield Calling((yield from self._settled()).runs, self.name, exact=True)
+    def _status(self) -> Waits[dict[str, Any]]:
+        found = yield LazyCall((yield from self._settled()).runs, self.name, exact=True)
         return found.get(self.name, {"state": "not begun"})  # type: ignore[no-any-return]
 
-    @both
-    def cancel(self) -> Steps[bool]:
+    @sync_and_async
+    def cancel(self) -> Waits[bool]:
         """Cancel the run and its children. Return False if the run is already done or cancelled.
 
         `asyncio.CancelledError` is raised in the workflow at its next step or wait. The workflow may then run steps to
@@ -415,21 +426,21 @@ class Flow(Structure):
         """
         return (yield from recorded(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
 
-    @both
-    def terminate(self) -> Steps[bool]:
+    @sync_and_async
+    def terminate(self) -> Waits[bool]:
         """Cancel the run and its children without cleanup, or abort their cleanup. No further step starts."""
         return (yield from recorded(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
 
-    def _cancel(self, *, cleanup: bool) -> Steps[bool]:
+    def _cancel(self, *, cleanup: bool) -> Waits[bool]:
         group = self._coordinator
         if not has_lifecycle(group):
-            return bool((yield Calling(group.drop, RUNS, [self.name])))
-        cancelled: bool = yield Calling(group.cancel_run, self.name, cleanup)
+            return bool((yield LazyCall(group.drop, RUNS, [self.name])))
+        cancelled: bool = yield LazyCall(group.cancel_run, self.name, cleanup)
         yield from self._restore_workers()
         return cancelled
 
-    @both
-    def retry(self, step: int | None = None) -> Steps[bool]:
+    @sync_and_async
+    def retry(self, step: int | None = None) -> Waits[bool]:
         """Resume a failed or cancelled run. For any other run, change nothing and return False.
 
         Failed steps are repeated, but completed steps are not. If ``step`` is a step number from `rayraft flows steps`,
@@ -439,13 +450,13 @@ class Flow(Structure):
             raise BadCall(f"step must be a positive integer, as shown by `rayraft flows steps`, not {step!r}")
         return (yield from recorded(self, "retry", partial(self._retry, step)))  # type: ignore[no-any-return]
 
-    def _retry(self, step: int | None) -> Steps[bool]:
+    def _retry(self, step: int | None) -> Waits[bool]:
         group = self._coordinator
-        retried = (yield Calling(group.retry, RUNS, [self.name])) if step is None else (yield from self._rewind(step))
+        retried = (yield LazyCall(group.retry, RUNS, [self.name])) if step is None else (yield from self._rewind(step))
         yield from self._restore_workers()
         return bool(retried)
 
-    def _rewind(self, step: int) -> Steps[bool]:
+    def _rewind(self, step: int) -> Waits[bool]:
         group, status, history = self._coordinator, (yield from self._status()), (yield from self._history())
         if status["state"] in (DONE, "working", "not begun"):
             raise BadCall(f"cannot rewind the run {self.name!r} to step {step}: it is {status['state']}")
@@ -457,25 +468,25 @@ class Flow(Structure):
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
         if has_lifecycle(group):
-            rewound: bool = yield Calling(group.rewind_run, self.name, kept)
+            rewound: bool = yield LazyCall(group.rewind_run, self.name, kept)
         else:
-            rewound = (yield Calling(group.forget_run, self.name, kept)) and (
-                yield Calling(group.retry, RUNS, [self.name])
+            rewound = (yield LazyCall(group.forget_run, self.name, kept)) and (
+                yield LazyCall(group.retry, RUNS, [self.name])
             )
         needed = files_of(entry[3] for _, entry in history[:kept])
         remove_files({*files_of(entry[3] for _, entry in history[kept:])} - {*needed} if rewound else ())
         return rewound
 
-    @both
-    def forget(self) -> Steps[bool]:
+    @sync_and_async
+    def forget(self) -> Waits[bool]:
         """Delete the run so that its name can be reused. Return False if the run is unknown or executing."""
         forgotten: bool = yield from recorded(self, "forget", self._forget)
         self._is_started &= not forgotten
         return forgotten
 
-    def _forget(self) -> Steps[bool]:
+    def _forget(self) -> Waits[bool]:
         files = files_of(entry[3] for _, entry in (yield from self._history()))
-        forgotten = bool((yield Calling(self._coordinator.forget_run, self.name, None)))
+        forgotten = bool((yield LazyCall(self._coordinator.forget_run, self.name, None)))
         remove_files(files if forgotten else ())
         return forgotten
 
@@ -483,9 +494,9 @@ class Flow(Structure):
         """Return whether the run's stored code is the code that this object submitted."""
         return self._code is not None and self._coordinator.run(self.name, sys.maxsize)[0] == self._code[0].data
 
-    def _history(self) -> Steps[list[tuple[str, Step]]]:
+    def _history(self) -> Waits[list[tuple[str, Step]]]:
         history: list[tuple[str, Step]] = []
-        while (found := (yield Calling(self._coordinator.run, self.name, len(history)))) and found[-1]:
+        while (found := (yield LazyCall(self._coordinator.run, self.name, len(history)))) and found[-1]:
             history += found[-1]
         return history
 

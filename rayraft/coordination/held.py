@@ -7,7 +7,7 @@ from typing import Any
 
 from rayraft.client.interrupts import wait_for
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import Calling, Steps, both
+from rayraft.client.waiting import LazyCall, Waits, sync_and_async
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
 
@@ -107,25 +107,25 @@ class Holding:
         if not getattr(self, "ended", True):
             self._mailbox.release_later(self.ticket)
 
-    @both
-    def renew(self) -> Steps[None]:
+    @sync_and_async
+    def renew(self) -> Waits[None]:
         """Restart the TTL. Raise LockLost if it has already expired."""
         if self.ttl is None:
             return
         asked = uptime()
-        if self.is_over or not (yield Calling(self._mailbox.coordinator.renew, self.ticket, self.ttl)):
+        if self.is_over or not (yield LazyCall(self._mailbox.coordinator.renew, self.ticket, self.ttl)):
             self.lose()
             raise LockLost(
                 f"the TTL of {self.ttl} s expired before it was renewed, so another process may have taken over"
             )
         self._live_from(asked)
 
-    def catch_up(self, asked: float) -> Steps[None]:
+    def catch_up(self, asked: float) -> Waits[None]:
         """Renew if the grant may have come long after ``asked``, because the start of the TTL is then unknown."""
         if self.ttl is not None and uptime() - asked > self.ttl / 4:
             self._live_from(uptime())
             try:
-                yield from self.renew.steps()
+                yield from self.renew.generator()
             except BaseException:  # the caller may keep the exception, which keeps this holding alive
                 self._end("leave")
                 raise

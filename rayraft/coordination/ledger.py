@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import msgpack
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Calling, Steps, both
+from rayraft.client.waiting import LazyCall, Waits, sync_and_async
 from rayraft.coordination.tasks import Task, Tasks
 from rayraft.machine.digest import digest_of
 
@@ -92,31 +92,31 @@ class Progress(Tasks[Part]):
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__({"_items": None, **state, "_new": None})
 
-    @both
-    def plan(self, items: Iterable[Hashable] = ()) -> Steps[None]:
+    @sync_and_async
+    def plan(self, items: Iterable[Hashable] = ()) -> Waits[None]:
         """Add parts, starting with those passed to the constructor. A loop calls this when it starts."""
         if self._new is not None:
             of: tuple[Any, ...] = (self._items, len(self._new)) if self.knows_failures else ()
             for start in range(0, max(1, len(self._new)), PLANNED):
-                yield Calling(self._coordinator.plan, self._place, self._new[start : start + PLANNED], *of)
+                yield LazyCall(self._coordinator.plan, self._place, self._new[start : start + PLANNED], *of)
             self._new = None
         more = [*items]
         of = (self._items,) if self.knows_failures and self._items else ()
         for start in range(0, len(more), PLANNED):
-            yield Calling(self._coordinator.plan, self._place, more[start : start + PLANNED], *of)
+            yield LazyCall(self._coordinator.plan, self._place, more[start : start + PLANNED], *of)
 
     def _arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return self._ttl, [*finished], *((wait, self._attempts, self._items) if self.knows_failures else ())
 
-    def _next(self, limit: float | None) -> Steps[Part | None]:
+    def _next(self, limit: float | None) -> Waits[Part | None]:
         if self._new is not None:
-            yield from self.plan.steps()
+            yield from self.plan.generator()
         return (yield from super()._next(limit))
 
-    def _next_in_a_loop(self) -> Steps[Part | None]:
+    def _next_in_a_loop(self) -> Waits[Part | None]:
         part = yield from self._next(None)
         if part is None and self.knows_failures:
-            found = yield Calling(self._coordinator.failed, self._place, 4)
+            found = yield LazyCall(self._coordinator.failed, self._place, 4)
             if left := [repr(each[0]) for each in found.get(self._place, ())]:
                 names = ", ".join([*left[:3], "others"][: len(left)])
                 log.warning(
@@ -126,32 +126,32 @@ class Progress(Tasks[Part]):
                 )
         return part
 
-    @both
-    def take(self) -> Steps[Part | None]:
+    @sync_and_async
+    def take(self) -> Waits[Part | None]:
         """Return a part to work on, or None if all parts are done."""
         return (yield from self._next(None))
 
-    @both
-    def counts(self) -> Steps[dict[str, int]]:
+    @sync_and_async
+    def counts(self) -> Waits[dict[str, int]]:
         """Return the number of parts that are ``todo``, ``doing``, ``done`` and, if any, permanently ``failed``."""
         if self._new is not None:
-            yield from self.plan.steps()
+            yield from self.plan.generator()
         found = yield from self._summary()
         if self.knows_failures:  # Such a coordinator also tracks item lists, and only this object's list counts.
-            found = yield Calling(self._coordinator.counts, self._place, self._items)
+            found = yield LazyCall(self._coordinator.counts, self._place, self._items)
         counts = {state: found.get(state, 0) for state in ("todo", "doing", "done")}
         return {**counts, "failed": found["failed"]} if "failed" in found else counts
 
-    @both
-    def retry(self, *ids: Any) -> Steps[int]:
+    @sync_and_async
+    def retry(self, *ids: Any) -> Waits[int]:
         """Redo the given parts, even if they are done, or by default all failed parts. Return how many."""
         self._need("retry()")
-        return (yield Calling(self._coordinator.retry, self._place, ids, self._items))  # type: ignore[no-any-return]
+        return (yield LazyCall(self._coordinator.retry, self._place, ids, self._items))  # type: ignore[no-any-return]
 
-    @both
-    def forget(self) -> Steps[bool]:
+    @sync_and_async
+    def forget(self) -> Waits[bool]:
         """Discard all progress so that the job starts over. Return False if a part is being worked on."""
-        forgotten: bool = yield Calling(self._coordinator.forget, self._place)
+        forgotten: bool = yield LazyCall(self._coordinator.forget, self._place)
         return forgotten
 
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import Calling, Steps, both, task_or_thread, wait, wait_async
+from rayraft.client.waiting import LazyCall, Waits, sync_and_async, task_or_thread, wait, wait_async
 from rayraft.client.watch import Watch, watch
 from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, request
@@ -77,7 +77,7 @@ class _Turns(Structure):
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_entered": {}}
 
-    def _acquire(self, timeout: float | None, amount: int = 1, value: Any = None) -> Steps[Held | None]:
+    def _acquire(self, timeout: float | None, amount: int = 1, value: Any = None) -> Waits[Held | None]:
         timeout, since = seconds(timeout), uptime()
         options: dict[str, Any] = {
             name: given
@@ -97,7 +97,7 @@ class _Turns(Structure):
             yield from held.catch_up(since)
         return held
 
-    def _enter(self) -> Steps[Held]:
+    def _enter(self) -> Waits[Held]:
         who = task_or_thread()
         entered = self._entered.get(who, [])
         if self._size == 1 and any(not held.is_over for held in entered):
@@ -128,14 +128,14 @@ class _Turns(Structure):
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.__exit__(kind, error, trace)
 
-    @both
-    def holders(self) -> Steps[list[Holder]]:
+    @sync_and_async
+    def holders(self) -> Waits[list[Holder]]:
         """Return the current holders."""
         found = yield from self._summary()
         return [Holder(**each) for each in found.get("holding", ())]
 
-    @both
-    def waiting(self) -> Steps[list[str]]:
+    @sync_and_async
+    def waiting(self) -> Waits[list[str]]:
         """Return the waiting processes, in the order in which they will be served."""
         found = yield from self._summary()
         return list(found.get("waiting", ()))
@@ -167,13 +167,13 @@ class Lock(_Turns):
         """
         super().__init__(coordinator, name, ttl=ttl)
 
-    @both
-    def acquire(self, blocking: bool = True, timeout: float | None = None) -> Steps[Held | None]:
+    @sync_and_async
+    def acquire(self, blocking: bool = True, timeout: float | None = None) -> Waits[Held | None]:
         """Acquire the lock and return a `Held`. Return None if it is not available within ``timeout`` seconds."""
         return (yield from self._acquire(timeout if blocking else 0))
 
-    @both
-    def locked(self) -> Steps[bool]:
+    @sync_and_async
+    def locked(self) -> Waits[bool]:
         """Return whether any process holds the lock."""
         return bool((yield from self._summary()).get("holding"))
 
@@ -206,15 +206,15 @@ class Semaphore(_Turns):
         super().__init__(coordinator, name, ttl=ttl)
         self._size = _check_parts(value)
 
-    @both
-    def acquire(self, n: int = 1, *, blocking: bool = True, timeout: float | None = None) -> Steps[Held | None]:
+    @sync_and_async
+    def acquire(self, n: int = 1, *, blocking: bool = True, timeout: float | None = None) -> Waits[Held | None]:
         """Acquire ``n`` permits and return them as one `Held`. Return None after ``timeout`` seconds."""
         if not isinstance(n, int) or not 1 <= n <= self._size:
             raise BadCall(f"{self.name!r} has {self._size} permits, so acquire(n) accepts 1 to {self._size}, not {n!r}")
         return (yield from self._acquire(timeout if blocking else 0, n))
 
-    @both
-    def resize(self, value: int) -> Steps[None]:
+    @sync_and_async
+    def resize(self, value: int) -> Waits[None]:
         """Permanently change the number of permits for all users, whatever ``value`` they passed.
 
         Added permits go to waiters immediately. If the semaphore shrinks, holders keep their permits, and no more are
@@ -227,7 +227,7 @@ class Semaphore(_Turns):
                 "cluster.upgrade(rayraft.Coordinator), then rayraft.connect(...) to get a handle that supports "
                 "resize()"
             )
-        yield Calling(self._coordinator.resize, self._place, _check_parts(value))
+        yield LazyCall(self._coordinator.resize, self._place, _check_parts(value))
         self._size = value
 
 
@@ -255,8 +255,8 @@ class Election(_Turns):
 
     kind = "election"
 
-    @both
-    def lead(self, value: Any = None, *, timeout: float | None = None) -> Steps[Held | None]:
+    @sync_and_async
+    def lead(self, value: Any = None, *, timeout: float | None = None) -> Waits[Held | None]:
         """Wait until this process is the leader. Return None after ``timeout`` seconds or on `withdraw`.
 
         ``value``, such as an address, is published to other processes through `leader`.
@@ -271,8 +271,8 @@ class Election(_Turns):
         """
         Mailbox.of(self._coordinator).withdraw(self._place)
 
-    @both
-    def leader(self) -> Steps[Leader | None]:
+    @sync_and_async
+    def leader(self) -> Waits[Leader | None]:
         """Return the current leader, or None."""
         for each in (yield from self._summary()).get("holding", ()):
             return Leader(each["value"], each["token"])

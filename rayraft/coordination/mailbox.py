@@ -14,12 +14,12 @@ from functools import cache, partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
-from rayraft.client.client import CLOSED, Client, KeepAlive
+from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive
 from rayraft.client.handle import Handle
 from rayraft.client.identity import this_process
+from rayraft.client.node_errors import copy_error
 from rayraft.client.results import Result
-from rayraft.client.trouble import own
-from rayraft.client.waiting import ANSWER_SECONDS, Arrival, Calling, Limits, Steps
+from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, LazyCall, Timeouts, WaitableFuture, Waits
 from rayraft.coordination.lease import ProcessLease
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, LockLost, RayraftError
 from rayraft.machine.calls import encode_call
@@ -58,7 +58,7 @@ class Contender:
         self.answer: Any = _NOTHING  # a response that arrived before the caller started waiting
         # The latest event for the ticket, which may overtake the response. None means that the ticket is lost.
         self.latest: Any = _NOTHING
-        self.arrival: Arrival | None = None
+        self.arrival: WaitableFuture | None = None
         self.is_settled = self.is_withdrawn = False
 
     def end(self) -> None:
@@ -68,13 +68,13 @@ class Contender:
             self.is_settled = True
         self._mailbox.contenders.pop(self.ticket, None)
 
-    def wait_in_line(self) -> Arrival:
+    def wait_in_line(self) -> WaitableFuture:
         """Return a future for the response."""
-        arrival = Arrival()
+        arrival = WaitableFuture()
         with self._mailbox.lock:
             self.arrival = arrival
             if self._mailbox.error is not None:
-                arrival.set_exception(own(self._mailbox.error))
+                arrival.set_exception(copy_error(self._mailbox.error))
             elif self.answer is not _NOTHING:
                 arrival.set_result(self.answer)
         return arrival
@@ -86,7 +86,7 @@ class Contender:
             if arrival is None and self.answer is _NOTHING:
                 self.answer = answer
         if arrival is not None:
-            arrival.offer(answer)
+            arrival.resolve(answer)
 
     def __del__(self) -> None:
         if not getattr(self, "is_settled", True):  # Ctrl-C interrupted the normal cleanup
@@ -115,7 +115,7 @@ class Mailbox:
         self._held: dict[str, weakref.ref[Holding]] = {}
         self._posted: deque[tuple[str, tuple[Any, ...], Result]] = deque()  # fire-and-forget commands
         self._listens = False
-        self.started = Arrival()
+        self.started = WaitableFuture()
         self.lease = ProcessLease()
         self.error: BaseException | None = None
         _mailboxes.add(self)
@@ -144,7 +144,7 @@ class Mailbox:
             if self._listens:  # another thread connected first
                 return
             self._client, self._lifeline = client, lifeline
-            self.started, self.error, self._listens = Arrival(), None, True
+            self.started, self.error, self._listens = WaitableFuture(), None, True
         try:
             self._ask(Poll("", FROM_NOW, self._topic, exact=True, state=False))
         except BaseException:
@@ -167,7 +167,7 @@ class Mailbox:
     def enter(self, place: str, suffix: str = "") -> Contender:
         """Return a `Waiter` with a new ticket. An early response is buffered until the caller waits for it."""
         if self.error is not None:
-            raise own(self.error)
+            raise copy_error(self.error)
         contender = Contender(self, f"{self._topic[1:]}#{next(_numbers)}{suffix}", place)
         self.contenders[contender.ticket] = weakref.ref(contender)
         return contender
@@ -200,7 +200,7 @@ class Mailbox:
 
     def release_all(self) -> None:
         """Leave every wait queue and release every holding, because the handle is closed."""
-        self._fail(ClientClosed(CLOSED))
+        self._fail(ClientClosed(CLOSED_MESSAGE))
         for ticket in [*self._held]:
             self._revoke(ticket)
         for ticket in [*self.contenders]:
@@ -268,7 +268,7 @@ class Mailbox:
             waiting = [contender.arrival for contender in self._all_contenders()]
         for arrival in (self.started, *waiting):
             if arrival is not None:
-                arrival.offer(own(error))
+                arrival.resolve(copy_error(error))
 
     def _catch_up(self) -> None:
         """Query the state of all tickets after events were missed. Block until the group replies."""
@@ -287,7 +287,7 @@ class Mailbox:
             elif ticket not in waiting:
                 self._lose(ticket)
             elif (arrival := waiting[ticket]) is not None:  # otherwise its command may still be in flight
-                arrival.offer(LockLost("the group has no record of this request: send it again"))
+                arrival.resolve(LockLost("the group has no record of this request: send it again"))
         if answers is not None:
             self.lease.resume()
 
@@ -296,7 +296,7 @@ class Mailbox:
     def post(self, method: str, ticket: str, *args: Any) -> None:
         """Send a fire-and-forget command, batched with the next command if one follows immediately."""
         self.let_go(ticket)
-        timeout_s = self._timeout_s if method == "finish" else min(self._timeout_s, ANSWER_SECONDS)
+        timeout_s = self._timeout_s if method == "finish" else min(self._timeout_s, MIN_REPLY_TIMEOUT_SECONDS)
         try:
             result = self._client.command_soon(encode_call(method, (ticket, *args), {}), timeout_s)
             self._posted.append((method, (ticket, *args), result))
@@ -319,7 +319,7 @@ class Mailbox:
         advice = (
             "The request was withdrawn, so nothing will be acquired for it later. Try again when the group is available"
         )
-        return self._client.trouble.timeout(f"no response within {seconds:g} s", advice, outcome_known=True)
+        return self._client.node_errors.timeout_error(f"no response within {seconds:g} s", advice, outcome_known=True)
 
     def _resend_failed(self) -> None:
         """Drop the commands that were acknowledged, and resend those whose outcome is unknown."""
@@ -332,7 +332,7 @@ class Mailbox:
         for method, args in again:
             self.post(method, *args)
 
-    def settled(self, group: Handle) -> Steps[bool]:
+    def settled(self, group: Handle) -> Waits[bool]:
         """Wait until the group has applied all posted commands, so that later reads see their effects.
 
         Return whether it was necessary to wait.
@@ -340,7 +340,7 @@ class Mailbox:
         if all(result.done() for _, _, result in [*self._posted][-1:]):
             return False
         # A no-op that acts as a barrier, since commands apply in order.
-        yield Calling(group.withdraw, f"{self._topic[1:]}#0")
+        yield LazyCall(group.withdraw, f"{self._topic[1:]}#0")
         return True
 
 
@@ -418,7 +418,7 @@ def request(
     is_final: bool = False,
     suffix: str = "",
     **kwargs: Any,
-) -> Steps[Any]:
+) -> Waits[Any]:
     """Send a command that may have to queue. Return the response, or ``make(ticket, response)``.
 
     ``command`` receives ``name``, a new ticket that ends in ``suffix``, ``args`` and ``kwargs``. It returns None if the
@@ -426,31 +426,31 @@ def request(
     ``timeout_s``, return None, or raise CommandTimeout if the group has not replied at all. ``is_final`` means that a
     grant cannot be undone, so it counts even if it arrives late. Exceptions from the command propagate.
     """
-    limits = Limits(timeout_s, check_handle(coordinator)._timeout_s)
-    mailbox = Mailbox.of(coordinator, limits.seconds_to_answer)
+    limits = Timeouts(timeout_s, check_handle(coordinator)._timeout_s)
+    mailbox = Mailbox.of(coordinator, limits.reply_seconds_left)
     if not mailbox.started.done():
         try:
-            yield mailbox.started.within(limits.seconds_to_answer)
+            yield mailbox.started.with_timeout(limits.reply_seconds_left)
         except TimeoutError:
-            raise mailbox.silence(limits.answer_s) from None
-    group = coordinator if timeout_s is None else coordinator.options(timeout_s=limits.seconds_to_answer)
+            raise mailbox.silence(limits.reply_timeout_s) from None
+    group = coordinator if timeout_s is None else coordinator.options(timeout_s=limits.reply_seconds_left)
     contender = mailbox.enter(name, suffix)
     try:
-        answer = yield Calling(getattr(group, command), name, contender.ticket, *args, **kwargs)
+        answer = yield LazyCall(getattr(group, command), name, contender.ticket, *args, **kwargs)
         if answer is None:
             arrival = contender.wait_in_line()
             FREE_SLOT.get()()
             try:
-                answer = yield arrival.within(limits.seconds_left)
+                answer = yield arrival.with_timeout(limits.seconds_left)
             except TimeoutError:
-                last_s = min(coordinator._timeout_s, ANSWER_SECONDS if is_final else GOODBYE_SECONDS)
+                last_s = min(coordinator._timeout_s, MIN_REPLY_TIMEOUT_SECONDS if is_final else GOODBYE_SECONDS)
                 group = coordinator.options(timeout_s=last_s)
-                contender.is_settled = yield Calling(group.withdraw, contender.ticket)
+                contender.is_settled = yield LazyCall(group.withdraw, contender.ticket)
                 if contender.is_settled:
                     return None
-                answer = yield arrival.within(coordinator._timeout_s)  # the request was granted just now
+                answer = yield arrival.with_timeout(coordinator._timeout_s)  # the request was granted just now
         if mailbox.error is not None and not is_final:
-            raise own(mailbox.error)
+            raise copy_error(mailbox.error)
         made = make(contender.ticket, answer)
         if contender.latest is not _NOTHING:
             mailbox._update(contender.ticket, contender.latest)
@@ -463,6 +463,6 @@ def request(
             raise
         if contender.arrival is not None and mailbox.error is None:
             return None
-        raise own(mailbox.error or mailbox.silence(limits.answer_s)) from error.__cause__
+        raise copy_error(mailbox.error or mailbox.silence(limits.reply_timeout_s)) from error.__cause__
     finally:
         contender.end()

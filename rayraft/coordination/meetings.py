@@ -5,7 +5,7 @@ from __future__ import annotations
 from threading import BrokenBarrierError
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Calling, Steps, both
+from rayraft.client.waiting import LazyCall, Waits, sync_and_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.structure import Structure, seconds
 from rayraft.errors import BadCall
@@ -32,8 +32,8 @@ class Barrier(Structure):
             raise BadCall(f"the number of parties in a barrier must be a positive integer, not {parties!r}")
         self.parties = parties
 
-    @both
-    def wait(self, timeout: float | None = None) -> Steps[int]:
+    @sync_and_async
+    def wait(self, timeout: float | None = None) -> Waits[int]:
         """Wait until all parties have arrived. Return a unique rank from 0 to ``parties - 1``.
 
         Raise `threading.BrokenBarrierError` if they do not arrive within ``timeout`` seconds, or if one of them exits.
@@ -49,8 +49,8 @@ class Barrier(Structure):
             raise BrokenBarrierError(f"{self}: one of the waiting parties exited or stopped waiting")
         return rank
 
-    @both
-    def n_waiting(self) -> Steps[int]:
+    @sync_and_async
+    def n_waiting(self) -> Waits[int]:
         """Return the number of parties waiting at the barrier."""
         return (yield from self._summary()).get("waiting", 0)  # type: ignore[no-any-return]
 
@@ -74,25 +74,25 @@ class Latch(Structure):
             raise BadCall(f"the count of a latch must be a non-negative integer, not {count!r}")
         self._count = count
 
-    @both
-    def count_down(self, n: int = 1) -> Steps[int]:
+    @sync_and_async
+    def count_down(self, n: int = 1) -> Waits[int]:
         """Decrement the count by ``n`` and return the remaining count."""
-        left: int = yield Calling(self._coordinator.count_down, self._place, self._count, n)
+        left: int = yield LazyCall(self._coordinator.count_down, self._place, self._count, n)
         return left
 
-    @both
-    def wait(self, timeout: float | None = None) -> Steps[bool]:
+    @sync_and_async
+    def wait(self, timeout: float | None = None) -> Waits[bool]:
         """Wait until the count reaches 0. Return False if that takes longer than ``timeout`` seconds."""
         found = yield from request(self._coordinator, "pass_by", self._place, seconds(timeout), self._count)
         return found is not None
 
-    @both
-    def left(self) -> Steps[int]:
+    @sync_and_async
+    def left(self) -> Waits[int]:
         """Return the remaining count."""
         return (yield from self._summary()).get("left", self._count)  # type: ignore[no-any-return]
 
-    @both
-    def forget(self) -> Steps[bool]:
+    @sync_and_async
+    def forget(self) -> Waits[bool]:
         """Reset the latch. Return False if a process is waiting on it."""
-        forgotten: bool = yield Calling(self._coordinator.forget, self._place)
+        forgotten: bool = yield LazyCall(self._coordinator.forget, self._place)
         return forgotten

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any
 
-from rayraft.client.waiting import Both, Either, Steps
+from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, Waits
 from rayraft.coordination.journal import Branch
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.execution import WAIT, Claim, Suspension
@@ -21,10 +21,10 @@ from rayraft.errors import BadCall
 from rayraft.machine.arguments import pickled
 
 
-class _Function(Both[..., Any]):
+class _Function(SyncAndAsyncMethod[..., Any]):
     """A blocking function with a ``remote`` variant for coroutines."""
 
-    def __init__(self, steps: Callable[..., Steps[Any]]) -> None:
+    def __init__(self, steps: Callable[..., Waits[Any]]) -> None:
         super().__init__(steps, steps.__name__)
         functools.update_wrapper(self, steps)
 
@@ -57,7 +57,7 @@ def _deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Bra
 @_Function
 def sleep(
     seconds: float | timedelta | datetime = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
-) -> Steps[None]:
+) -> Waits[None]:
     """Sleep durably: the timer survives crashes, and a started run occupies no process while it sleeps.
 
     Given a `datetime`, sleep until that time. In a coroutine, write ``await rayraft.sleep.remote(days=3)``.
@@ -67,7 +67,7 @@ def sleep(
     span, minutes, hours, days = (_checked("sleep", each) for each in (span, minutes, hours, days))
     span = _checked("sleep", span + 60 * (minutes + 60 * (hours + 24 * days)))
     if not isinstance(scope, Branch):
-        yield Either(lambda: time.sleep(span), lambda: asyncio.sleep(span))
+        yield SyncOrAsync(lambda: time.sleep(span), lambda: asyncio.sleep(span))
         return
     run = scope.run
     branch, until = _deadline(scope, "sleep", span, *(() if isinstance(seconds, datetime) else (span,)))
@@ -79,13 +79,13 @@ def sleep(
 
     run.pauses[key] = Suspension(until)
     try:
-        yield Either(lambda: run.wait(branch, lambda: run.host.now() >= until, key, until), in_loop)
+        yield SyncOrAsync(lambda: run.wait(branch, lambda: run.host.now() >= until, key, until), in_loop)
     finally:
         del run.pauses[key]
 
 
 @_Function
-def receive(timeout: float | timedelta | datetime | None = None) -> Steps[Any]:
+def receive(timeout: float | timedelta | datetime | None = None) -> Waits[Any]:
     """Return the run's next message from `Flow.send`.
 
     Raise TimeoutError after ``timeout``, a duration or a deadline. The wait is durable, like `sleep`. Call this in the

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Steps, both
+from rayraft.client.waiting import Waits, sync_and_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.structure import check_delay, seconds
 from rayraft.coordination.tasks import Task, Tasks
@@ -85,7 +85,7 @@ class Queue(Tasks[Job]):
         super().__init__(coordinator, name, ttl, attempts)
         self.maxsize = maxsize
 
-    @both
+    @sync_and_async
     def put(
         self,
         item: Any,
@@ -94,7 +94,7 @@ class Queue(Tasks[Job]):
         *,
         id: str | None = None,
         delay: float = 0,
-    ) -> Steps[bool]:
+    ) -> Waits[bool]:
         """Add a job. If the queue is full, wait for space and raise `queue.Full` after ``timeout`` seconds.
 
         An ``id`` makes the call idempotent: if a job with this ID exists or is among the last 100,000 completed,
@@ -102,7 +102,7 @@ class Queue(Tasks[Job]):
         """
         return bool((yield from self._put([item], block, timeout, None if id is None else [id], delay)))
 
-    @both
+    @sync_and_async
     def put_many(
         self,
         items: Iterable[Any],
@@ -111,7 +111,7 @@ class Queue(Tasks[Job]):
         *,
         ids: Iterable[str] | None = None,
         delay: float = 0,
-    ) -> Steps[int]:
+    ) -> Waits[int]:
         """Add several jobs atomically and return how many are new.
 
         A batch larger than ``maxsize`` waits until the queue is empty. ``ids`` lists the IDs of the jobs, in the same
@@ -121,7 +121,7 @@ class Queue(Tasks[Job]):
 
     def _put(
         self, items: list[Any], block: bool, timeout: float | None, ids: list[str] | None, delay: float
-    ) -> Steps[int]:
+    ) -> Waits[int]:
         limit = seconds(timeout) if block else 0
         more: tuple[Any, ...] = ()
         if ids is not None or delay:
@@ -142,16 +142,16 @@ class Queue(Tasks[Job]):
     def _arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return wait, True, self._ttl, [*finished], *((self._attempts or 0,) if self.knows_failures else ())
 
-    @both
-    def take(self, block: bool = True, timeout: float | None = None) -> Steps[Job]:
+    @sync_and_async
+    def take(self, block: bool = True, timeout: float | None = None) -> Waits[Job]:
         """Take the oldest job, waiting for one if necessary. Raise `queue.Empty` after ``timeout`` seconds."""
         job = yield from self._next(seconds(timeout) if block else 0)
         if job is None:
             raise queue.Empty
         return job
 
-    @both
-    def get(self, block: bool = True, timeout: float | None = None) -> Steps[Any]:
+    @sync_and_async
+    def get(self, block: bool = True, timeout: float | None = None) -> Waits[Any]:
         """Remove the oldest job and return its value. Raise `queue.Empty` as `take` does.
 
         The job is lost if this process exits before finishing the work. Use `take` to prevent that.
@@ -167,13 +167,13 @@ class Queue(Tasks[Job]):
     def get_nowait(self) -> Any:
         return self.get(block=False)
 
-    @both
-    def qsize(self) -> Steps[int]:
+    @sync_and_async
+    def qsize(self) -> Waits[int]:
         """Return the number of waiting jobs, excluding those that have been taken."""
         return (yield from self._summary()).get("size", 0)  # type: ignore[no-any-return]
 
-    @both
-    def taken(self) -> Steps[int]:
+    @sync_and_async
+    def taken(self) -> Waits[int]:
         """Return the number of jobs that have been taken but are not done."""
         return (yield from self._summary()).get("taken", 0)  # type: ignore[no-any-return]
 

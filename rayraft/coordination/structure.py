@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Calling, Limits, Steps
+from rayraft.client.waiting import LazyCall, Timeouts, Waits
 from rayraft.errors import BadCall, BadConfiguration
 
 
@@ -21,16 +21,16 @@ class Structure:
         self.name = name
         self._place = f"{self.kind}/{name}"
 
-    def _settled(self) -> Steps[Handle]:
+    def _settled(self) -> Waits[Handle]:
         """Wait until this process's posted commands are applied, and return the handle to use for reads."""
-        group, limits = self._coordinator, Limits(None, self._coordinator._timeout_s)
+        group, limits = self._coordinator, Timeouts(None, self._coordinator._timeout_s)
         if (mailbox := group._access.mailbox) is not None and (yield from mailbox.settled(group)):
-            group = group.options(timeout_s=limits.seconds_to_answer)
+            group = group.options(timeout_s=limits.reply_seconds_left)
         return group
 
-    def _summary(self) -> Steps[dict[str, Any]]:
+    def _summary(self) -> Waits[dict[str, Any]]:
         group = yield from self._settled()
-        found: dict[str, Any] | None = yield Calling(group.look, self._place)
+        found: dict[str, Any] | None = yield LazyCall(group.look, self._place)
         return found or {}
 
     def __repr__(self) -> str:

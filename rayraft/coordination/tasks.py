@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import Calling, Steps, both, wait, wait_async
+from rayraft.client.waiting import LazyCall, Waits, sync_and_async, wait, wait_async
 from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, defer, request
 from rayraft.coordination.structure import Structure, check_ttl, earlier
@@ -55,8 +55,8 @@ class Task(Holding):
         self._source = source
         self.attempt = attempt
 
-    @both
-    def done(self) -> Steps[bool]:
+    @sync_and_async
+    def done(self) -> Waits[bool]:
         """Mark the task as done. Return False if it was already lost, in which case it will be redelivered."""
         if self.ended:
             return False
@@ -77,7 +77,7 @@ class Task(Holding):
         else:
             self._end("leave")
 
-    def finish_steps(self) -> Steps[None]:
+    def finish_steps(self) -> Waits[None]:
         """Mark the task as done and wait until that is committed."""
         if not self.ended:
             self.ended = True
@@ -143,7 +143,7 @@ class Tasks(Structure, Generic[OneTask]):
 
     # --- taking tasks -------------------------------------------------------------------------------------------------
 
-    def _next(self, limit: float | None) -> Steps[OneTask | None]:
+    def _next(self, limit: float | None) -> Waits[OneTask | None]:
         """Return a task, or None if none arrives within ``limit`` seconds or none remain."""
         since = uptime()
         self._goes_on = since - self._ended_at < SOON
@@ -160,7 +160,7 @@ class Tasks(Structure, Generic[OneTask]):
             yield from found.catch_up(since)
         return found
 
-    def _next_in_a_loop(self) -> Steps[OneTask | None]:
+    def _next_in_a_loop(self) -> Waits[OneTask | None]:
         return self._next(None)
 
     def __iter__(self) -> Iterator[OneTask]:
@@ -179,19 +179,19 @@ class Tasks(Structure, Generic[OneTask]):
 
     # --- finishing tasks ----------------------------------------------------------------------------------------------
 
-    def finish(self, ticket: str) -> Steps[bool]:
+    def finish(self, ticket: str) -> Waits[bool]:
         """Mark a task as done and wait until that is committed. Return whether the ticket still held the task."""
         mailbox = Mailbox.of(self._coordinator)
         mailbox.let_go(ticket)
         try:
-            done: bool = yield Calling(self._coordinator.finish, ticket)
+            done: bool = yield LazyCall(self._coordinator.finish, ticket)
         except BaseException:
             self._finish_later(mailbox, ticket)
             raise
         self._ended_at = uptime()
         return done
 
-    def finish_and_go_on(self, ticket: str) -> Steps[None]:
+    def finish_and_go_on(self, ticket: str) -> Waits[None]:
         """Like `finish`, but also prefetch the next task if the worker is likely to request it immediately."""
         if not (self._goes_on and self.knows_failures):
             yield from self.finish(ticket)
@@ -243,12 +243,12 @@ class Tasks(Structure, Generic[OneTask]):
                 _, task = self._prefetched.popleft()
                 task._end("put_back")
 
-    def _summary(self) -> Steps[dict[str, Any]]:
+    def _summary(self) -> Waits[dict[str, Any]]:
         self.give_back_brought()
         return (yield from super()._summary())
 
-    @both
-    def workers(self) -> Steps[list[str]]:
+    @sync_and_async
+    def workers(self) -> Waits[list[str]]:
         """Return the processes that hold an unfinished job or part."""
         return list((yield from self._summary()).get("workers", ()))
 
@@ -263,29 +263,29 @@ class Tasks(Structure, Generic[OneTask]):
         if not self.knows_failures:
             raise earlier(self._coordinator, what)
 
-    @both
-    def failed(self) -> Steps[list[Failure]]:
+    @sync_and_async
+    def failed(self) -> Waits[list[Failure]]:
         """Return the dead-lettered tasks, followed by those that are waiting out a backoff."""
         self._need("failed()")
         yield from self._summary()
-        found = yield Calling(self._coordinator.failed, self._place, sys.maxsize)
+        found = yield LazyCall(self._coordinator.failed, self._place, sys.maxsize)
         return [Failure(*each) for each in found.get(self._place, ())]
 
-    @both
-    def retry(self, *ids: Any) -> Steps[int]:
+    @sync_and_async
+    def retry(self, *ids: Any) -> Waits[int]:
         """Retry the tasks with these IDs now, or by default all failed tasks. Return how many were found."""
         self._need("retry()")
-        return (yield Calling(self._coordinator.retry, self._place, ids))  # type: ignore[no-any-return]
+        return (yield LazyCall(self._coordinator.retry, self._place, ids))  # type: ignore[no-any-return]
 
-    @both
-    def cancel(self, *ids: Any) -> Steps[int]:
+    @sync_and_async
+    def cancel(self, *ids: Any) -> Waits[int]:
         """Cancel the tasks with these IDs. Return how many were found.
 
         A worker that currently holds one of them is notified through the task's ``lost`` event.
         """
         self._need("cancel()")
         self.give_back_brought()
-        return (yield Calling(self._coordinator.drop, self._place, ids))  # type: ignore[no-any-return]
+        return (yield LazyCall(self._coordinator.drop, self._place, ids))  # type: ignore[no-any-return]
 
 
 @cache

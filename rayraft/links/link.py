@@ -168,7 +168,7 @@ def _deliver(done: Done, answer: bytes | BaseException) -> None:
 
 
 class LinkCall(Struct):
-    """A call in flight. Implements `rayraft.client.endpoints.Pending`."""
+    """A call in flight. Implements `rayraft.client.endpoints.PendingReply`."""
 
     link: Link
     number: int

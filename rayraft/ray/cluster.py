@@ -15,8 +15,8 @@ import ray
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Access, Handle, PartHandle
-from rayraft.client.waiting import ANSWER_SECONDS
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle
+from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.errors import BadConfiguration, GroupExists, NoSuchGroup, WrongVersion
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.user_class import plain_class
@@ -352,7 +352,7 @@ class Cluster(GroupActors):
             values.teach_ray_client()
         client = client_of(self, config)
         self._clients.append(client)
-        return Handle(Access(lambda _: (client, client.hold()), config), self, timeout_s)
+        return Handle(ClientProvider(lambda _: (client, client.hold()), config), self, timeout_s)
 
 
 @stored_with(4)
@@ -372,7 +372,7 @@ class Passed:
     def passed(self, config: ClientConfig) -> Passed:
         return replace(self, config=config)
 
-    def access(self) -> Access:
+    def access(self) -> ClientProvider:
         return shared_access(self.name, self.config)
 
 
@@ -393,7 +393,7 @@ ForkingPickler.register(Passed, _reduce_for_child)
 def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
     """Return a handle to a single group. `rayraft.connect` also handles sharded objects."""
     cluster = find_cluster(name)
-    with deadline(max(timeout_s, ANSWER_SECONDS)):
+    with deadline(max(timeout_s, MIN_REPLY_TIMEOUT_SECONDS)):
         handle = cluster.handle(config or ClientConfig(), timeout_s)
     return PartHandle(handle._access, cluster, timeout_s) if is_shard(name) else handle
 

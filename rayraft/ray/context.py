@@ -7,7 +7,7 @@ import socket
 
 import ray
 
-from rayraft.client.client import FORKED
+from rayraft.client.client import FORKED_MESSAGE
 from rayraft.errors import ClientClosed
 
 CONNECT_SECONDS = 5.0
@@ -19,7 +19,7 @@ _ending = _was_connected = False
 def refuse_a_fork() -> None:
     """Raise ClientClosed in a forked child of a process that used Ray, since the connections are the parent's."""
     if _forked:
-        raise ClientClosed(FORKED)
+        raise ClientClosed(FORKED_MESSAGE)
 
 
 def is_ray_client() -> bool:

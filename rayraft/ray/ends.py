@@ -9,7 +9,7 @@ from typing import Any
 
 import ray
 
-from rayraft.client.identity import has_ended, host_of
+from rayraft.client.identity import has_exited, host_of
 from rayraft.raft.types import NodeId
 from rayraft.ray.names import node_handle
 from rayraft.ray.placement import Place
@@ -53,4 +53,4 @@ def _answers(questions: Iterable[Any], count: int, timeout_s: float) -> dict[str
 
 def which_ended(processes: Collection[str]) -> dict[str, bool | None]:
     """Return whether each process has exited, or None for a process that did not run on this machine."""
-    return {process: has_ended(process) for process in processes}
+    return {process: has_exited(process) for process in processes}

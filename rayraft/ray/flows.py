@@ -20,7 +20,7 @@ from typing import Any
 import ray
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import ANSWER_SECONDS, wait
+from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, wait
 from rayraft.coordination.mailbox import FREE_SLOT
 from rayraft.coordination.replay import code
 from rayraft.coordination.replay.execution import TakenRun
@@ -349,7 +349,10 @@ class WorkerKeeper:
             create_workers(self._group, SHARED_POOL)
         if gone := self._seen - actors - shared:
             # Retry later if the group is unavailable, because the supervisor must go on to repair it.
-            with contextlib.suppress(RayraftError), connect(self._group, timeout_s=ANSWER_SECONDS) as coordinator:
+            with (
+                contextlib.suppress(RayraftError),
+                connect(self._group, timeout_s=MIN_REPLY_TIMEOUT_SECONDS) as coordinator,
+            ):
                 restore_workers(coordinator)
                 self._seen -= gone
 

@@ -6,7 +6,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from rayraft.client.identity import boot_id, has_ended, process_name
+from rayraft.client.identity import boot_id, has_exited, process_name
 from rayraft.client.uptime import uptime
 from rayraft.ray.ground import is_local_disk, ray_cluster_of
 from rayraft.storage.lease import DirectoryLease, LeaseOwner
@@ -29,4 +29,4 @@ def refuse_if_leased(directory: str | Path) -> None:
 def _lease_on(directory: str | Path) -> DirectoryLease:
     cluster = ray_cluster_of(str(os.getpid()))
     owner = LeaseOwner(os.uname().nodename, process_name(), boot_id(), cluster.address if cluster else "")
-    return DirectoryLease(directory, owner, has_ended, shared=not is_local_disk(directory), clock=uptime)
+    return DirectoryLease(directory, owner, has_exited, shared=not is_local_disk(directory), clock=uptime)

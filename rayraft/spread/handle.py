@@ -14,8 +14,8 @@ from types import TracebackType
 from typing import Any
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import Access, Batch, Handle, Method, PassedGroup
-from rayraft.client.hints import refuse_await
+from rayraft.client.handle import Batch, ClientProvider, Handle, Method, PassedGroup
+from rayraft.client.hints import reject_await
 from rayraft.client.results import Packet, Result
 from rayraft.errors import BadCall, ClientClosed, CommandFailed
 from rayraft.machine.arguments import SealedArguments
@@ -97,14 +97,14 @@ class ShardedHandle(Handle):
         return handle
 
     @property
-    def _access(self) -> Access:  # type: ignore[override]
+    def _access(self) -> ClientProvider:  # type: ignore[override]
         raise BadCall(
             f"{self.name!r} has {len(self._router.table.joined)} shards, but this operation needs a single shard: "
             f"pass a key, or a prefix that contains a complete {{tag}}. Locks and queues need a separate "
             "rayraft.Coordinator group"
         )
 
-    def _of_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
+    def _handle_for_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
         router = self._router
         if not (exact or tag_of(topic)) and len(router.ask().joined) > 1:
             return self
@@ -263,7 +263,7 @@ class ShardedMethod:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for the reply, and return the result."""
         if running_loop() is not None:
-            refuse_await(sys._getframe(1), self._name)
+            reject_await(sys._getframe(1), self._name)
         if self._key >= len(args):
             return self._begin(args, kwargs, waits=True).result()
         while True:
@@ -404,7 +404,7 @@ class ShardedBatch:
         if len(self._batches) > 1 and not self._handle._in_parts:
             raise not_one_step("a batch", len(self._batches))
         for number, batch in self._batches.items():
-            batch._packet.whole = not self._handle._in_parts
+            batch._packet.atomic = not self._handle._in_parts
             try:
                 if number == MOVING:
                     raise Elsewhere

@@ -112,7 +112,7 @@ class Router:
     def client(self, handle: Handle) -> Client:
         """Return a shard's client, set up to notify this router when keys have moved."""
         client, _ = handle._access.client(handle._timeout_s)
-        client.on_elsewhere = self._on_elsewhere
+        client.on_keys_moved = self._on_elsewhere
         return client
 
     def wake(self, *refusing: Client) -> None:
@@ -149,7 +149,9 @@ class Router:
         with self._changed:
             self._unsent.append((reads, packet))
             before = self._wakes
-            self._wait(lambda: self._served > before, packet.patience)  # this thread's later calls must not overtake it
+            self._wait(
+                lambda: self._served > before, packet.max_timeout
+            )  # this thread's later calls must not overtake it
 
     def send(self, call: bytes, reads: Reads | None, timeout_s: float) -> Result:
         """Send a call as soon as the owner of its keys is known."""
@@ -217,7 +219,7 @@ class Router:
         losers = [
             number
             for number, handle in enumerate(ways.handles)
-            if number in lost or number >= groups or ((held := handle._access.held) and held.halted)
+            if number in lost or number >= groups or ((held := handle._access.current_client) and held.halted)
         ]
         handles = list(ways.handles)
         if groups > len(handles):
@@ -247,7 +249,7 @@ class Router:
             refusing, unsent, wakes = self._refusing, self._unsent, self._wakes
             self._refusing, self._unsent = [], []
         for client in dict.fromkeys([*refusing, *losers]):
-            for reads, packet in client.give_back():
+            for reads, packet in client.drain():
                 self._waiting += self._opened(reads, packet, client)
         for reads, packet in unsent:
             self._waiting += self._opened(reads, packet)
@@ -268,7 +270,7 @@ class Router:
         A call also waits if it shares a key with a waiting call. The slots of all waiting calls are set to `MOVING` in
         ``owners``. Calls that are rejected again after a resend keep their original order.
         """
-        refused.sort(key=lambda one: one.packet.order)
+        refused.sort(key=lambda one: one.packet.sort_key)
         held: list[Refused] = []
         going: list[tuple[Refused, set[int]]] = []
         blocked = {slot for slot, owner in enumerate(owners) if owner == MOVING}
@@ -311,12 +313,12 @@ class Router:
 
     def _opened(self, reads: Reads | None, packet: Packet, client: Client | None = None) -> list[Refused]:
         """Split a packet into calls that can be resent separately, unless they must stay together."""
-        packet.order = packet.order or (next(self._order),)
+        packet.sort_key = packet.sort_key or (next(self._order),)
         calls = packet.seal()
-        if not calls or (packet.deadline < time.monotonic() and not packet.awaited):
-            packet.fail(packet.withdrawn())
+        if not calls or (packet.deadline < time.monotonic() and not packet.waiter_count):
+            packet.fail(packet.withdrawn_error())
             return []
-        if packet.whole or len(calls) == 1:
+        if packet.atomic or len(calls) == 1:
             slots = [self._slots(call) for call in calls]
             together = None if None in slots else frozenset[int]().union(*filter(None, slots))
             return [Refused(reads, packet, together, client)]
@@ -359,14 +361,16 @@ def split(
             whole.complete(Reply(decoded=results))
 
     for position, call in calls.items():
-        packets[position] = Packet(order=(*whole.order, position), deadline=whole.deadline, then=on_end)
-        packets[position].add(call, whole.patience)
+        packets[position] = Packet(sort_key=(*whole.sort_key, position), deadline=whole.deadline, on_complete=on_end)
+        packets[position].add(call, whole.max_timeout)
     return packets
 
 
 def renewed(handle: Handle) -> Handle:
     """Return a handle with a new client."""
-    return Handle(handle._access.anew(), handle._group, handle._timeout_s, handle._reads, handle._fence, handle._trace)
+    return Handle(
+        handle._access.with_new_client(), handle._group, handle._timeout_s, handle._reads, handle._fence, handle._trace
+    )
 
 
 def _wake_router(

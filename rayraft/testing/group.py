@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Access, Handle
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle
 from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError, StateDiverged
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.marks import marked_methods
@@ -37,7 +37,7 @@ class LocalGroup:
         self._key = secrets.token_hex(8)
         self._lock = threading.RLock()
         self._clients: list[Client] = []
-        self._accesses: list[Access] = []
+        self._accesses: list[ClientProvider] = []
         self.node = LocalNode(blueprint, clock, self._disconnect)
         _open[self._key] = self
 
@@ -45,15 +45,15 @@ class LocalGroup:
         """Return a handle with its own client."""
         return Handle(self._new_access(config or ClientConfig(), shared=False), self, timeout_s)
 
-    def _new_access(self, config: ClientConfig, *, shared: bool) -> Access:
+    def _new_access(self, config: ClientConfig, *, shared: bool) -> ClientProvider:
         with self._lock:
             client = self._shared_client[0] if shared else self._new_client(config)
-            self._accesses.append(access := Access(lambda _: (client, client.hold()), config, shared=shared))
+            self._accesses.append(access := ClientProvider(lambda _: (client, client.hold()), config, shared=shared))
         return access
 
     def _new_client(self, config: ClientConfig) -> Client:
-        if self.node.gone is not None:
-            raise self.node.gone
+        if self.node.shutdown_error is not None:
+            raise self.node.shutdown_error
         self._clients.append(client := Client(self.node, replace(config, session_ttl=LIFETIME)))
         return client
 
@@ -74,7 +74,7 @@ class LocalGroup:
     def passed(self, config: ClientConfig) -> LocalGroup:
         return self
 
-    def access(self) -> Access:
+    def access(self) -> ClientProvider:
         return self._new_access(ClientConfig(), shared=True)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -90,7 +90,7 @@ class LocalGroup:
 
     def close(self) -> None:
         """Disconnect all handles, stop the node, and verify its log. Raises StateDiverged."""
-        has_failed = self.node.gone is not None
+        has_failed = self.node.shutdown_error is not None
         for access in [*self._accesses]:
             if access.mailbox is not None:  # notify lock holders and workflow runs
                 access.close()

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from math import inf
 from queue import Empty, SimpleQueue
 
-from rayraft.client.endpoints import Done
+from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.leader import View
 from rayraft.errors import BadConfiguration, RayraftError, StateDiverged
 from rayraft.machine.moment import MOMENT
@@ -54,7 +54,7 @@ class LocalNode:
     nodes = (NODE,)
 
     def __init__(self, blueprint: Blueprint, clock: SandboxClock, on_failure: Callable[[RayraftError], None]) -> None:
-        self.gone: RayraftError | None = None
+        self.shutdown_error: RayraftError | None = None
         self._blueprint, self._clock, self._on_failure = blueprint, clock, on_failure
         self._log, self._snapshots = MemoryLogStore(Configuration(voters=self.nodes)), MemorySnapshotStore()
         self._entries: list[Entry] = []  # the complete log, for `verify`
@@ -94,21 +94,23 @@ class LocalNode:
 
     def _main(self) -> None:
         timeout = 0.0
-        while self.gone is None:
+        while self.shutdown_error is None:
             try:
                 work = self._inbox.get(timeout=timeout)
             except Empty:
                 work = _nothing
             try:
                 with as_node():
-                    if self.gone is None:
+                    if self.shutdown_error is None:
                         MOMENT.time = self._replica.machine.time  # a query may be answered immediately
                         work(self._replica)
                         self._turn()
                         timeout = min(max(0.0, self._replica.next_deadline - self._now()), 60.0)
             except BaseException as error:  # a real node's process would exit here
-                self.gone = error if isinstance(error, RayraftError) else RayraftError(f"the node failed: {error!r}")
-                self._on_failure(self.gone)
+                self.shutdown_error = (
+                    error if isinstance(error, RayraftError) else RayraftError(f"the node failed: {error!r}")
+                )
+                self._on_failure(self.shutdown_error)
 
     def _turn(self) -> None:
         MOMENT.time = self._replica.machine.time
@@ -166,7 +168,7 @@ class LocalNode:
 
     def stop(self, reason: RayraftError) -> None:
         with as_node():
-            self.gone = self.gone or reason
+            self.shutdown_error = self.shutdown_error or reason
             self._replica.close()
         self._inbox.put(_nothing)
         self._thread.join()
@@ -182,19 +184,21 @@ class LocalNode:
     def close(self) -> None:
         """Do nothing: clients have no connections."""
 
-    def submit(self, node: NodeId, request: bytes, done: Done) -> None:
+    def submit(self, node: NodeId, request: bytes, done: ReplyCallback) -> None:
         self._inbox.put(lambda replica: replica.submit(request, done))
 
-    def submit_traced(self, node: NodeId, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]) -> None:
+    def submit_traced(
+        self, node: NodeId, request: bytes, done: ReplyCallback, on_steps: Callable[[LeaderSteps], None]
+    ) -> None:
         self.submit(node, request, done)
 
-    def query(self, node: NodeId, queries: bytes, done: Done) -> None:
+    def query(self, node: NodeId, queries: bytes, done: ReplyCallback) -> None:
         self._inbox.put(lambda replica: replica.query(queries, done))
 
-    def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
+    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
         self._inbox.put(lambda replica: replica.watch(poll, done))
 
-    def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
+    def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         if leader != NODE:
             self._inbox.put(lambda replica: done(View(replica.raft.term, NODE, self.nodes).encode()))
 

@@ -146,7 +146,7 @@ class Sandbox:
                     group.node.catch_up()
 
     def _serving(self) -> list[LocalGroup]:
-        return [group for group in self._groups.values() if group.node.gone is None]
+        return [group for group in self._groups.values() if group.node.shutdown_error is None]
 
     def _next_timer(self) -> float:
         """Return the wall-clock time of the next timer in any object or run."""

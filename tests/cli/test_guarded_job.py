@@ -16,7 +16,7 @@ import pytest
 import rayraft
 from rayraft.cli import job_guard
 from rayraft.cli.guarded_job import GUARD_COMMAND, guarded_job
-from rayraft.client.identity import has_ended, process_name
+from rayraft.client.identity import has_exited, process_name
 from tests.macos.support import ROOT, without_linux
 from tests.ray.support import wait_until
 
@@ -111,10 +111,10 @@ def test_the_holder_outlives_the_job_when_rayraft_lock_is_killed(start: Start, k
     locked = start()
     kill(locked.front.pid, signal.SIGKILL)
     assert locked.line() == "terminated"
-    assert has_ended(locked.holder) is False
+    assert has_exited(locked.holder) is False
     locked.end_daemon()
-    wait_until(lambda: has_ended(locked.holder))
-    assert has_ended(locked.daemon)
+    wait_until(lambda: has_exited(locked.holder))
+    assert has_exited(locked.daemon)
 
 
 @pytest.mark.long
@@ -125,7 +125,7 @@ def test_a_process_that_ignores_sigterm_is_killed_when_the_lock_cannot_be_kept(s
     os.kill(victim, signal.SIGUSR1 if cause == "lost" else signal.SIGKILL)
     assert locked.line() == "terminated"
     assert locked.line() == ("" if cause == "killed" else "released")
-    assert has_ended(locked.daemon)
+    assert has_exited(locked.daemon)
     assert locked.front.wait() != 0
 
 
@@ -153,7 +153,7 @@ def test_no_job_starts_without_the_lock(tmp_path: Path) -> None:
     before = rayraft.this_process()
     with guarded_job(["touch", str(tmp_path / "ran")]):
         holder = rayraft.this_process()
-    assert has_ended(holder)
+    assert has_exited(holder)
     assert rayraft.this_process() == before
     assert not (tmp_path / "ran").exists()
 

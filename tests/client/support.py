@@ -12,7 +12,7 @@ from typing import Any
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
-from rayraft.client.endpoints import Done
+from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.leader import View
 from rayraft.client.results import Result
 from rayraft.errors import RayraftError
@@ -45,7 +45,7 @@ class Call:
     kind: str
     node: NodeId
     data: bytes
-    done: Done
+    done: ReplyCallback
 
     @property
     def header(self) -> RequestHeader:
@@ -77,7 +77,7 @@ class Deferred:
     There may be several answers.
     """
 
-    def __init__(self, done: Done, patience: float = PATIENCE) -> None:
+    def __init__(self, done: ReplyCallback, patience: float = PATIENCE) -> None:
         self._done = done
         self._patience = patience
         self._answers: SimpleQueue[bytes | BaseException] = SimpleQueue()
@@ -119,10 +119,12 @@ class Scripted:
     nodes: tuple[NodeId, ...] = NODES
     react: Callable[[Call], Any] | None = None
     calls: SimpleQueue[Call] = field(default_factory=SimpleQueue)
-    watches: dict[NodeId, SimpleQueue[Done]] = field(default_factory=lambda: {node: SimpleQueue() for node in NODES})
+    watches: dict[NodeId, SimpleQueue[ReplyCallback]] = field(
+        default_factory=lambda: {node: SimpleQueue() for node in NODES}
+    )
     seen: list[Call] = field(default_factory=list)
     deferred: list[Deferred] | None = None
-    gone: RayraftError | None = None
+    shutdown_error: RayraftError | None = None
 
     def refresh(self, delay_s: float = 0.0) -> None:
         """Do nothing: the members never change here."""
@@ -130,16 +132,16 @@ class Scripted:
     def close(self) -> None:
         """Do nothing: there are no connections."""
 
-    def submit(self, node: NodeId, request: bytes, done: Done) -> Deferred | None:
+    def submit(self, node: NodeId, request: bytes, done: ReplyCallback) -> Deferred | None:
         return self._arrive("submit", node, request, done)
 
-    def query(self, node: NodeId, queries: bytes, done: Done) -> Deferred | None:
+    def query(self, node: NodeId, queries: bytes, done: ReplyCallback) -> Deferred | None:
         return self._arrive("query", node, queries, done)
 
-    def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
+    def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         self.watches[node].put(done)
 
-    def _arrive(self, kind: str, node: NodeId, data: bytes, done: Done) -> Deferred | None:
+    def _arrive(self, kind: str, node: NodeId, data: bytes, done: ReplyCallback) -> Deferred | None:
         pending = None
         if self.deferred is not None:
             pending = Deferred(done)
@@ -214,7 +216,7 @@ class FlakyGroup:
     """A real machine with its admission, a leader that moves, and a network that loses, repeats and reorders."""
 
     nodes = NODES
-    gone = None
+    shutdown_error = None
 
     def refresh(self, delay_s: float = 0.0) -> None:
         """Do nothing: the members never change here."""
@@ -229,24 +231,24 @@ class FlakyGroup:
         self.admission = Admission(self.log.machine.sessions)
         self.leader, self.term = 1, 1
         self.rng = random.Random(seed)
-        self._watching: list[Done] = []
+        self._watching: list[ReplyCallback] = []
         self._todo: list[Callable[[], None]] = []
         self._news = threading.Condition()
         self._ended = False
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
-    def submit(self, node: NodeId, request: bytes, done: Done) -> Deferred:
+    def submit(self, node: NodeId, request: bytes, done: ReplyCallback) -> Deferred:
         pending = Deferred(done, 0.001)
         self._soon(lambda: self._on_request(node, request, pending.answer))
         return pending
 
-    def query(self, node: NodeId, queries: bytes, done: Done) -> Deferred:
+    def query(self, node: NodeId, queries: bytes, done: ReplyCallback) -> Deferred:
         pending = Deferred(done, 0.001)
         self._soon(lambda: self._on_query(node, queries, pending.answer))
         return pending
 
-    def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
+    def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         self._soon(lambda: self._on_watch(term, leader, done))
 
     def notes(self) -> list[Any]:
@@ -278,7 +280,7 @@ class FlakyGroup:
     def _chance(self, probability: float) -> bool:
         return self.rng.random() < probability
 
-    def _on_request(self, node: NodeId, request: bytes, done: Done) -> None:
+    def _on_request(self, node: NodeId, request: bytes, done: ReplyCallback) -> None:
         if self._chance(0.05):
             self._move_leader()
         if self._forgets and self._chance(self._forgets):
@@ -298,13 +300,13 @@ class FlakyGroup:
                 for key, answer in self.log.commit(admitted):
                     self.admission.answered(key, answer)
 
-    def _answer(self, done: Done, answer: bytes) -> None:
+    def _answer(self, done: ReplyCallback, answer: bytes) -> None:
         lost = self._chance(0.2)
         self._soon(lambda: done(ConnectionError("the answer was lost") if lost else answer))
         if self._chance(0.2):
             self._soon(lambda: done(answer))
 
-    def _on_query(self, node: NodeId, queries: bytes, done: Done) -> None:
+    def _on_query(self, node: NodeId, queries: bytes, done: ReplyCallback) -> None:
         if node != self.leader:
             done(not_leader(self.leader, self.term))
         else:
@@ -314,7 +316,7 @@ class FlakyGroup:
                 answer = reply(Status.ELSEWHERE)
             self._answer(done, answer)
 
-    def _on_watch(self, term: int, leader: NodeId, done: Done) -> None:
+    def _on_watch(self, term: int, leader: NodeId, done: ReplyCallback) -> None:
         if (term, leader) == (self.term, self.leader):
             self._watching.append(done)
         else:

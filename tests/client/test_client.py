@@ -351,7 +351,7 @@ def check_what_a_forgotten_session_may_have_applied_fails() -> None:
         under_way.ok()  # too late
         packet.ok()
         assert kept.result() == "kept"
-        assert s.client._open_calls == s.client._open_bytes == 0
+        assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
 def test_what_a_forgotten_session_may_have_applied_fails_and_the_rest_goes_in_a_new_one() -> None:
@@ -376,7 +376,7 @@ def test_what_came_back_from_a_forgotten_session_the_first_time_goes_in_a_new_on
         packet = first_of_a_new_session(s, "a", "b", "c", "d")
         packet.ok()
         assert results(*made) == ["a", "b", "c", "d"]
-        assert s.client._open_calls == s.client._open_bytes == 0
+        assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
 def test_what_left_before_the_one_that_came_back_fails() -> None:
@@ -521,7 +521,7 @@ def test_a_call_that_did_not_leave_is_withdrawn_and_certainly_has_no_effect() ->
         with pytest.raises(CommandTimeout) as caught:
             withdrawn.result()
         assert caught.value.outcome_known
-        assert s.client._open_calls == s.client._open_bytes == 0
+        assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
 def test_a_packet_of_which_everything_was_withdrawn_is_not_sent() -> None:
@@ -536,7 +536,7 @@ def test_a_packet_of_which_everything_was_withdrawn_is_not_sent() -> None:
         assert (packet.header.number, packet.contents) == (1, ["kept"])
         packet.ok()
         assert kept.result() == "kept"
-        assert s.client._open_calls == s.client._open_bytes == 0
+        assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
 def test_to_wait_for_less_than_the_handles_time_withdraws_nothing() -> None:
@@ -565,7 +565,7 @@ def test_a_query_that_nobody_has_time_for_is_not_asked_again() -> None:
             endless.result()
         assert caught.value.outcome_known
         assert not lane.packets()
-        assert s.client._open_calls == s.client._open_bytes == 0
+        assert s.client._pending_calls == s.client._pending_bytes == 0
         s.look("short")
         assert s.next().contents == ["short"], "the endless one was sent once"
 
@@ -616,7 +616,7 @@ def test_when_too_many_calls_are_open_the_caller_waits_for_room_and_then_is_told
         for _ in range(2):
             s.next().ok()
         assert results(*made) == ["a", "b", "d"]
-        assert s.client._open_calls == s.client._open_bytes == 0
+        assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
 def test_a_single_call_above_the_bound_still_goes_alone() -> None:
@@ -646,15 +646,15 @@ def test_who_waits_is_counted_while_event_loops_come_and_go() -> None:
 
     def come_and_go() -> None:
         while not ended.is_set():
-            packet.arrival(Loop())  # type: ignore[arg-type]
+            packet.completion_future(Loop())  # type: ignore[arg-type]
             with packet._lock:
-                packet._arrivals.clear()
+                packet._futures.clear()
 
     with threads_in_turns():
         thread = threading.Thread(target=come_and_go)
         thread.start()
         try:
-            counts = {packet.awaited for _ in range(20_000)}
+            counts = {packet.waiter_count for _ in range(20_000)}
         finally:
             ended.set()
             thread.join()
@@ -666,9 +666,9 @@ def test_who_waits_is_counted_while_event_loops_come_and_go() -> None:
 
 def waiting_for(packet: Packet, pool: ThreadPoolExecutor) -> Future[bool]:
     """Start another thread that waits after those that already do."""
-    before = packet.awaited
+    before = packet.waiter_count
     waiting = pool.submit(packet.wait, 3 * PATIENCE)
-    while packet.awaited == before:
+    while packet.waiter_count == before:
         threading.Event().wait(0.001)
     return waiting
 
@@ -735,7 +735,7 @@ def test_an_interrupt_leaves_no_place_behind() -> None:
     packet.call = SimpleNamespace(wait=interrupt, detach=lambda: None)  # type: ignore[assignment]
     with pytest.raises(KeyboardInterrupt):
         packet.wait(PATIENCE)
-    assert packet.awaited == 0
+    assert packet.waiter_count == 0
 
 
 # --- who takes the answer ---------------------------------------------------------------------------------------------
@@ -805,14 +805,14 @@ def test_a_caller_whose_deadline_passes_leaves_the_answer_to_others() -> None:
             s.note_and_wait("a", 0.01)
         assert deferred[0].left
         s.next().ok()
-        assert s.client._open_calls == 0
+        assert s.client._pending_calls == 0
 
 
 def check_who_takes_the_answer_is_one_of_those_who_wait_for_it() -> None:
     """The client waits for all of them to call again. If one were left out, its next calls would look like a series."""
     packet, _ = packet_of("a")
     counts = []
-    packet.call = SimpleNamespace(wait=lambda timeout_s: counts.append(packet.awaited))  # type: ignore[assignment]
+    packet.call = SimpleNamespace(wait=lambda timeout_s: counts.append(packet.waiter_count))  # type: ignore[assignment]
     assert not packet.wait(0.0)
     assert counts == [1]
 
@@ -841,7 +841,7 @@ def test_a_batch_goes_whole_and_after_the_calls_made_before_it() -> None:
         second.ok()
         assert [first.contents, second.contents] == [["a"], ["b", "c", "d", "e"]]
         assert results(*made) == ["a", "b", "c", "d", "e"]
-        assert s.client._open_calls == s.client._open_bytes == 0
+        assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
 def test_batches_that_wait_travel_together_and_each_gets_its_own_results() -> None:
@@ -909,7 +909,7 @@ def test_a_batch_that_did_not_leave_is_withdrawn_as_a_whole() -> None:
         s.client.batch(packet, PATIENCE)
         opening = s.next()
         with pytest.raises(CommandTimeout) as caught:
-            packet.give_up((0, 1), 0.0)
+            packet.time_out((0, 1), 0.0)
         assert caught.value.outcome_known
         opening.done(reply(Status.OK, SESSION.to_bytes(8, "little")))
         s.note("kept")
@@ -1025,7 +1025,7 @@ def test_two_loops_may_await_one_result() -> None:
         async def both() -> list[Any]:
             other = asyncio.to_thread(asyncio.run, awaiting(made))
             waiting = asyncio.gather(awaiting(made), other)
-            while made._packet.awaited < 2:
+            while made._packet.waiter_count < 2:
                 await asyncio.sleep(0)
             s.next().ok()
             return await waiting
@@ -1091,7 +1091,7 @@ def on_a_bad_network(seed: int, forgets: float = 0.0, **settings: Any) -> Iterat
     client = Client(group, config)
     try:
         yield group, client
-        assert client._open_calls == client._open_bytes == 0
+        assert client._pending_calls == client._pending_bytes == 0
     finally:
         client.close()
         group.end()
@@ -1172,7 +1172,7 @@ def test_many_threads_share_one_client() -> None:
             assert list(pool.map(work, range(8))) == [[(thread, n) for n in range(50)] for thread in range(8)]
         numbers = [call.header.number for call in s.endpoints.seen if call.header.session != NEW_SESSION]
         assert numbers == list(range(1, len(numbers) + 1))
-        assert s.client._open_calls == s.client._open_bytes == 0
+        assert s.client._pending_calls == s.client._pending_bytes == 0
 
 
 # --- queries that any node can answer ---------------------------------------------------------------------------------
@@ -1220,7 +1220,7 @@ def test_a_node_that_says_who_leads_is_not_taken_for_one_that_hangs() -> None:
         first.not_leader(leader=3, term=7)
         s.next().ok()
         assert result.result() == "x"
-        assert first.node not in s.client._tracker._silent
+        assert first.node not in s.client._tracker._avoid_until
 
 
 def test_lanes_of_queries_do_not_pile_up() -> None:
@@ -1235,7 +1235,7 @@ def test_a_query_that_waits_for_room_is_repeated_although_idle_lanes_were_droppe
         look_stale(s, "under way")
         under_way = s.next()
         large = pool.submit(s.look, "x" * 100)
-        while not s.client._blocked:
+        while not s.client._blocked_callers:
             threading.Event().wait(0.001)
         s.endpoints.react = Call.ok
         for number in range(MAX_LANES):
@@ -1278,7 +1278,7 @@ def test_a_forked_child_is_told_to_connect_anew() -> None:
         holder = threading.Thread(target=hold)
         holder.start()
         held.wait(PATIENCE)
-        pending = s.client._commands.filling.add(encode_call("note", ("open",), {}), PATIENCE)
+        pending = s.client._commands.current_packet.add(encode_call("note", ("open",), {}), PATIENCE)
         pid = os.fork()
         if pid == 0:
             told = 0

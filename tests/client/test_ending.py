@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from rayraft.client import client as client_module
-from rayraft.client import ending
-from rayraft.client.client import Client, wait_for_open_commands
+from rayraft.client import shutdown
+from rayraft.client.client import Client, wait_for_pending_commands
 from rayraft.client.results import Packet
 from rayraft.errors import ClientClosed
 from tests.client.support import PATIENCE, Call, Scripted, Story, story_in_session
@@ -20,7 +20,7 @@ from tests.client.support import PATIENCE, Call, Scripted, Story, story_in_sessi
 
 @pytest.fixture
 def made(monkeypatch: pytest.MonkeyPatch) -> Iterator[Story]:
-    monkeypatch.setattr(ending, "SILENT_SECONDS", 0.0)
+    monkeypatch.setattr(shutdown, "WARN_AFTER_SECONDS", 0.0)
     with story_in_session(attempt_timeout=PATIENCE) as s:
         monkeypatch.setattr(client_module, "clients", weakref.WeakSet([s.client]))
         yield s
@@ -31,7 +31,7 @@ def test_it_waits_for_what_is_open_and_not_for_what_comes_later(made: Story, cap
     under_way = made.next()
     behind = made.note("behind")
     with ThreadPoolExecutor(1) as other:
-        end = other.submit(wait_for_open_commands, "the end")
+        end = other.submit(wait_for_pending_commands, "the end")
         under_way.ok()
         call = made.next()
         assert call.contents == ["behind"]
@@ -46,7 +46,7 @@ def test_it_waits_for_what_is_open_and_not_for_what_comes_later(made: Story, cap
 
 def test_without_anything_open_it_says_nothing(made: Story, caplog: pytest.LogCaptureFixture) -> None:
     made.look("a query changes nothing", timeout_s=PATIENCE)
-    wait_for_open_commands("the end")
+    wait_for_pending_commands("the end")
     assert not caplog.records
 
 
@@ -60,7 +60,7 @@ def test_it_says_once_how_many_had_no_answer_by_their_deadlines(made: Story, cap
     made.next().fail()
     made.endpoints.react = Call.fail
     for _ in range(2):
-        wait_for_open_commands("the end of this test")
+        wait_for_pending_commands("the end of this test")
     *_, last = said(caplog)
     assert last.startswith("3 commands received no reply before the end of this test and may or may not take effect")
     assert last.endswith("unreachable (ConnectionError)")
@@ -73,7 +73,7 @@ def test_a_shutdown_of_ray_that_does_not_wait_says_what_it_may_have_cost(
     for number in range(3):
         made.note(number)
     made.next().done(ClientClosed("Ray was shut down"))
-    wait_for_open_commands("the end")
+    wait_for_pending_commands("the end")
     [text] = said(caplog)
     assert text.startswith("3 commands received no reply before the shutdown of Ray in this process")
 
@@ -88,17 +88,17 @@ def test_ctrl_c_ends_it_at_once_and_for_good(
 
     monkeypatch.setattr(Packet, "wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        wait_for_open_commands("the end")
+        wait_for_pending_commands("the end")
     assert said(caplog)[-1].startswith("1 command received no reply before the end")
-    wait_for_open_commands("the end")
+    wait_for_pending_commands("the end")
 
 
 def test_a_forked_child_and_a_closed_client_wait_for_nothing(made: Story, caplog: pytest.LogCaptureFixture) -> None:
     made.note("x")
     made.client.abandon()
-    wait_for_open_commands("the end")
+    wait_for_pending_commands("the end")
     made.client.close()
-    wait_for_open_commands("the end")
+    wait_for_pending_commands("the end")
     assert not caplog.records
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from rayraft.client.gathering import MAX_GATHERING, ROUNDS_OFF, Gathering
+from rayraft.client.coalescing import COOLDOWN_ROUNDS, MAX_DELAY_SECONDS, Coalescer
 from tests.client.support import PATIENCE, Call, Story, story
 from tests.client.test_client import results, story_in_session
 
@@ -21,7 +21,7 @@ def in_round(s: Story, others: str = "") -> Call:
     made = [s.note(name) for name in "abc" + others]
     loop = asyncio.new_event_loop()
     for result in made[:3]:
-        result._packet.arrival(loop)
+        result._packet.completion_future(loop)
     loop.close()
     first.ok()
     request = s.next()
@@ -32,7 +32,7 @@ def in_round(s: Story, others: str = "") -> Call:
 def test_the_next_request_waits_for_those_who_were_answered_together() -> None:
     with story_in_session() as s:
         in_round(s).ok()
-        s.client._commands.gathering.until = float("inf")
+        s.client._commands.coalescer.deadline = float("inf")
         made = [s.note("d"), s.note("e")]
         assert s.endpoints.calls.empty()
         made.append(s.note("f"))
@@ -54,16 +54,16 @@ def test_who_does_not_come_back_is_not_waited_for_long() -> None:
 
 def test_those_who_come_early_do_not_look_again_whether_all_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
     looked = []
-    looks = Gathering.goes_on
+    looks = Coalescer.should_wait
 
-    def goes_on(self: Gathering, now: float) -> bool:
+    def goes_on(self: Coalescer, now: float) -> bool:
         looked.append(threading.current_thread())
         return looks(self, now)
 
     with story_in_session() as s:
         in_round(s).ok()
-        s.client._commands.gathering.until = float("inf")
-        monkeypatch.setattr(Gathering, "goes_on", goes_on)
+        s.client._commands.coalescer.deadline = float("inf")
+        monkeypatch.setattr(Coalescer, "should_wait", goes_on)
         made = [s.note(name) for name in "def"]
         s.next().ok()
         assert results(*made) == ["d", "e", "f"]
@@ -72,8 +72,8 @@ def test_those_who_come_early_do_not_look_again_whether_all_are_there(monkeypatc
 
 def test_a_full_packet_waits_for_nobody() -> None:
     with story_in_session(packet_calls=2) as s:
-        s.client._commands.gathering.begin(5, 5, 0.0)
-        s.client._commands.gathering.until = float("inf")
+        s.client._commands.coalescer.begin(5, 5, 0.0)
+        s.client._commands.coalescer.deadline = float("inf")
         s.note("a")
         s.note("b")
         assert s.next().contents == ["a", "b"]
@@ -82,48 +82,48 @@ def test_a_full_packet_waits_for_nobody() -> None:
 def test_a_round_ends_also_while_nothing_can_be_sent() -> None:
     """Otherwise its end would stay due, and the client's thread would never sleep."""
     with story() as s, s.client._lock:  # which has no session
-        s.client._commands.gathering.begin(5, 5, 0.0)
+        s.client._commands.coalescer.begin(5, 5, 0.0)
         assert s.client._send_due(1.0, 2.0) == 2.0
 
 
 def test_a_single_caller_is_not_waited_for() -> None:
-    gathering = Gathering()
+    gathering = Coalescer()
     gathering.begin(1, 1, 0.0)
-    assert not gathering.goes_on(0.0)
+    assert not gathering.should_wait(0.0)
 
 
 def test_it_ends_when_all_are_there_or_the_moment_is_over() -> None:
-    gathering = Gathering()
+    gathering = Coalescer()
     gathering.begin(2, 2, 0.0)
-    gathering.arrived()
-    assert gathering.goes_on(0.0)
-    gathering.arrived()
-    assert not gathering.goes_on(0.0)
+    gathering.count_call()
+    assert gathering.should_wait(0.0)
+    gathering.count_call()
+    assert not gathering.should_wait(0.0)
     gathering.begin(10, 10, 1.0)
-    assert gathering.goes_on(1.0)
-    assert not gathering.goes_on(1.0 + MAX_GATHERING)
+    assert gathering.should_wait(1.0)
+    assert not gathering.should_wait(1.0 + MAX_DELAY_SECONDS)
 
 
 def test_after_a_round_to_which_few_came_nobody_is_waited_for_a_while() -> None:
-    gathering = Gathering()
+    gathering = Coalescer()
     gathering.begin(4, 4, 0.0)
-    gathering.arrived()
-    assert not gathering.goes_on(1.0)
-    for _ in range(ROUNDS_OFF):
+    gathering.count_call()
+    assert not gathering.should_wait(1.0)
+    for _ in range(COOLDOWN_ROUNDS):
         gathering.begin(4, 4, 2.0)
-        assert not gathering.goes_on(2.0)
+        assert not gathering.should_wait(2.0)
     gathering.begin(4, 4, 3.0)
-    assert gathering.goes_on(3.0)
+    assert gathering.should_wait(3.0)
 
 
 def test_a_round_to_which_most_came_changes_nothing() -> None:
-    gathering = Gathering()
+    gathering = Coalescer()
     gathering.begin(4, 4, 0.0)
-    gathering.arrived()
-    gathering.arrived()
-    assert not gathering.goes_on(1.0)
+    gathering.count_call()
+    gathering.count_call()
+    assert not gathering.should_wait(1.0)
     gathering.begin(4, 4, 2.0)
-    assert gathering.goes_on(2.0)
+    assert gathering.should_wait(2.0)
 
 
 @pytest.fixture
@@ -155,8 +155,8 @@ def test_calls_that_one_caller_makes_in_series_travel_together(undisturbed: None
 def test_the_last_caller_who_was_waited_for_sends_also_among_calls_in_series(undisturbed: None) -> None:
     with story_in_session() as s:
         in_round(s, "xyz").ok()
-        assert s.client._commands.gathering.in_series
-        s.client._commands.gathering.until = float("inf")
+        assert s.client._commands.coalescer.pipelined
+        s.client._commands.coalescer.deadline = float("inf")
         for name in "def":
             assert s.endpoints.calls.empty()
             s.note(name)

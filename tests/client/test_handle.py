@@ -15,7 +15,7 @@ import pytest
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Access, Handle
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle
 from rayraft.client.results import Result
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, CommandTimeout
 from rayraft.machine.keyvalue import KeyValue
@@ -66,15 +66,15 @@ class PassedStore(Store):
     def __reduce__(self) -> tuple[type[PassedStore], tuple[str]]:
         return PassedStore, (self.name,)
 
-    def access(self) -> Access:
+    def access(self) -> ClientProvider:
         return access_to(Client(STORES[self.name].endpoints))
 
 
 STORES: dict[str, Store] = {}
 
 
-def access_to(client: Client) -> Access:
-    return Access(lambda _: (client, client.hold()), client.config)
+def access_to(client: Client) -> ClientProvider:
+    return ClientProvider(lambda _: (client, client.hold()), client.config)
 
 
 def connect(name: str) -> Handle:
@@ -398,7 +398,7 @@ def check_a_client_goes_on_while_somebody_waits(wait: Callable[[Result], Any]) -
     outcomes: SimpleQueue[Any] = SimpleQueue()
     waiter = threading.Thread(target=lambda: outcomes.put(outcome_of(lambda: wait(result))), daemon=True)
     waiter.start()
-    while not result._packet.awaited:
+    while not result._packet.waiter_count:
         assert waiter.is_alive()
     del handle
     gc.collect()
@@ -441,7 +441,7 @@ def check_a_coroutine_that_gave_up_is_not_waited_for() -> None:
     async def give_up() -> None:
         impatient = asyncio.ensure_future(wait_long())
         await asyncio.sleep(0)  # it waits now
-        assert result._packet.awaited == 1
+        assert result._packet.waiter_count == 1
         impatient.cancel()
         with pytest.raises(asyncio.CancelledError):
             await impatient
@@ -450,7 +450,7 @@ def check_a_coroutine_that_gave_up_is_not_waited_for() -> None:
         await Result(result._packet, result._position, float("inf"))
 
     asyncio.run(give_up())
-    assert result._packet.awaited == 0
+    assert result._packet.waiter_count == 0
     del handle
     gc.collect()
     thread.join(PATIENCE)

@@ -16,7 +16,7 @@ import pytest
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import Access, Handle
+from rayraft.client.handle import ClientProvider, Handle
 from rayraft.errors import BadCall, BadConfiguration
 from tests.client.support import Scripted
 from tests.client.test_handle import Store, access_to
@@ -125,7 +125,7 @@ def test_a_method_that_is_not_called_says_how_to(handle: Handle) -> None:
 
 def test_a_call_above_the_limit_names_the_setting_and_a_value_that_is_enough() -> None:
     client = Client(Scripted())
-    large = Handle(Access(lambda _: (client, client.hold()), client.config), Store())
+    large = Handle(ClientProvider(lambda _: (client, client.hold()), client.config), Store())
     with pytest.raises(BadCall, match=r"take 17825\d+ bytes.*ClientConfig\(max_call_bytes=33554432\)"):
         large.put("k", bytes(17 << 20))
     client.close()

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import rayraft
-from rayraft.client.identity import has_ended, host_of
+from rayraft.client.identity import has_exited, host_of
 
 NAME = "import rayraft.client.identity as i; print(i.this_process(), flush=True); input()"
 
@@ -19,11 +19,11 @@ def test_a_process_has_ended_when_it_has() -> None:
     ) as child:
         assert child.stdout is not None
         name = child.stdout.readline().strip()
-        assert has_ended(name) is False
+        assert has_exited(name) is False
         child.kill()
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # it stays in the list until somebody asks for it
-        assert has_ended(name) is True
-    assert has_ended(name) is True
+        assert has_exited(name) is True
+    assert has_exited(name) is True
 
 
 def test_a_process_goes_on_without_its_first_thread() -> None:
@@ -38,19 +38,19 @@ def test_a_process_goes_on_without_its_first_thread() -> None:
         name = child.stdout.readline().strip()
         while ") Z " not in Path(f"/proc/{child.pid}/stat").read_text():
             assert child.poll() is None
-        assert has_ended(name) is False
+        assert has_exited(name) is False
         child.kill()
 
 
 def test_another_process_of_the_same_number_is_another_one() -> None:
     me = rayraft.this_process()
-    assert has_ended(me) is False
+    assert has_exited(me) is False
     host, number, mark = me.split("/")
     assert host_of(me) == host
-    assert has_ended(f"{host}/{number}/{mark}0") is True
+    assert has_exited(f"{host}/{number}/{mark}0") is True
 
 
 def test_nobody_knows_the_processes_of_other_machines() -> None:
     host, number, mark = rayraft.this_process().split("/")
-    assert has_ended(f"{host}/{number}/{'0' * len(mark)}") is None
-    assert has_ended("ann") is None
+    assert has_exited(f"{host}/{number}/{'0' * len(mark)}") is None
+    assert has_exited("ann") is None

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.client import client, gathering, lane, pipeline, results
+from rayraft.client import client, coalescing, lane, pipeline, results
 from rayraft.client.results import Packet, Result
 from rayraft.errors import CommandTimeout, SessionExpired
 from rayraft.machine.requests import Status, reply
@@ -23,7 +23,7 @@ from tests.client.support import PATIENCE, SESSION, Call, Scripted, Story, story
 
 # Python checks for signals after calls and at the ends of loops, not at these lines or when it leaves their blocks.
 BLOCKS = ("try:", "with ")
-FILES = tuple(module.__file__ for module in (client, lane, pipeline, results, gathering))
+FILES = tuple(module.__file__ for module in (client, lane, pipeline, results, coalescing))
 Trace = Callable[[FrameType, str, Any], Any]
 
 
@@ -76,8 +76,8 @@ def works(made: Story) -> None:
     assert made.note("after").result() == "after"
     assert made.look("after").result() == "after"
     lane = made.client._commands
-    assert (dict(lane.sent), list(lane.waiting), lane.filling.calls) == ({}, [], [])
-    assert (made.client._open_calls, made.client._open_bytes) == (0, 0)
+    assert (dict(lane.sent), list(lane.waiting), lane.current_packet.calls) == ({}, [], [])
+    assert (made.client._pending_calls, made.client._pending_bytes) == (0, 0)
 
 
 @pytest.mark.parametrize("waits", [True, False])
@@ -206,7 +206,7 @@ def two_in_a_packet(made: Story) -> tuple[Result, Result, Call]:
 def answer(made: Story, under_way: Call, packet: Packet, waiting: int) -> None:
     """Once so many wait for the packet."""
     deadline = time.monotonic() + 1.0
-    while packet.awaited < waiting and time.monotonic() < deadline:
+    while packet.waiter_count < waiting and time.monotonic() < deadline:
         threading.Event().wait(0.001)
     under_way.ok()
     made.next().ok()

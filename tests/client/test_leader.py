@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayraft.client.leader import LONGEST_PAUSE, REFRESH_AFTER, RETRY_AFTER, LeaderTracker, View
-from rayraft.client.pipeline import SLOWEST
+from rayraft.client.leader import MAX_WATCH_BACKOFF, REFRESH_DELAY_SECONDS, WATCH_RETRY_SECONDS, LeaderTracker, View
+from rayraft.client.pipeline import MIN_BYTES_PER_SECOND
 from tests.client.support import NODES, Scripted, story_in_session
 
 numbers = st.integers(0, 2**64 - 1)
@@ -45,7 +45,7 @@ def test_a_view_arrives_as_it_was(term: int, leader: int, members: list[int]) ->
 def test_a_member_that_is_new_is_looked_up_at_once_and_not_when_it_leads() -> None:
     """When it leads, Ray's head may be away, and only the head knows where the node is."""
     found, endpoints = tracker()
-    assert found.watched(NODES[0], View(3, NODES[1], (*NODES, 99)).encode(), now=1.0)
+    assert found.on_watch_response(NODES[0], View(3, NODES[1], (*NODES, 99)).encode(), now=1.0)
     assert endpoints.lookups == 1
     assert found.leader == NODES[1]
 
@@ -53,23 +53,23 @@ def test_a_member_that_is_new_is_looked_up_at_once_and_not_when_it_leads() -> No
 def test_after_a_failure_there_is_time_for_a_lookup_and_a_new_leader_has_none() -> None:
     """An election comes first, and callers wait for it anyway. The failed process may be back by then."""
     found, endpoints = tracker()
-    found.watched(NODES[0], ConnectionError(), now=1.0)
-    found.watched(NODES[1], View(3, 99, (*NODES, 99)).encode(), now=1.1)
-    assert endpoints.delays == [REFRESH_AFTER, 0.0, 0.0]
+    found.on_watch_response(NODES[0], ConnectionError(), now=1.0)
+    found.on_watch_response(NODES[1], View(3, 99, (*NODES, 99)).encode(), now=1.1)
+    assert endpoints.delays == [REFRESH_DELAY_SECONDS, 0.0, 0.0]
 
 
 def test_members_that_are_known_are_not_looked_up_again() -> None:
     found, endpoints = tracker()
-    found.watched(NODES[0], View(3, NODES[1], NODES).encode(), now=1.0)
-    found.watched(NODES[0], View(4, NODES[0], NODES[:2]).encode(), now=2.0)
-    found.watched(NODES[0], View().encode(), now=3.0)
+    found.on_watch_response(NODES[0], View(3, NODES[1], NODES).encode(), now=1.0)
+    found.on_watch_response(NODES[0], View(4, NODES[0], NODES[:2]).encode(), now=2.0)
+    found.on_watch_response(NODES[0], View().encode(), now=3.0)
     assert endpoints.lookups == 0
     assert (found.term, found.leader) == (4, NODES[0])
 
 
 def test_news_of_members_alone_is_no_news_of_the_leader() -> None:
     found, endpoints = tracker()
-    assert not found.watched(NODES[0], View(3, 0, (*NODES, 99)).encode(), now=1.0)
+    assert not found.on_watch_response(NODES[0], View(3, 0, (*NODES, 99)).encode(), now=1.0)
     assert endpoints.lookups == 1
     assert found.leader == 0
 
@@ -83,23 +83,23 @@ def test_a_node_without_room_for_a_watch_is_asked_less_and_less() -> None:
         found.send_watches(now, lambda *_: None)
 
     view, pauses = View(3, NODES[1], NODES).encode(), []
-    found.watched(NODES[0], view, now=0.0)  # it reports the leader
+    found.on_watch_response(NODES[0], view, now=0.0)  # it reports the leader
     now = 1000.1  # of a machine that has run for a while
     for _ in range(8):
         send_watch(now)
-        found.watched(NODES[0], view, now)
+        found.on_watch_response(NODES[0], view, now)
         pauses.append(found._watch_due[NODES[0]] - now)
-    assert pauses == pytest.approx([min(RETRY_AFTER * 2**times, LONGEST_PAUSE) for times in range(1, 9)])
+    assert pauses == pytest.approx([min(WATCH_RETRY_SECONDS * 2**times, MAX_WATCH_BACKOFF) for times in range(1, 9)])
     send_watch(now)
-    found.watched(NODES[0], view, now + 30.0)  # it had room, but nothing to report in this time
-    assert found._watch_due[NODES[0]] == pytest.approx(now + 30.0 + RETRY_AFTER)
+    found.on_watch_response(NODES[0], view, now + 30.0)  # it had room, but nothing to report in this time
+    assert found._watch_due[NODES[0]] == pytest.approx(now + 30.0 + WATCH_RETRY_SECONDS)
 
 
 def test_a_large_request_has_more_time_before_it_is_repeated() -> None:
     """Otherwise copies of 64 MB every few seconds would keep a group busy with nothing else."""
     with story_in_session(attempt_timeout=1.0) as s:
         begin = time.monotonic()
-        s.note("x" * SLOWEST)
+        s.note("x" * MIN_BYTES_PER_SECOND)
         s.next()
         [sent] = s.client._commands.sent.values()
         assert sent.due >= begin + 2.0

@@ -13,7 +13,7 @@ import pytest
 
 from rayraft.client import pipeline as module
 from rayraft.client.client import Client, KeepAlive
-from rayraft.client.lane import Lane, Sent
+from rayraft.client.lane import Lane, SentRequest
 from rayraft.client.pipeline import Pipeline
 from rayraft.client.results import Packet
 from rayraft.errors import RayraftError
@@ -39,7 +39,7 @@ def numbers_anew_on_a_retry(patch: pytest.MonkeyPatch) -> None:
     """A request that is sent again gets a new number."""
     send = Pipeline._attempt
 
-    def renumbered(self: Pipeline, lane: Lane, sent: Sent, awaited: Packet | None = None) -> None:
+    def renumbered(self: Pipeline, lane: Lane, sent: SentRequest, awaited: Packet | None = None) -> None:
         if sent.attempt and sent.number > 0 and lane.reads is None:
             lane.last_number += 1
             sent.data = encode_request(self._session, lane.last_number, 0, request_commands(sent.data))
@@ -51,7 +51,7 @@ def numbers_anew_on_a_retry(patch: pytest.MonkeyPatch) -> None:
 def opens_a_session_for_a_retry(patch: pytest.MonkeyPatch) -> None:
     """Requests that were under way when a session ended are sent again in the next one."""
 
-    def on_expired(self: Pipeline, refused: Sent) -> None:
+    def on_expired(self: Pipeline, refused: SentRequest) -> None:
         lane = self._commands
         for sent in lane.sent.values():
             lane.waiting.extendleft(sent.packets)
@@ -59,16 +59,16 @@ def opens_a_session_for_a_retry(patch: pytest.MonkeyPatch) -> None:
         self._session = 0
         self._wake()
 
-    patch.setattr(Pipeline, "_on_expired", on_expired)
+    patch.setattr(Pipeline, "_on_session_expired", on_expired)
 
 
 def full_packets_overtake(patch: pytest.MonkeyPatch) -> None:
     def close_filling(self: Lane) -> None:
-        if self.filling.calls:
-            self.waiting.appendleft(self.filling)
-            self.filling = Packet()
+        if self.current_packet.calls:
+            self.waiting.appendleft(self.current_packet)
+            self.current_packet = Packet()
 
-    patch.setattr(Lane, "close_filling", close_filling)
+    patch.setattr(Lane, "close_current_packet", close_filling)
 
 
 def confirms_what_it_has_not_heard(patch: pytest.MonkeyPatch) -> None:
@@ -81,11 +81,11 @@ def confirms_what_it_has_not_heard(patch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_what_was_answered_in_the_account(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Pipeline, "_free", lambda self, packets: 0)
+    patch.setattr(Pipeline, "_release_capacity", lambda self, packets: 0)
 
 
 def gives_up_after_one_attempt(patch: pytest.MonkeyPatch) -> None:
-    def back_off(self: Pipeline, sent: Sent) -> None:
+    def back_off(self: Pipeline, sent: SentRequest) -> None:
         sent.due = inf
 
     patch.setattr(Pipeline, "_back_off", back_off)
@@ -140,13 +140,13 @@ def test_leaving_a_session_with_something_under_way_is_caught(monkeypatch: pytes
 
 
 def test_sending_again_what_a_forgotten_session_may_have_applied_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    on_expired = Pipeline._on_expired
+    on_expired = Pipeline._on_session_expired
 
-    def careless(self: Pipeline, refused: Sent) -> None:
+    def careless(self: Pipeline, refused: SentRequest) -> None:
         refused.attempt = 1
         on_expired(self, refused)
 
-    monkeypatch.setattr(Pipeline, "_on_expired", careless)
+    monkeypatch.setattr(Pipeline, "_on_session_expired", careless)
     noticed(monkeypatch, test_client.check_what_a_forgotten_session_may_have_applied_fails)
 
 
@@ -156,7 +156,7 @@ def test_leaving_without_a_word_is_caught(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_a_client_that_lingers_for_ever_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Client, "_ends", lambda self, now: inf)
+    monkeypatch.setattr(Client, "_close_time", lambda self, now: inf)
     noticed(monkeypatch, test_client.check_a_client_that_nobody_held_for_its_time_leaves)
 
 
@@ -182,13 +182,13 @@ def test_a_dropped_handle_that_keeps_its_client_is_caught(monkeypatch: pytest.Mo
 
 def test_a_retired_client_that_waits_for_answers_only_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(test_handle, "PATIENCE", PATIENCE)
-    monkeypatch.setattr(Client, "_ends", lambda self, now: inf if self._open_calls else now)
+    monkeypatch.setattr(Client, "_close_time", lambda self, now: inf if self._pending_calls else now)
     caught_by(test_handle.check_a_dropped_handle_of_a_group_that_is_gone_ends_its_client)
 
 
 def test_a_retired_client_that_leaves_who_waits_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(test_handle, "PATIENCE", PATIENCE)
-    monkeypatch.setattr(Client, "_ends", lambda self, now: now)
+    monkeypatch.setattr(Client, "_close_time", lambda self, now: now)
     with pytest.raises((AssertionError, Empty)):
         test_handle.check_a_client_goes_on_while_somebody_waits(test_handle.wait_in_a_thread)
 
@@ -259,10 +259,10 @@ def test_withdrawing_only_the_first_call_of_a_batch_is_caught(monkeypatch: pytes
 
 def test_a_storm_of_copies_to_the_new_leader_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """An answer to an earlier attempt must not cause another one."""
-    on_answer = Pipeline._on_answer
+    on_answer = Pipeline._on_reply
 
-    def forgetful(self: Pipeline, lane: Lane, sent: Sent, attempt: int, answer: Any) -> None:
+    def forgetful(self: Pipeline, lane: Lane, sent: SentRequest, attempt: int, answer: Any) -> None:
         on_answer(self, lane, sent, sent.attempt, answer)
 
-    monkeypatch.setattr(Pipeline, "_on_answer", forgetful)
+    monkeypatch.setattr(Pipeline, "_on_reply", forgetful)
     caught_by(test_client.test_when_a_watch_tells_of_a_new_leader_everything_goes_there_once_and_in_order)

@@ -13,7 +13,7 @@ from rayraft.errors import CommandTimeout
 
 
 def test_equal_timeouts_share_a_timer_that_ends_with_the_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(results, "SLACK", 1000.0)
+    monkeypatch.setattr(results, "TIMER_SLACK_SECONDS", 1000.0)
 
     async def main() -> None:
         packet = Packet()

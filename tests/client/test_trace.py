@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from rayraft.client.client import Client
-from rayraft.client.endpoints import Done
+from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.handle import Handle
 from rayraft.client.trace import STEPS, Trace
 from rayraft.errors import BadConfiguration
@@ -21,7 +21,7 @@ TOLD = LeaderSteps(0.001, 0.002, 0.003, 0.004, 0.005, FollowerSteps(0.001, 0.002
 
 class Telling(Scripted):
     def submit_traced(
-        self, node: int, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]
+        self, node: int, request: bytes, done: ReplyCallback, on_steps: Callable[[LeaderSteps], None]
     ) -> Deferred | None:
         on_steps(TOLD)
         return self.submit(node, request, done)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from rayraft.client import client as module
-from rayraft.client.trouble import Trouble
+from rayraft.client.node_errors import NodeErrors
 from rayraft.errors import CommandTimeout, DiskFull, NoQuorum, NoSuchGroup, Overloaded
 from rayraft.machine.calls import decode_refusal, encode_refusal
 from rayraft.machine.requests import Status, not_leader, reply
@@ -33,24 +33,24 @@ def test_a_refusal_that_is_no_error_of_ours_is_told_as_it_is(text: str) -> None:
 
 
 def test_what_a_node_said_itself_stands_while_it_cannot_be_reached() -> None:
-    trouble = Trouble()
-    trouble.lost(2, ConnectionError())
-    trouble.note(1, reply(Status.FAILED, encode_refusal(DiskFull("full"))))
-    trouble.lost(1, ConnectionError())
+    trouble = NodeErrors()
+    trouble.record_unreachable(2, ConnectionError())
+    trouble.record_reply(1, reply(Status.FAILED, encode_refusal(DiskFull("full"))))
+    trouble.record_unreachable(1, ConnectionError())
     assert str(trouble) == "node 1: full; node 2: unreachable (ConnectionError)"
-    trouble.note(1, not_leader(3, 1))
+    trouble.record_reply(1, not_leader(3, 1))
     assert str(trouble) == "node 2: unreachable (ConnectionError)"
-    trouble.served()
+    trouble.clear()
     assert not str(trouble)
 
 
 def test_the_cause_is_what_a_node_says_of_itself() -> None:
-    trouble = Trouble()
-    trouble.note(1, not_leader(0, 1))
-    trouble.note(2, not_leader(0, 1))
+    trouble = NodeErrors()
+    trouble.record_reply(1, not_leader(0, 1))
+    trouble.record_reply(2, not_leader(0, 1))
     assert str(trouble) == "nodes 1 and 2: no known leader"
     assert isinstance(trouble.cause, NoQuorum)
-    trouble.note(3, reply(Status.FAILED, encode_refusal(DiskFull("full"))))
+    trouble.record_reply(3, reply(Status.FAILED, encode_refusal(DiskFull("full"))))
     assert isinstance(trouble.cause, DiskFull)
 
 
@@ -95,8 +95,8 @@ def test_who_waits_for_room_is_told_too() -> None:
 
 @pytest.fixture
 def at_once(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(module, "SHORTEST_WAIT", 0.02)
-    monkeypatch.setattr(module, "SHARE_OF_PATIENCE", 0.0)
+    monkeypatch.setattr(module, "MIN_RESTART_GRACE_SECONDS", 0.02)
+    monkeypatch.setattr(module, "RESTART_GRACE_FRACTION", 0.0)
     return
 
 
@@ -105,7 +105,7 @@ GONE = NoSuchGroup("no group 'kv' runs")
 
 @pytest.mark.usefixtures("at_once")
 def test_who_waits_for_a_group_that_was_shut_down_is_told_before_the_deadline() -> None:
-    group = Scripted(react=Call.fail, gone=GONE)
+    group = Scripted(react=Call.fail, shutdown_error=GONE)
     with story(group) as s:
         for _ in range(2):  # and in later calls
             with pytest.raises(CommandTimeout, match="no group 'kv' runs") as error:
@@ -125,28 +125,28 @@ def test_a_group_that_is_started_again_serves_what_it_was_not_shut_down_for() ->
     """The call was sent, so it may take effect, once, and its result can still be had."""
     with story_in_session() as s:
         left = s.note("left")
-        s.endpoints.gone = GONE
+        s.endpoints.shutdown_error = GONE
         s.next().fail()
         s.endpoints.react = Call.fail
         with pytest.raises(CommandTimeout, match="may still take effect") as error:
             left.result()
         assert not error.value.outcome_known
-        s.endpoints.react, s.endpoints.gone = Call.ok, None
+        s.endpoints.react, s.endpoints.shutdown_error = Call.ok, None
         assert left.result() == "left"
         assert s.note("another").result() == "another"
-        assert not str(s.client.trouble)
+        assert not str(s.client.node_errors)
 
 
 def test_a_group_that_is_started_again_soon_serves_who_waits() -> None:
     """Callers wait for that for a part of their time."""
-    with story(Scripted(react=Call.fail, gone=GONE)) as s, ThreadPoolExecutor(1) as other:
+    with story(Scripted(react=Call.fail, shutdown_error=GONE)) as s, ThreadPoolExecutor(1) as other:
         waiting = other.submit(s.note("x").result)
-        while s.client.trouble.gone is None:
+        while s.client.node_errors.shutdown_error is None:
             threading.Event().wait(0.001)
 
         def serve(call: Call) -> None:
             opens = call.header.session == 0
             call.done(reply(Status.OK, SESSION.to_bytes(8, "little"))) if opens else call.ok()
 
-        s.endpoints.react, s.endpoints.gone = serve, None
+        s.endpoints.react, s.endpoints.shutdown_error = serve, None
         assert waiting.result(PATIENCE) == "x"

@@ -12,7 +12,7 @@ import pytest
 
 from rayraft.client import interrupts
 from rayraft.client.interrupts import wait_for
-from rayraft.client.waiting import Arrival
+from rayraft.client.waiting import WaitableFuture
 from tests.client.support import PATIENCE, Story, story, story_in_session
 
 LONG = 1e6  # seconds
@@ -49,7 +49,7 @@ def interrupted(wait: Callable[[], Any], waits: Callable[[], Any], patience: flo
 def check_results(patience: float = PATIENCE) -> None:
     with story_in_session() as made:
         packet = made.note("a")._packet
-        interrupted(lambda: packet.wait(LONG), lambda: packet.awaited, patience)
+        interrupted(lambda: packet.wait(LONG), lambda: packet.waiter_count, patience)
         made.next().ok()
         assert packet.wait(PATIENCE)
 
@@ -57,16 +57,16 @@ def check_results(patience: float = PATIENCE) -> None:
 def check_room(patience: float = PATIENCE) -> None:
     with story(max_open_calls=1) as made:
         made.note("a")
-        interrupted(lambda: made.note("b", LONG), lambda: made.client._blocked, patience)
+        interrupted(lambda: made.note("b", LONG), lambda: made.client._blocked_callers, patience)
 
 
 def check_arrivals(patience: float = PATIENCE) -> None:
-    arrival = Arrival()
+    arrival = WaitableFuture()
     begun = threading.Event()
 
     def wait() -> None:
         begun.set()
-        arrival.within(None).result()
+        arrival.with_timeout(None).result()
 
     interrupted(wait, begun.is_set, patience)
 
@@ -81,7 +81,7 @@ def test_the_flag_ends_the_waiting(check: Callable[..., None]) -> None:
 
 @pytest.mark.parametrize("check", CHECKS)
 def test_the_checks_notice_a_thread_that_sleeps_on(check: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interrupts, "CHECK_SECONDS", LONG)
+    monkeypatch.setattr(interrupts, "CANCEL_CHECK_SECONDS", LONG)
     with pytest.raises(AssertionError):
         check(0.1)
 
@@ -113,10 +113,10 @@ def test_a_cancelled_method_of_an_actor_stops_waiting_in_any_thread(monkeypatch:
 
 
 def test_an_arrival_with_a_timeout_as_its_error_is_no_timeout() -> None:
-    arrival = Arrival()
+    arrival = WaitableFuture()
     arrival.set_exception(TimeoutError("its own"))
     with pytest.raises(TimeoutError, match="its own"):
-        arrival.within(0.0).result()
+        arrival.with_timeout(0.0).result()
 
 
 def test_waiting_ends_when_its_time_is_over() -> None:

@@ -14,8 +14,8 @@ import pytest
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
-from rayraft.client.endpoints import Done
-from rayraft.client.handle import Access, Handle
+from rayraft.client.endpoints import ReplyCallback
+from rayraft.client.handle import ClientProvider, Handle
 from rayraft.client.leader import View
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.marks import marked_methods
@@ -126,13 +126,13 @@ class Solo:
     def close(self) -> None:
         """Do nothing: there are no connections."""
 
-    def submit(self, node: NodeId, request: bytes, done: Done) -> None:
+    def submit(self, node: NodeId, request: bytes, done: ReplyCallback) -> None:
         self._arrive(lambda: self.replica.submit(request, done))
 
-    def query(self, node: NodeId, queries: bytes, done: Done) -> None:
+    def query(self, node: NodeId, queries: bytes, done: ReplyCallback) -> None:
         self._arrive(lambda: self.replica.query(queries, done))
 
-    def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
+    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
         self._arrive(lambda: self.replica.watch(poll, done))
 
     def _arrive(self, action: Callable[[], None]) -> None:
@@ -141,7 +141,7 @@ class Solo:
         else:
             self._late.append(action)
 
-    def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
+    def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         if leader != 1:
             done(View(1, 1, (1,)).encode())
 
@@ -172,7 +172,7 @@ class Solo:
     def connect(self, timeout_s: float = PATIENCE) -> Handle:
         """Return a handle with a client of its own, as another process has it."""
         client = Client(self, ClientConfig(backoff=0.001, max_backoff=0.01))
-        return Handle(Access(lambda _: (client, client.hold()), client.config), self, timeout_s)
+        return Handle(ClientProvider(lambda _: (client, client.hold()), client.config), self, timeout_s)
 
 
 @contextmanager

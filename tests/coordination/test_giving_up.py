@@ -13,7 +13,7 @@ import pytest
 
 import rayraft
 from rayraft.client import waiting
-from rayraft.client.waiting import both
+from rayraft.client.waiting import sync_and_async
 from rayraft.coordination import held
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import ClientClosed, CommandTimeout, LockLost
@@ -189,7 +189,7 @@ def test_a_closed_handle_gives_back_what_nobody_can_use(group: Solo, processes: 
     assert rayraft.Queue(bob, "jobs").get(timeout=PATIENCE) == "a"
     with pytest.raises(queue.Empty):
         rayraft.Queue(bob, "jobs").get(timeout=0)
-    until(lambda: ann._access.held is None)
+    until(lambda: ann._access.current_client is None)
 
 
 def test_a_closed_handle_leaves_when_the_group_answers_again(group: Solo, processes: Processes) -> None:
@@ -243,7 +243,7 @@ def test_a_limit_holds_in_a_silent_group_and_nothing_is_taken_later(
     call: str, begun: bool, group: Solo, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without that, a thread here would wait for as long as the handle says, which is longer than the test may take."""
-    monkeypatch.setattr(waiting, "ANSWER_SECONDS", 0.05)
+    monkeypatch.setattr(waiting, "MIN_REPLY_TIMEOUT_SECONDS", 0.05)
     coord, other = group.connect(1e6), group.connect()
     rayraft.Queue(other, "there").put("a")
     if begun:
@@ -339,7 +339,7 @@ def test_a_lock_that_cannot_be_renewed_in_time_is_given_back(group: Solo, monkey
         raise CommandTimeout("no answer")
         yield
 
-    monkeypatch.setattr(held.Holding, "renew", both(renew))
+    monkeypatch.setattr(held.Holding, "renew", sync_and_async(renew))
     assert had is not None
     had.release()
     with pytest.raises(CommandTimeout) as kept:

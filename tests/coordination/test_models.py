@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 import rayraft
-from rayraft.client.waiting import Both
+from rayraft.client.waiting import SyncAndAsyncMethod
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
@@ -147,7 +147,7 @@ def in_coroutine(method: Waiting) -> Waiting:
 
         return asyncio.run(wait())
 
-    return run_it if isinstance(method, Both) else method
+    return run_it if isinstance(method, SyncAndAsyncMethod) else method
 
 
 @pytest.fixture(autouse=True)

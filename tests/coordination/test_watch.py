@@ -163,7 +163,7 @@ def test_a_limit_holds_in_a_silent_group(store: Solo, begun: bool, monkeypatch: 
     if begun:
         kv.put("a", 1)
         watch.next(PATIENCE)
-    monkeypatch.setattr(waiting, "ANSWER_SECONDS", 0.05)
+    monkeypatch.setattr(waiting, "MIN_REPLY_TIMEOUT_SECONDS", 0.05)
     store.be_silent()
     with pytest.raises(TimeoutError):
         watch.next(timeout_s=0.01)

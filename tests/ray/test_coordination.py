@@ -17,7 +17,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.client.identity import has_ended
+from rayraft.client.identity import has_exited
 from rayraft.ray.ends import ask_machines
 from tests.ray.support import signal_node, wait_until
 
@@ -240,7 +240,7 @@ def test_the_machine_of_a_process_is_asked(coord: rayraft.Handle) -> None:
         text=True,
     ) as child:
         dead = child.communicate()[0].strip()
-    assert has_ended(dead)
+    assert has_exited(dead)
     me = rayraft.this_process()
     elsewhere = f"elsewhere/1/{'0' * 12}"
     for nodes in (coord.cluster.nodes, ()):  # without a node there, one of Ray's workers looks

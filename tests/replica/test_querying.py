@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.client.endpoints import Done
+from rayraft.client.endpoints import ReplyCallback
 from rayraft.machine import keyvalue_1, oversized
 from rayraft.machine.calls import decode_results, encode_call, unwrap
 from rayraft.machine.pieces import decode_piece, encode_fetch, has_data, is_fetch, with_flags
@@ -91,7 +91,7 @@ def change_between_pieces(group: Solo, monkeypatch: pytest.MonkeyPatch, change: 
     sizes: list[int] = []
     query = group.query
 
-    def watched(node: NodeId, queries: bytes, done: Done) -> None:
+    def watched(node: NodeId, queries: bytes, done: ReplyCallback) -> None:
         def note(answer: bytes | BaseException) -> None:
             if isinstance(answer, bytes) and answer[0] == Status.PIECE and has_data(answer):
                 sizes.append(len(decode_piece(answer).data))

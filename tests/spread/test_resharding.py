@@ -166,7 +166,7 @@ def test_calls_for_one_several_and_all_groups_keep_their_order(seed: int) -> Non
 
 def sends_again_what_may_be_done(patch: pytest.MonkeyPatch) -> None:
     """A client does not wait for the answers of the old group before it calls the new one."""
-    give_back = Client.give_back
+    give_back = Client.drain
 
     def careless(self: Client) -> Any:
         with self._lock:
@@ -174,7 +174,7 @@ def sends_again_what_may_be_done(patch: pytest.MonkeyPatch) -> None:
             lane.sent, lane.waiting = lane.unsent_from(0)
             return give_back(self)
 
-    patch.setattr(Client, "give_back", careless)
+    patch.setattr(Client, "drain", careless)
 
 
 def sends_new_calls_first(patch: pytest.MonkeyPatch) -> None:

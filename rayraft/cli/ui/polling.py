@@ -17,7 +17,7 @@ from rayraft.cli.jobs import format_id, retry_or_drop
 from rayraft.cli.ui.server import JobAction
 from rayraft.cli.ui.shards import MAX_ITEMS, with_sharded_objects
 from rayraft.client.handle import Handle
-from rayraft.client.reads import FOR_SCREEN
+from rayraft.client.reads import MONITORING_READS
 from rayraft.coordination.flows import Flows
 from rayraft.errors import NoSuchGroup
 from rayraft.machine.steps import OF_FOLLOWER, OF_LEADER, LeaderSteps
@@ -171,7 +171,7 @@ class GroupPoller:
             self._may_be_coordinator = "overview" in handle._group.queries
             if not self._may_be_coordinator:
                 return
-            self._handle = Handle(handle._access, handle._group, PRIMITIVE_POLL_SECONDS, FOR_SCREEN)
+            self._handle = Handle(handle._access, handle._group, PRIMITIVE_POLL_SECONDS, MONITORING_READS)
         self.primitives = _fetch_primitives(self._handle)
 
     def state(self) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import Awaited, Either, Steps, in_thread, wait_async
+from rayraft.client.waiting import SyncOrAsync, Waitable, Waits, in_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
 from rayraft.coordination.outcomes import (
@@ -47,8 +47,8 @@ NOT_WATCHING: Final = nullcontext()
 
 
 def _attempts(
-    step: StepFunction[Any, Any], claim: Claim, attempt: Callable[[ThisStep], Awaited], pause: Callable[[float], Any]
-) -> Steps[Outcome]:
+    step: StepFunction[Any, Any], claim: Claim, attempt: Callable[[ThisStep], Waitable], pause: Callable[[float], Any]
+) -> Waits[Outcome]:
     """Attempt a step until it succeeds or may not be retried."""
     run, failures, deaths = claim.branch.run, 0, 0
     while True:
@@ -78,7 +78,7 @@ def _attempts(
         if delay:
             until = run.backoffs[claim.key] = run.host.now() + delay
             try:
-                yield Either(partial(pause, delay), partial(run.host.sleep_until, until))
+                yield SyncOrAsync(partial(pause, delay), partial(run.host.sleep_until, until))
             finally:
                 del run.backoffs[claim.key]
 
@@ -209,15 +209,15 @@ class InPlace:
             run.record(entry)
         return self._deliver(claim.branch).get()
 
-    def _attempt(self, this: ThisStep) -> Awaited:
+    def _attempt(self, this: ThisStep) -> Waitable:
         attempt = partial(attempt_here, self._step.function, self._args, self._kwargs, this)
 
         def with_timeout() -> Outcome:  # Python cannot kill a thread, so a late attempt is abandoned
             with suppress(TimeoutError):
-                return in_thread(attempt).within(self._step.timeout).result()  # type: ignore[no-any-return]
+                return in_thread(attempt).with_timeout(self._step.timeout).result()  # type: ignore[no-any-return]
             return Outcome(error=timed_out(this, self._step.timeout))
 
-        return Either(attempt if self._step.timeout is None else with_timeout, partial(self._attempt_later, this))
+        return SyncOrAsync(attempt if self._step.timeout is None else with_timeout, partial(self._attempt_later, this))
 
     def _pause(self, seconds: float) -> None:
         run, branch = self._run, self._claim.branch

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.waiting import Either, Limits, Steps, wait_async
+from rayraft.client.waiting import SyncOrAsync, Timeouts, Waits, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, pack_error
@@ -30,14 +30,14 @@ def _claim(scope: Branch, flow: Flow, method: str, *, has_effect: bool = True) -
     return claim
 
 
-def recorded(flow: Flow, method: str, operation: Callable[[], Steps[Any]], *, has_effect: bool = True) -> Steps[Any]:
+def recorded(flow: Flow, method: str, operation: Callable[[], Waits[Any]], *, has_effect: bool = True) -> Waits[Any]:
     """Perform an operation on a run. Inside a workflow, the operation is recorded as a step."""
     scope = SCOPE.get()
     if not isinstance(scope, Branch):
         return (yield from operation())
     claim = _claim(scope, flow, method, has_effect=has_effect)
 
-    async def perform(steps: Steps[Any]) -> HistoryEntry:
+    async def perform(steps: Waits[Any]) -> HistoryEntry:
         try:
             outcome = Outcome(await wait_async(steps))
         except Exception as error:
@@ -49,11 +49,11 @@ def recorded(flow: Flow, method: str, operation: Callable[[], Steps[Any]], *, ha
     return (yield RecordedResult(claim))
 
 
-def send_from_run(scope: Branch, flow: Flow, message: bytes, refusal: BadCall) -> Steps[None]:
+def send_from_run(scope: Branch, flow: Flow, message: bytes, refusal: BadCall) -> Waits[None]:
     """Send a message exactly once, by delivering and recording it in the same command."""
     run, claim = scope.run, _claim(scope, flow, "send")
 
-    def write(entry: HistoryEntry) -> Steps[HistoryEntry | None]:
+    def write(entry: HistoryEntry) -> Waits[HistoryEntry | None]:
         about = flow.name, message, entry.key, entry.call, entry.mark, entry.data
         sent = yield from run.send(run.coordinator.send_from_run, *about)
         if sent is None:
@@ -84,9 +84,9 @@ class ChildResult(RecordedResult):
         if self._claim.entry is None and not (flow._is_started and flow._code):
             flow._pack(self.run, must=False)
 
-    def _finishing(self) -> Steps[Outcome]:
+    def _finishing(self) -> Waits[Outcome]:
         try:
-            return (yield from self._flow._finish(Limits(None, self._flow._coordinator._timeout_s), self.run))
+            return (yield from self._flow._finish(Timeouts(None, self._flow._coordinator._timeout_s), self.run))
         except BadCall as error:
             return Outcome(error=error)
 
@@ -159,7 +159,7 @@ class ChildResult(RecordedResult):
             operation.cancel()
 
 
-def child_result(scope: Branch, flow: Flow, timeout: float | None) -> Steps[Outcome]:
+def child_result(scope: Branch, flow: Flow, timeout: float | None) -> Waits[Outcome]:
     result = ChildResult(scope, flow)
-    outcome: Outcome = yield Either(lambda: result.here(timeout), lambda: result.later(timeout))
+    outcome: Outcome = yield SyncOrAsync(lambda: result.here(timeout), lambda: result.later(timeout))
     return outcome

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.client.handle import Handle
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import Arrival, Calling, Steps, task_or_thread, wait_async
+from rayraft.client.waiting import LazyCall, WaitableFuture, Waits, task_or_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import NEVER, Holding
 from rayraft.coordination.journal import SCOPE, Branch, RunCancelled, Stop
@@ -108,7 +108,7 @@ class TakenRun(Holding):
         self.host = host_for(mailbox.coordinator)
         self.unasked: dict[Any, None] = {}  # the `StepResult` futures that have not been awaited
         self._inbox: Inbox | None = None
-        self.root_cancelled = Arrival()
+        self.root_cancelled = WaitableFuture()
         self.cancellations: list[BaseException] = []
         self.awaited_runs: dict[str, str] = {}  # run names, by the key of the entry that holds their outcome
         self.loops: dict[Any, ReplayLoop] = {}
@@ -190,7 +190,7 @@ class TakenRun(Holding):
         if self.stop is not None or self.is_over:
             raise self.stopped()
 
-    def stopped(self, then: Steps[None] | None = None) -> Stop:
+    def stopped(self, then: Waits[None] | None = None) -> Stop:
         """Stop the execution and return the exception to raise. The first reason takes precedence."""
         if self.stop is None:
             self.stop = Stop(then)
@@ -217,7 +217,7 @@ class TakenRun(Holding):
         The entries in ``retry_keys`` are dropped only by `Flow.retry`.
         """
 
-        def then() -> Steps[None]:
+        def then() -> Waits[None]:
             error = FlowStopped(why)
             yield from self.send(self.coordinator.end_run, False, pack_error(error), why, again, False)
             raise error
@@ -334,17 +334,17 @@ class TakenRun(Holding):
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
-    def call(self, method: Any, *args: Any) -> Steps[Any]:
+    def call(self, method: Any, *args: Any) -> Waits[Any]:
         """Repeat an idempotent call until it gets a response."""
         while True:
             try:
-                return (yield Calling(method, *args))
+                return (yield LazyCall(method, *args))
             except (CommandTimeout, Overloaded, SessionExpired):
                 continue
             except ClientClosed as error:
                 raise self.stopped(_raising(error)) from error
 
-    def send(self, method: Any, *args: Any) -> Steps[Any]:
+    def send(self, method: Any, *args: Any) -> Waits[Any]:
         """Send a command for this run. The response is False if this process has lost the run."""
         answer = yield from self.call(method, self.ticket, *args)
         if answer is False:
@@ -358,12 +358,12 @@ class TakenRun(Holding):
         return entry
 
     def record_soon(
-        self, entry: HistoryEntry, write: Callable[[HistoryEntry], Steps[HistoryEntry | None]] | None = None
+        self, entry: HistoryEntry, write: Callable[[HistoryEntry], Waits[HistoryEntry | None]] | None = None
     ) -> None:
         """Commit an entry in the background. If given, ``write`` commits the entry or a replacement."""
         workshop.begin(wait_async(self._commit(self.history.number(entry), write)))
 
-    def write(self, entry: HistoryEntry) -> Steps[HistoryEntry | None]:
+    def write(self, entry: HistoryEntry) -> Waits[HistoryEntry | None]:
         about = entry.key, entry.call, entry.mark, entry.well, entry.data
         answer = yield from self.send(self.coordinator.record_step, *about)
         if isinstance(answer, str):  # the notification may arrive later, and no step may start before then
@@ -371,8 +371,8 @@ class TakenRun(Holding):
         return entry if answer else None
 
     def _commit(
-        self, entry: HistoryEntry, write: Callable[[HistoryEntry], Steps[HistoryEntry | None]] | None
-    ) -> Steps[None]:
+        self, entry: HistoryEntry, write: Callable[[HistoryEntry], Waits[HistoryEntry | None]] | None
+    ) -> Waits[None]:
         written = None
         try:
             written = yield from (write or self.write)(entry)
@@ -492,7 +492,7 @@ class TakenRun(Holding):
         pause, deadlines, last_seq = self._pause(), {**self.deadlines}, self.history.last_seq
         extra = (bool(self.cancel_reason),) if "cancel_run" in self.coordinator._group.commands else ()
 
-        def then() -> Steps[None]:
+        def then() -> Waits[None]:
             is_due = self.history.last_seq != last_seq or (pause.listens and (yield from self.inbox.has_unread()))
             for key, due in deadlines.items():
                 if key + DEADLINE not in self.history.entries:
@@ -535,7 +535,7 @@ class TakenRun(Holding):
         branch.is_cancelled = True
         self.history.unclaimed.pop(CANCELLATION + branch.path, None)
         if branch is self.root:
-            self.root_cancelled.offer(None)
+            self.root_cancelled.resolve(None)
             steps = self.cancel_open(STEP)
             self.await_children()
             self.wait(branch, lambda: self.open.keys().isdisjoint(steps) and self.history.is_settled)
@@ -544,7 +544,7 @@ class TakenRun(Holding):
         return error
 
 
-def _raising(error: BaseException) -> Steps[None]:
+def _raising(error: BaseException) -> Waits[None]:
     yield from ()
     raise error
 

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from rayraft.client.waiting import Arrival
+from rayraft.client.waiting import WaitableFuture
 from rayraft.machine.coordination.runs import ARGUMENTS, INTERNAL, MAIL, Step
 
 # Entry flags. These values are stored.
@@ -71,7 +71,7 @@ class History:
         self.lock = threading.Condition()
         self.listeners: list[Callable[[HistoryEntry | None], None]] = []  # called with the lock held
         self._in_flight: dict[int, None] = {}
-        self._arrivals: dict[str, Arrival] = {}
+        self._arrivals: dict[str, WaitableFuture] = {}
 
     def first_unclaimed(self) -> int:
         """Return the lowest sequence number that the workflow has not reached, or 0 if there is none."""
@@ -94,7 +94,7 @@ class History:
             if committed:
                 self.entries.setdefault(entry.key, entry)
                 if (arrival := self._arrivals.pop(entry.key, None)) is not None:
-                    arrival.offer(None)
+                    arrival.resolve(None)
             self.notify(entry if committed else None)
 
     @property
@@ -117,19 +117,19 @@ class History:
         with self.lock:
             return self.lock.wait_for(lambda: self.version != version, seconds)
 
-    def arrival(self, key: str) -> Arrival:
+    def arrival(self, key: str) -> WaitableFuture:
         """Return a future that is done when the entry is committed, or after `abandon`."""
         with self.lock:
             if key not in self.entries:
-                return self._arrivals.setdefault(key, Arrival())
-        (done := Arrival()).offer(None)
+                return self._arrivals.setdefault(key, WaitableFuture())
+        (done := WaitableFuture()).resolve(None)
         return done
 
     def abandon(self) -> None:
         """Wake all waiters because the execution is stopping."""
         with self.lock:
             while self._arrivals:
-                self._arrivals.popitem()[1].offer(None)
+                self._arrivals.popitem()[1].resolve(None)
             self.notify()
 
     def check(self) -> None:

@@ -8,7 +8,7 @@ from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from rayraft.client.waiting import Steps, wait_async
+from rayraft.client.waiting import Waits, wait_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.replay.history import MESSAGE, HistoryEntry
 from rayraft.errors import CommandTimeout, LockLost
@@ -70,7 +70,7 @@ class Inbox:
         self._run.record_soon(receiver._replace(data=key.encode(), flags=MESSAGE))
         return True
 
-    def _fetch(self, limit: float | None) -> Steps[bool]:
+    def _fetch(self, limit: float | None) -> Waits[bool]:
         """Move the next message into the history. Requesting the same number twice is harmless."""
         run, key = self._run, f"{MAIL}{self._next}"
         about = run.ticket, key, "message", b""
@@ -98,7 +98,7 @@ class Inbox:
                 if not self._holders[key]:
                     self._unread.append(_number(key))
 
-    def has_unread(self) -> Steps[bool]:
+    def has_unread(self) -> Waits[bool]:
         """Return whether a message is waiting. One may have entered the history as its receiver was cancelled."""
         return bool(self._unread) or (yield from self._fetch(0.0))
 

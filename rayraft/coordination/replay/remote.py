@@ -35,7 +35,7 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branc
             return asyncio.run(_continue(found))
         # A loop is already running, as in a notebook cell.
         SCOPE.set(scope if isinstance(scope, ThisStep) else scope.for_another_thread())
-        return in_thread(lambda: asyncio.run(_continue(found))).within(None).result()
+        return in_thread(lambda: asyncio.run(_continue(found))).with_timeout(None).result()
     finally:
         SCOPE.reset(before)
 
@@ -209,7 +209,7 @@ async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
     about = this, step.function, call.arguments, call.externals, step.spill_dir
     done = in_thread(lambda: perform(*about, classes=call.classes))
     try:
-        return call.outcome(*await done.within(step.timeout))
+        return call.outcome(*await done.with_timeout(step.timeout))
     except TimeoutError:
         return Outcome(error=timed_out(this, step.timeout))
     except KeyboardInterrupt as error:  # it would stop the background loop

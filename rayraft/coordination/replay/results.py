@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent import futures
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.waiting import Arrival
+from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, unspill
 from rayraft.coordination.replay.history import MESSAGE, HistoryEntry
@@ -31,11 +31,11 @@ class StepResult:
 
     def __init__(self, call: str) -> None:
         self.call = call
-        self.arrival = Arrival()  # resolves to an `Outcome`
+        self.arrival = WaitableFuture()  # resolves to an `Outcome`
 
     def result(self, timeout: float | None = None) -> Any:
         """Return the step's result or raise its exception. Raise TimeoutError after ``timeout`` seconds."""
-        if not workshop.block(self.arrival.has_come, FOREVER if (limit := seconds(timeout)) is None else limit):
+        if not workshop.block(self.arrival.wait_done, FOREVER if (limit := seconds(timeout)) is None else limit):
             raise self._timeout(timeout)
         return self.arrival.result().get()
 
@@ -87,7 +87,7 @@ class RecordedResult(StepResult):
         limit, branch = seconds(timeout), self._branch()
         error = None if limit is None else self._timeout(limit)
         if branch is None:
-            has_come = workshop.block(self.run.history.arrival(self.key).has_come, FOREVER if limit is None else limit)
+            has_come = workshop.block(self.run.history.arrival(self.key).wait_done, FOREVER if limit is None else limit)
         else:
             has_come = not self.run.decide(branch, self.is_recorded, limit, error, self.key)
         if not has_come and error is not None:
@@ -171,19 +171,19 @@ def completion_order(results: Sequence[StepResult], timeout: float | None) -> It
 
 def _as_they_arrive(results: Sequence[StepResult]) -> Generator[int | None, Any, None]:
     finished: list[int] = []
-    news = [Arrival()]
+    news = [WaitableFuture()]
 
     def note(at: int, _: futures.Future[Any]) -> None:
         finished.append(at)
-        news[0].offer(None)
+        news[0].resolve(None)
 
     for at, each in enumerate(results):
         arrival = each.run.history.arrival(each.key) if isinstance(each, RecordedResult) else each.arrival
         arrival.add_done_callback(lambda future, at=at: note(at, future))  # type: ignore[misc]
     limit, _ = yield None
     for count in range(len(results)):
-        news[0] = Arrival()
-        has_come = len(finished) > count or workshop.block(news[0].has_come, FOREVER if limit is None else limit)
+        news[0] = WaitableFuture()
+        has_come = len(finished) > count or workshop.block(news[0].wait_done, FOREVER if limit is None else limit)
         limit, _ = yield finished[count] if has_come else None
 
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import Steps, task_or_thread
+from rayraft.client.waiting import Waits, task_or_thread
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, RunCancelled, Stop
 from rayraft.coordination.mailbox import FREE_SLOT, Mailbox, request, request_many
@@ -51,7 +51,7 @@ def has_lifecycle(group: Handle) -> bool:
     return "cancel_run" in group._group.commands
 
 
-def join(group: Handle, name: str, limit: float | None, *more: Any, command: str = "join_run") -> Steps[Any]:
+def join(group: Handle, name: str, limit: float | None, *more: Any, command: str = "join_run") -> Waits[Any]:
     """Acquire a run and return it. Return False if it is over, a rejection, or None after ``limit`` seconds."""
 
     def make(ticket: str, answer: Any) -> Any:
@@ -85,7 +85,7 @@ def take_queued(group: Handle, count: int, pool: str, generation: int) -> list[T
     return request_many(group, "take_runs", count, pool, generation, make=make, suffix=NOTIFIED)
 
 
-def _taken_by_worker(joining: Steps[Any]) -> TakenRun | None:
+def _taken_by_worker(joining: Waits[Any]) -> TakenRun | None:
     run: TakenRun | None = take_steps(joining) or None
     if run is not None:
         run.is_kept = True

@@ -12,7 +12,7 @@ from typing import Any
 
 from ray.actor import ActorHandle
 
-from rayraft.client.endpoints import Done, Pending
+from rayraft.client.endpoints import PendingReply, ReplyCallback
 from rayraft.client.leader import View
 from rayraft.errors import CommandFailed
 from rayraft.links.frames import Kind
@@ -43,7 +43,7 @@ class Caller:
         self._open_at, self._pause = 0.0, FIRST_PAUSE
         self._closed = False
 
-    def call_through_ray(self, kind: Kind, data: bytes, done: Done) -> Pending | None:
+    def call_through_ray(self, kind: Kind, data: bytes, done: ReplyCallback) -> PendingReply | None:
         """Send a call that could not go over a link. Raises ClientClosed if Ray was shut down in this process.
 
         Shutting Ray down while a thread is blocked in it crashes the process. A pending call is therefore returned only
@@ -58,7 +58,7 @@ class Caller:
         call.detach()
         return None
 
-    def _on_answer(self, done: Done, answer: Any) -> None:
+    def _on_answer(self, done: ReplyCallback, answer: Any) -> None:
         done(_checked(answer))
         if isinstance(answer, BaseException):
             self._on_failure()

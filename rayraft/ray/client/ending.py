@@ -14,7 +14,7 @@ from typing import Any
 
 import ray
 
-from rayraft.client.client import wait_for_open_commands
+from rayraft.client.client import wait_for_pending_commands
 from rayraft.coordination.mailbox import give_back_all
 from rayraft.ray.client.cancelling import notice_in_a_worker
 from rayraft.ray.context import is_ray_client, ray_goes_down
@@ -52,7 +52,7 @@ def _waiting(shutdown: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(shutdown)
     def wait_and_shut_down(*args: Any, **kwargs: Any) -> None:
         give_back_all()  # the holdings become unusable, and the process may run for a long time
-        wait_for_open_commands("the shutdown of Ray in this process")
+        wait_for_pending_commands("the shutdown of Ray in this process")
         ray_goes_down()
         try:
             shutdown(*args, **kwargs)
@@ -65,10 +65,10 @@ def _waiting(shutdown: Callable[..., None]) -> Callable[..., None]:
 
 def _at_exit() -> None:
     with contextlib.suppress(KeyboardInterrupt):
-        wait_for_open_commands("the end of this process")
+        wait_for_pending_commands("the end of this process")
         if _is_outside:
             give_back_all()
-            wait_for_open_commands("the end of this process")
+            wait_for_pending_commands("the end of this process")
     ray_goes_down()
 
 
@@ -105,5 +105,5 @@ class EndOfTask:
         # An asyncio actor runs other methods concurrently, so it drains only when it exits.
         if not core.current_actor_is_asyncio() or core.get_current_actor_should_exit():
             with contextlib.suppress(KeyboardInterrupt):  # the task was canceled but has already finished
-                wait_for_open_commands("the end of this task")
+                wait_for_pending_commands("the end of this task")
         self._note_end(*args, **kwargs)

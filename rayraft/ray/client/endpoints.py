@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from rayraft.client.endpoints import Done, Pending
-from rayraft.client.leader import REFRESH_AFTER, View
+from rayraft.client.endpoints import PendingReply, ReplyCallback
+from rayraft.client.leader import REFRESH_DELAY_SECONDS, View
 from rayraft.errors import NoSuchGroup
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
@@ -35,18 +35,18 @@ class RayEndpoints:
     def __init__(self, group: str, handles: Mapping[NodeId, Any]) -> None:
         self._group = group
         self.nodes: Sequence[NodeId] = tuple(sorted(handles))
-        self.gone: NoSuchGroup | None = None
+        self.shutdown_error: NoSuchGroup | None = None
         self.submit, self.query = partial(self._call, Kind.SUBMIT), partial(self._call, Kind.QUERY)
         for handle in handles.values():
             ask_for_address(handle)
         self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
-        self._watches: dict[Done, tuple[NodeId, bytes]] = {}  # pending watches: the node and the request
+        self._watches: dict[ReplyCallback, tuple[NodeId, bytes]] = {}  # pending watches: the node and the request
         self._refreshing = threading.Lock()
         self._hurry = threading.Event()
         lifelines.lifelines.cover(group, handles)
         wait_at_every_end()
 
-    def _call(self, kind: Kind, node: NodeId, data: bytes, done: Done) -> Pending | None:
+    def _call(self, kind: Kind, node: NodeId, data: bytes, done: ReplyCallback) -> PendingReply | None:
         try:
             caller = self._callers[node]
             if (link := caller.link) is not None and (sent := link.call(kind, data, done)) is not None:
@@ -60,8 +60,8 @@ class RayEndpoints:
             return None
 
     def submit_traced(
-        self, node: NodeId, request: bytes, done: Done, on_steps: Callable[[LeaderSteps], None]
-    ) -> Pending | None:
+        self, node: NodeId, request: bytes, done: ReplyCallback, on_steps: Callable[[LeaderSteps], None]
+    ) -> PendingReply | None:
         def cut_steps_off(answer: bytes | BaseException) -> None:
             if isinstance(answer, bytes):
                 steps, answer = cut_off(answer)
@@ -71,11 +71,11 @@ class RayEndpoints:
         link = self._callers[node].link  # nodes report latency spans only over a link
         return (link and link.call(Kind.TRACED, request, cut_steps_off)) or self.submit(node, request, done)
 
-    def poll(self, node: NodeId, poll: bytes, done: Done) -> None:
+    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
         if call := self._call(Kind.POLL, node, poll, done):
             call.detach()
 
-    def watch(self, node: NodeId, term: int, leader: NodeId, done: Done) -> None:
+    def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         def end(answer: bytes | BaseException) -> None:
             if self._watches.pop(end, None):  # it may be sent over several routes; the first reply wins
                 done(answer)
@@ -113,7 +113,7 @@ class RayEndpoints:
                 self._callers[node] = self._new_caller(node, handle)
                 if known is not None:  # the node has moved; closing the old link resends its calls at once
                     known.close()
-            self.nodes, self.gone = tuple(sorted(found)), None
+            self.nodes, self.shutdown_error = tuple(sorted(found)), None
             lifelines.lifelines.cover(self._group, found)
             wait_at_every_end()  # Ray may have a new session
         except Exception as error:  # the next failed call triggers another lookup
@@ -131,11 +131,11 @@ class RayEndpoints:
             return find_nodes(self._group)
         except NoSuchGroup as error:
             if find_supervisor(self._group) is None:
-                self.gone = NoSuchGroup(*error.args)  # drop the traceback; callers see this as the cause
+                self.shutdown_error = NoSuchGroup(*error.args)  # drop the traceback; callers see this as the cause
             raise
 
     def _new_caller(self, node: NodeId, handle: Any) -> Caller:
-        return Caller(handle, partial(self._watch_over, node), partial(self.refresh, REFRESH_AFTER))
+        return Caller(handle, partial(self._watch_over, node), partial(self.refresh, REFRESH_DELAY_SECONDS))
 
     def _watch_over(self, node: NodeId, link: Link) -> None:
         """Resend pending watches on the new link to ``node``, which responds sooner than a remote call."""

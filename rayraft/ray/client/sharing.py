@@ -18,9 +18,9 @@ from typing import Any
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import Access
+from rayraft.client.handle import ClientProvider
 from rayraft.client.interrupts import wait_for
-from rayraft.client.waiting import Arrival
+from rayraft.client.waiting import WaitableFuture
 from rayraft.errors import ClientClosed, NoQuorum
 from rayraft.raft.types import NodeId
 from rayraft.ray.client.endpoints import RayEndpoints
@@ -41,8 +41,8 @@ _all_shared: dict[tuple[str, ClientConfig], Shared] = {}
 _lock = threading.Lock()  # protects only the dictionary
 
 
-def shared_access(group: str, config: ClientConfig) -> Access:
-    return Access(partial(_hold, group, config), config, shared=True)
+def shared_access(group: str, config: ClientConfig) -> ClientProvider:
+    return ClientProvider(partial(_hold, group, config), config, shared=True)
 
 
 def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, KeepAlive]:
@@ -60,7 +60,7 @@ def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, K
         raise _silent(group, timeout_s)
     try:
         if shared.client is not None:
-            if shared.client.moved:
+            if shared.client.is_drained:
                 shared.client = shared.client.successor()
             with contextlib.suppress(ClientClosed):
                 return shared.client, shared.client.hold()
@@ -74,7 +74,7 @@ def _hold(group: str, config: ClientConfig, timeout_s: float) -> tuple[Client, K
 
 def _find_nodes(group: str, left_s: float, timeout_s: float) -> Mapping[NodeId, Any]:
     """Run `find_nodes` on another thread and wait up to ``left_s``, because Ray waits for its head forever."""
-    found = Arrival()
+    found = WaitableFuture()
 
     def find() -> None:
         try:
@@ -83,7 +83,7 @@ def _find_nodes(group: str, left_s: float, timeout_s: float) -> Mapping[NodeId, 
             found.set_exception(error)
 
     threading.Thread(target=find, name="rayraft-find", daemon=True).start()
-    if not wait_for(found.has_come, left_s):
+    if not wait_for(found.wait_done, left_s):
         raise _silent(group, timeout_s)
     return found.result()  # type: ignore[no-any-return]
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
-from rayraft.client.identity import has_ended
+from rayraft.client.identity import has_exited
 from rayraft.links.hub import Connection
 from rayraft.replica import Replica
 
@@ -63,7 +63,7 @@ class FailureDetector:
         liveness = self._replica.liveness
         names = [name for name in self._replica.awaited_processes if name not in connected or liveness.is_overdue(name)]
         self.missed = {name: self.missed.get(name) or Suspect() for name in names}
-        found = {name: has_ended(name) for name in names}
+        found = {name: has_exited(name) for name in names}
         self._replica.processes_ended([name for name, ended in found.items() if ended])
         self._probe_other_machines([name for name, ended in found.items() if ended is None], now)
         self.next_probe = now + max(self._backoff(), BACKOFF * (time.monotonic() - begun))

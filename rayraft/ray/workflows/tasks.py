@@ -180,12 +180,12 @@ def _attempt_async(function: Any, args: Any, kwargs: Any, this: ThisStep) -> Out
 
     done = in_thread(partial(attempt_here, call, (), {}, this))
     try:
-        block(done.has_come, threading.TIMEOUT_MAX)
+        block(done.wait_done, threading.TIMEOUT_MAX)
     except BaseException:  # a timeout, or the task was canceled
         for task in filter(None, running):
             with suppress(RuntimeError):  # its loop is closed
                 task.get_loop().call_soon_threadsafe(task.cancel)
-        done.has_come(threading.TIMEOUT_MAX if running else 0.0)
+        done.wait_done(threading.TIMEOUT_MAX if running else 0.0)
         raise
     outcome: Outcome = done.result()
     return outcome

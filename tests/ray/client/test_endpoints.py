@@ -122,7 +122,7 @@ def test_a_lookup_connects_to_the_processes_of_known_nodes_too(monkeypatch: pyte
 
 def test_a_failed_call_leads_to_the_new_actor_of_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """No watch notices it: a client watches only three nodes."""
-    monkeypatch.setattr(endpoints, "REFRESH_AFTER", 0.0)
+    monkeypatch.setattr(endpoints, "REFRESH_DELAY_SECONDS", 0.0)
     found, outcomes = RayEndpoints("bank", {1: Node(ConnectionError("the actor is dead"))}), list[Any]()
     Head(monkeypatch, n1=Node())
 
@@ -159,7 +159,7 @@ def test_a_group_is_gone_when_neither_a_node_nor_a_supervisor_is_there(monkeypat
         until(lambda: not found._refreshing.locked())
         found.refresh()
         until(lambda: not found._refreshing.locked())
-        return found.gone
+        return found.shutdown_error
 
     monkeypatch.setattr(endpoints, "find_nodes", find_nodes)
     monkeypatch.setattr(endpoints, "find_supervisor", lambda group: supervisors[0] if supervisors else None)

@@ -146,7 +146,7 @@ def test_who_has_the_result_of_a_task_finds_what_it_sent(counter: rayraft.Handle
 def story(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return the list to which each wait is added. It takes no time."""
     happened: list[str] = []
-    monkeypatch.setattr(ending, "wait_for_open_commands", lambda end: happened.append(f"waited at {end}"))
+    monkeypatch.setattr(ending, "wait_for_pending_commands", lambda end: happened.append(f"waited at {end}"))
     return happened
 
 

@@ -11,7 +11,7 @@ from rayraft.machine.calls import decode_refusal
 from rayraft.machine.requests import Status, decode_hint
 from rayraft.raft.types import NO_NODE, NodeId
 
-LONGEST_REASON = 500  # characters
+MAX_REASON_LENGTH = 500  # characters
 
 
 class Reason(NamedTuple):
@@ -19,26 +19,26 @@ class Reason(NamedTuple):
 
     text: str
     cause: RayraftError | None = None
-    is_told: bool = True  # whether the node itself reported it
+    self_reported: bool = True  # whether the node itself reported it
 
 
 LEADERLESS = Reason("no known leader", NoQuorum("no majority of the nodes can reach each other, so there is no leader"))
 
 
-def own(error: BaseException) -> BaseException:
+def copy_error(error: BaseException) -> BaseException:
     """Return a private copy of an error that is shared by several callers.
 
     A raised exception references the frames it passed through and their variables, which could keep a lock held.
     """
     try:
-        made = copy.copy(error)
+        duplicate = copy.copy(error)
     except Exception:  # its class cannot be copied
-        made = error
-    made.__cause__ = error.__cause__
-    return made.with_traceback(None)
+        duplicate = error
+    duplicate.__cause__ = error.__cause__
+    return duplicate.with_traceback(None)
 
 
-class Trouble:
+class NodeErrors:
     """The reasons why nodes have failed to serve calls since the last successful call.
 
     1. A reason reported by a node is kept until that node sends a different reply, because it is more informative than
@@ -46,48 +46,48 @@ class Trouble:
     """
 
     def __init__(self) -> None:
-        self.gone: RayraftError | None = None  # set if the group was shut down
-        self.known: dict[NodeId, Reason] = {}
+        self.shutdown_error: RayraftError | None = None  # set if the group was shut down
+        self.reasons: dict[NodeId, Reason] = {}
 
-    def note(self, node: NodeId, answer: bytes | BaseException) -> None:
+    def record_reply(self, node: NodeId, reply: bytes | BaseException) -> None:
         """Record what an unsuccessful reply reveals about its node."""
-        if isinstance(answer, BaseException):
-            self.lost(node, answer)
-        elif answer[0] == Status.FAILED:
-            self.known[node] = Reason(*decode_refusal(answer[1:]))
-        elif answer[0] == Status.NOT_LEADER and decode_hint(answer[1:])[0] == NO_NODE:
-            self.known[node] = LEADERLESS
-        elif answer[0] == Status.NOT_LEADER:  # it knows the leader, so it is healthy
-            self.known.pop(node, None)
+        if isinstance(reply, BaseException):
+            self.record_unreachable(node, reply)
+        elif reply[0] == Status.FAILED:
+            self.reasons[node] = Reason(*decode_refusal(reply[1:]))
+        elif reply[0] == Status.NOT_LEADER and decode_hint(reply[1:])[0] == NO_NODE:
+            self.reasons[node] = LEADERLESS
+        elif reply[0] == Status.NOT_LEADER:  # it knows the leader, so it is healthy
+            self.reasons.pop(node, None)
 
-    def lost(self, node: NodeId, error: BaseException | None = None) -> None:
+    def record_unreachable(self, node: NodeId, error: BaseException | None = None) -> None:
         """Record that a call to ``node`` failed or timed out."""
         how = f"unreachable ({type(error).__name__})" if error is not None else "no reply"
-        if node not in self.known or not self.known[node].is_told:
-            self.known[node] = Reason(how, is_told=False)
+        if node not in self.reasons or not self.reasons[node].self_reported:
+            self.reasons[node] = Reason(how, self_reported=False)
 
-    def served(self) -> None:
+    def clear(self) -> None:
         """Clear all reasons: the group has served a call, so the failed nodes are not blocking progress."""
-        self.known.clear()
+        self.reasons.clear()
 
     @property
     def cause(self) -> RayraftError | None:
         """The most helpful error. A node's own failure takes precedence over NoQuorum, which is about other nodes."""
-        causes = [reason.cause for _, reason in sorted(self.known.items()) if reason.cause is not None]
-        return self.gone or min(causes, key=lambda cause: isinstance(cause, NoQuorum), default=None)
+        causes = [reason.cause for _, reason in sorted(self.reasons.items()) if reason.cause is not None]
+        return self.shutdown_error or min(causes, key=lambda cause: isinstance(cause, NoQuorum), default=None)
 
     def __str__(self) -> str:
         """Return the reasons as one sentence, or an empty string if there are none."""
-        if self.gone is not None:
-            return str(self.gone)
+        if self.shutdown_error is not None:
+            return str(self.shutdown_error)
         nodes_by_text = defaultdict[str, list[str]](list)
-        for node, reason in sorted(self.known.items()):
-            nodes_by_text[reason.text[:LONGEST_REASON]].append(str(node))
+        for node, reason in sorted(self.reasons.items()):
+            nodes_by_text[reason.text[:MAX_REASON_LENGTH]].append(str(node))
         return "; ".join(
             f"node{'s' * (len(nodes) > 1)} {' and '.join(nodes)}: {text}" for text, nodes in nodes_by_text.items()
         )
 
-    def timeout(self, message: str, advice: str, *, outcome_known: bool) -> CommandTimeout:
+    def timeout_error(self, message: str, advice: str, *, outcome_known: bool) -> CommandTimeout:
         """Return the error for a caller, with the reasons between ``message`` and ``advice``."""
         why = str(self)
         error = CommandTimeout(f"{message}{why and ': '}{why}. {advice}", outcome_known=outcome_known)

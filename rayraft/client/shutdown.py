@@ -10,27 +10,27 @@ from math import inf
 from rayraft.client.results import Packet
 
 log = logging.getLogger("rayraft")
-SILENT_SECONDS = 2.0  # how long to wait before logging a warning
-REPORTED = -inf  # the deadline of a packet that has been logged and need not be waited for again
+WARN_AFTER_SECONDS = 2.0  # how long to wait before logging a warning
+REPORTED_DEADLINE = -inf  # the deadline of a packet that has been logged and need not be waited for again
 
 
-def wait_for_answers(packets: Collection[Packet], end: str) -> None:
+def wait_for_replies(packets: Collection[Packet], event: str) -> None:
     """Wait until the commands in ``packets`` have replies or time out, and log how many have no reply.
 
     ``event`` describes what is exiting, for the log. Ctrl-C cancels the wait, and it is not resumed.
     """
-    packets = [packet for packet in packets if packet.deadline != REPORTED]
+    packets = [packet for packet in packets if packet.deadline != REPORTED_DEADLINE]
     if not packets:
         return
     try:
-        _wait(packets, time.monotonic() + SILENT_SECONDS)
+        _wait(packets, time.monotonic() + WARN_AFTER_SECONDS)
         left = max(packet.deadline for packet in packets) - time.monotonic()
-        if left > 0 and (commands := _unanswered(packets)):
+        if left > 0 and (commands := _describe_pending(packets)):
             text = "%s still pending: %s will wait up to %.0f s (press Ctrl-C to stop waiting)%s"
-            log.warning(text, commands, end, left, _reasons(packets))
+            log.warning(text, commands, event, left, _reasons(packets))
             _wait(packets)
     finally:
-        report_unanswered(packets, end)
+        report_unanswered(packets, event)
 
 
 def _wait(packets: list[Packet], until: float = inf) -> None:
@@ -38,21 +38,23 @@ def _wait(packets: list[Packet], until: float = inf) -> None:
         packet.wait(max(0.0, min(packet.deadline, until) - time.monotonic()))
 
 
-def report_unanswered(packets: Collection[Packet], end: str) -> None:
+def report_unanswered(packets: Collection[Packet], event: str) -> None:
     """Log how many commands have no reply, once per packet. ``event`` describes what ended the wait."""
-    if commands := _unanswered(packets):
-        log.warning("%s received no reply before %s and may or may not take effect%s", commands, end, _reasons(packets))
+    if commands := _describe_pending(packets):
+        log.warning(
+            "%s received no reply before %s and may or may not take effect%s", commands, event, _reasons(packets)
+        )
     for packet in packets:
-        packet.deadline = REPORTED
+        packet.deadline = REPORTED_DEADLINE
 
 
-def _unanswered(packets: Collection[Packet]) -> str:
+def _describe_pending(packets: Collection[Packet]) -> str:
     """Return a count such as "3 commands", or an empty string if there are none to report."""
-    count = sum(packet.sent_calls for packet in packets if not packet.done and packet.deadline != REPORTED)
+    count = sum(packet.sent_calls for packet in packets if not packet.done and packet.deadline != REPORTED_DEADLINE)
     return f"{count} command{'s' if count > 1 else ''}" if count else ""
 
 
 def _reasons(packets: Collection[Packet]) -> str:
     """Return the known reasons for the missing replies, one sentence per client."""
-    troubles = {str(packet.trouble) for packet in packets if packet.trouble is not None and not packet.done}
-    return "".join(f". {why}" for why in sorted(troubles) if why)
+    reasons = {str(packet.node_errors) for packet in packets if packet.node_errors is not None and not packet.done}
+    return "".join(f". {why}" for why in sorted(reasons) if why)
