@@ -23,7 +23,7 @@ from rayraft.cli.common import (
 from rayraft.client.handle import Handle
 from rayraft.console import format_duration
 from rayraft.coordination.flow import Flow
-from rayraft.coordination.flows import FINISHED, STATES, Flows
+from rayraft.coordination.flows import FINISHED_STATES, STATES, Flows
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.coordination.runs import DONE, FAILED, INTERNAL, TIMED_OUT
 from rayraft.ray.connecting import connect
@@ -259,7 +259,8 @@ def forget(
         str, typer.Argument(metavar="PREFIX", help='Delete runs whose names have this prefix; "" matches all.')
     ],
     state: Annotated[
-        list[str] | None, typer.Option(metavar="STATE", help=f"{', '.join(FINISHED)}. Repeatable. Default: done.")
+        list[str] | None,
+        typer.Option(metavar="STATE", help=f"{', '.join(FINISHED_STATES)}. Repeatable. Default: done."),
     ] = None,
     older_than: Annotated[
         float, typer.Option(metavar="DAYS", min=0, help="Only delete runs that finished at least DAYS days ago.")

@@ -29,9 +29,10 @@ from rayraft.client.waiting import (
 )
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, Branch
-from rayraft.coordination.mailbox import check_handle, not_a_coordinator
-from rayraft.coordination.outcomes import Outcome, files_of, fitting, remove_files, with_remote_traceback
+from rayraft.coordination.mailbox import check_handle, not_a_coordinator_message
+from rayraft.coordination.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
 from rayraft.coordination.pauses import seconds_until
+from rayraft.coordination.primitive import Primitive, check_delay, check_timeout, unsupported_error
 from rayraft.coordination.replay.children import ChildResult, child_result, recorded, send_from_run
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import CODELESS, Call, PackedCode, pack_code
@@ -41,7 +42,6 @@ from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workshop
 from rayraft.coordination.replay.worker import ContinueAsNew, has_lifecycle, join, work
-from rayraft.coordination.structure import Structure, check_delay, earlier, seconds
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost
 from rayraft.machine.arguments import pickled
 from rayraft.machine.code.border import loads_result
@@ -64,13 +64,13 @@ from rayraft.machine.coordination.runs import (
 from rayraft.machine.coordination.workflows import Submission
 
 log = logging.getLogger("rayraft")
-RESTORE_SECONDS: Final = 10.0  # how long to wait for Ray's head; the command itself has already taken effect
+RESTORE_WORKERS_SECONDS: Final = 10.0  # how long to wait for Ray's head; the command itself has already taken effect
 CLEANUP_SECONDS = 10.0  # how long `Flow.result` waits for a cancelled run to clean up
 # This process's worker pools, keyed by the hash of their modules.
 _pools: weakref.WeakKeyDictionary[Handle, dict[str, str]] = weakref.WeakKeyDictionary()
 
 
-class _Result(SyncAndAsyncMethod[[float | None], Any]):
+class _BoundResultMethod(SyncAndAsyncMethod[[float | None], Any]):
     """`Flow.result` bound to a run. Its generator returns an `Outcome`, since it cannot raise StopIteration."""
 
     def __call__(self, timeout: float | None = None) -> Any:
@@ -82,12 +82,12 @@ class _Result(SyncAndAsyncMethod[[float | None], Any]):
         return (await wait_async(self.generator(timeout))).get()
 
 
-class _result(sync_and_async[Any, ..., Any]):
+class _result_method(sync_and_async[Any, ..., Any]):
     def __get__(self, instance: Any, owner: type) -> Any:
-        return self if instance is None else _Result(partial(self._generator, instance), "result")
+        return self if instance is None else _BoundResultMethod(partial(self._generator, instance), "result")
 
 
-class Flow(Structure):
+class Flow(Primitive):
     """A run of a durable workflow: a function that resumes where it was after a crash.
 
     ```python
@@ -127,8 +127,8 @@ class Flow(Structure):
         """
         if "join_run" not in check_handle(coordinator)._group.commands:
             if "acquire" in coordinator._group.commands:
-                raise earlier(coordinator, "runs")
-            raise BadCall(not_a_coordinator(coordinator))
+                raise unsupported_error(coordinator, "runs")
+            raise BadCall(not_a_coordinator_message(coordinator))
         super().__init__(coordinator, name)
         if function is not None and (not callable(function) or inspect.isgeneratorfunction(function)):
             raise BadCall(f"a workflow must be a function that returns its result, not {function!r}")
@@ -160,7 +160,7 @@ class Flow(Structure):
 
     # --- execution ----------------------------------------------------------------------------------------------------
 
-    @_result
+    @_result_method
     def result(self, timeout: float | None = None) -> Waits[Any]:
         """Return the workflow's return value, or raise its exception.
 
@@ -170,31 +170,33 @@ class Flow(Structure):
 
         A run that failed before this `Flow` was created with a function is retried from the failed step.
         """
-        limit = seconds(timeout)
+        limit = check_timeout(timeout)
         if isinstance(scope := SCOPE.get(), Branch):
             return (yield from child_result(scope, self, limit))
-        return (yield from self._finish(Timeouts(limit, self._coordinator._timeout_s), None))
+        return (yield from self._run_to_completion(Timeouts(limit, self._coordinator._timeout_s), None))
 
     def _future(self) -> StepResult:
         """Return a future for the result, for use with `rayraft.wait` and similar functions."""
         if isinstance(scope := SCOPE.get(), Branch):
             return ChildResult(scope, self).start()
         future = StepResult(f"the run {self.name!r}")
-        finishing = wait_async(self._finish(Timeouts(None, self._coordinator._timeout_s), None))
+        finishing = wait_async(self._run_to_completion(Timeouts(None, self._coordinator._timeout_s), None))
         workshop.begin(finishing).add_done_callback(lambda done: future.arrival.compute(done.result))
         return future
 
-    def _finish(self, limits: Timeouts, parent: TakenRun | None) -> Waits[Outcome]:
+    def _run_to_completion(self, limits: Timeouts, parent: TakenRun | None) -> Waits[Outcome]:
         """Execute the run or wait for it, and return its outcome."""
         if self._is_started and (outcome := (yield from self._outcome(must_exist=False))) is not None:
             return outcome
-        code, signature = (self._code if self._is_started or parent else None) or self._pack(parent, must=False)
+        code, signature = (self._code if self._is_started or parent else None) or self._pack_code(
+            parent, required=False
+        )
         cleanup: Timeouts | None = None  # set once the run is known to be cancelled
 
         def send(data: bytes, *submission: Any) -> Waits[Any]:
             awaits_cleanup = [cleanup is not None or parent is not None] if submission else []
-            wait, again = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
-            return join(self._coordinator, self.name, wait, data, True, again, *submission, *awaits_cleanup)
+            wait, retry_failed = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
+            return join(self._coordinator, self.name, wait, data, True, retry_failed, *submission, *awaits_cleanup)
 
         while True:
             try:
@@ -209,19 +211,19 @@ class Flow(Structure):
                 )
                 continue
             if run is not None:
-                outcome = yield from (self._outcome() if run is False else self._work(run, code, limits))
+                outcome = yield from (self._outcome() if run is False else self._execute_here(run, code, limits))
             if outcome is not None:
                 return outcome
             if run is None or (run is not False and limits.seconds_left == 0):
                 status, cleanup = (yield from self._status()), None
                 if status["state"] == CANCELLED and parent is None:
-                    more = " and has not finished cleaning up" if status.get("cleaning_up") else ""
-                    return Outcome(error=self._cancelled(status.get("cancelled_by", ""), more))
+                    suffix = " and has not finished cleaning up" if status.get("cleaning_up") else ""
+                    return Outcome(error=self._cancelled_error(status.get("cancelled_by", ""), suffix))
                 if limits.seconds_left == 0:
-                    late = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
-                    raise TimeoutError(f"{late} (state: {status['state']})")
+                    message = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
+                    raise TimeoutError(f"{message} (state: {status['state']})")
 
-    def _work(self, run: TakenRun, code: PackedCode, limits: Timeouts) -> Waits[Outcome | None]:
+    def _execute_here(self, run: TakenRun, code: PackedCode, limits: Timeouts) -> Waits[Outcome | None]:
         """Execute the run in this process. With a timeout, use another thread, which outlives the timeout."""
         working = partial(work, run, self._function, code.classes.copy() if self._function else None)
         try:
@@ -244,31 +246,31 @@ class Flow(Structure):
     def _outcome(self, *, must_exist: bool = True) -> Waits[Outcome | None]:
         group = self._coordinator
         if has_lifecycle(group):
-            found = yield LazyCall(group.run_outcome, self.name)
+            record = yield LazyCall(group.run_outcome, self.name)
         else:
-            found = (stored := (yield LazyCall(group.run, self.name, sys.maxsize))) and [*stored[1:3], ""]
-        if found is None and must_exist:
+            record = (stored := (yield LazyCall(group.run, self.name, sys.maxsize))) and [*stored[1:3], ""]
+        if record is None and must_exist:
             raise BadCall(
                 f"the run {self.name!r} does not exist: create it with rayraft.Flow(coordinator, name, function, ...)"
             )
-        if found is None or found[0] is None:
+        if record is None or record[0] is None:
             return None
-        (state, data), trace, reason = found
+        (state, data), trace, reason = record
         loads = self._code[0].classes.loads if self._code is not None else loads_result
         if state == DONE:
             return Outcome(loads(data), data=data)
         if state == CANCELLED:
-            return Outcome(error=with_remote_traceback(self._cancelled(reason), trace))
+            return Outcome(error=with_remote_traceback(self._cancelled_error(reason), trace))
         if not data:
             return Outcome(error=FlowStopped(f"the run {self.name!r} lost {DEATHS} workers at the same step: {trace}"))
         return Outcome(error=with_remote_traceback(loads(data), trace, as_cause=True), data=data)
 
-    def _cancelled(self, reason: str, more: str = "") -> CancelledError:
+    def _cancelled_error(self, reason: str, suffix: str = "") -> CancelledError:
         if reason == TIMED_OUT:
             return FlowTimeout(
-                f"the run {self.name!r} exceeded its timeout{more}: retry() resumes it with a new timeout"
+                f"the run {self.name!r} exceeded its timeout{suffix}: retry() resumes it with a new timeout"
             )
-        return CancelledError(f"the run {self.name!r} was cancelled{more}: retry() resumes it")
+        return CancelledError(f"the run {self.name!r} was cancelled{suffix}: retry() resumes it")
 
     @sync_and_async
     def start(self, delay: float | timedelta | datetime = 0) -> Waits[Flow]:
@@ -280,7 +282,7 @@ class Flow(Structure):
         check_delay(delay := seconds_until(delay, host_for(self._coordinator)))
         scope = SCOPE.get()
         parent = scope.run if isinstance(scope, Branch) else None
-        yield from recorded(self, "start", lambda: self._start(*self._pack(parent, must=True), delay, parent))
+        yield from recorded(self, "start", lambda: self._start(*self._pack_code(parent, required=True), delay, parent))
         self._is_fresh, self._is_started = False, True
         return self
 
@@ -295,9 +297,11 @@ class Flow(Structure):
                 # Create the pool before the run, because this process may exit between the two.
                 if (pool := pools.get(modules)) is None:
                     pool = pools[modules] = yield ensure_workers
-                rest = () if pool == SHARED_POOL and not submission else (pool, *submission)
-                if (answer := (yield LazyCall(group.begin_run, self.name, data, host.now(), delay, *rest))) != CLOSED:
-                    return answer
+                extra_args = () if pool == SHARED_POOL and not submission else (pool, *submission)
+                if (
+                    response := (yield LazyCall(group.begin_run, self.name, data, host.now(), delay, *extra_args))
+                ) != CLOSED:
+                    return response
                 pools.pop(modules, None)
 
         has_workers = yield from self._submit(send, code, signature, parent, keep=True)
@@ -306,7 +310,7 @@ class Flow(Structure):
         elif not has_workers:
             yield ensure_workers
 
-    def _pack(self, parent: TakenRun | None, *, must: bool) -> tuple[PackedCode, bytes]:
+    def _pack_code(self, parent: TakenRun | None, *, required: bool) -> tuple[PackedCode, bytes]:
         """Return the packed call, including the user modules it needs, and the hash of its arguments."""
         if self._function is None:
             return PackedCode(b"", Classes()), b""
@@ -314,13 +318,13 @@ class Flow(Structure):
         name = getattr(function, "__qualname__", None) or repr(function)
         try:
             code = pack_code(self._function, parent.classes if parent is not None else None)
-            fitting(
+            check_size(
                 self._coordinator,
                 f"{name}, including its arguments and dependencies,",
                 code.data + code.modules.sources,
             )
         except Exception as error:
-            if must:
+            if required:
                 raise BadCall(
                     f"cannot send {name} to Ray's workers: {error}. Create objects that cannot be pickled inside a step"
                 ) from error
@@ -342,29 +346,29 @@ class Flow(Structure):
         is_child = parent is not None and parent.coordinator.name == group.name
         submitter = parent.ticket if parent is not None and is_child else ""
         submission = Submission(signature, False, self._timeout, submitter, self._is_detached, code.modules.digest)
-        answer = UNSIGNED if data and not has_lifecycle(group) else None
+        response = UNSIGNED if data and not has_lifecycle(group) else None
         while True:
-            if answer == NO_MODULES:
+            if response == NO_MODULES:
                 submission = submission._replace(sources=code.modules.sources)
-            elif answer == UNSIGNED and (yield from self._may_replace(signature, keep=keep)):
+            elif response == UNSIGNED and (yield from self._may_replace_code(signature, keep=keep)):
                 submission = submission._replace(compared=True)
-            elif answer is not None:
+            elif response is not None:
                 yield from self._report_conflict()
                 data = b""
-            answer = yield from send(data, *([[*submission]] if has_lifecycle(group) else []))
-            if answer == STALE and parent is not None:
+            response = yield from send(data, *([[*submission]] if has_lifecycle(group) else []))
+            if response == STALE and parent is not None:
                 parent.lose()
                 raise parent.stopped()
-            if answer not in (NO_MODULES, UNSIGNED, CONFLICT):
-                return answer
+            if response not in (NO_MODULES, UNSIGNED, CONFLICT):
+                return response
 
-    def _may_replace(self, signature: bytes, *, keep: bool) -> Waits[bool]:
+    def _may_replace_code(self, signature: bytes, *, keep: bool) -> Waits[bool]:
         """Compare the arguments with those of a stored run for which the coordinator has no signature."""
-        found = yield LazyCall(self._coordinator.run, self.name, sys.maxsize)
-        if found is None or not (keep or (yield from self._status()).get("kept")):
+        stored = yield LazyCall(self._coordinator.run, self.name, sys.maxsize)
+        if stored is None or not (keep or (yield from self._status()).get("kept")):
             return True
         with suppress(Exception):  # the run is done, or its code cannot be loaded here
-            return signature_of(loads_result(found[0])) == signature
+            return signature_of(loads_result(stored[0])) == signature
         return True
 
     def _report_conflict(self) -> Waits[None]:
@@ -381,16 +385,18 @@ class Flow(Structure):
         """Send a message to the run. The message is queued until the workflow calls `rayraft.receive`."""
         scope = SCOPE.get()
         data = scope.run.classes.dumps(message, portable=True) if isinstance(scope, Branch) else pickled(message)
-        fitting(self._coordinator, "the message", data)
-        refusal = BadCall(f"cannot deliver the message: the run {self.name!r} has not started or has already finished")
+        check_size(self._coordinator, "the message", data)
+        rejection = BadCall(
+            f"cannot deliver the message: the run {self.name!r} has not started or has already finished"
+        )
 
         def sending() -> Waits[None]:
             if not (yield LazyCall(self._coordinator.send_to_run, self.name, data)):
-                raise refusal
+                raise rejection
 
         group = self._coordinator
         if isinstance(scope, Branch) and scope.run.coordinator.name == group.name and has_lifecycle(group):
-            yield from send_from_run(scope, self, data, refusal)
+            yield from send_from_run(scope, self, data, rejection)
         else:
             yield from recorded(self, "send", sending)
             yield from self._restore_workers()
@@ -401,7 +407,9 @@ class Flow(Structure):
         if "lacks_workers" in group._group.queries and not isinstance(SCOPE.get(), Branch):
             with suppress(Exception):  # the caller must not repeat a command that has taken effect
                 if (yield LazyCall(group.lacks_workers, self.name)):
-                    yield in_thread(partial(host_for(group).restore_workers, group)).with_timeout(RESTORE_SECONDS)
+                    yield in_thread(partial(host_for(group).restore_workers, group)).with_timeout(
+                        RESTORE_WORKERS_SECONDS
+                    )
 
     @sync_and_async
     def status(self) -> Waits[dict[str, Any]]:
@@ -414,8 +422,8 @@ class Flow(Structure):
         return (yield from recorded(self, "status", self._status, has_effect=False))  # type: ignore[no-any-return]
 
     def _status(self) -> Waits[dict[str, Any]]:
-        found = yield LazyCall((yield from self._settled()).runs, self.name, exact=True)
-        return found.get(self.name, {"state": "not begun"})  # type: ignore[no-any-return]
+        statuses = yield LazyCall((yield from self._flushed_handle()).runs, self.name, exact=True)
+        return statuses.get(self.name, {"state": "not begun"})  # type: ignore[no-any-return]
 
     @sync_and_async
     def cancel(self) -> Waits[bool]:
@@ -462,19 +470,19 @@ class Flow(Structure):
             raise BadCall(f"cannot rewind the run {self.name!r} to step {step}: it is {status['state']}")
         if status["state"] not in (FAILED, CANCELLED) and not (status["state"] == "resting" and status["failures"]):
             return False
-        kept = entries_before(history, step)
-        if kept is None:
+        keep_count = entries_before(history, step)
+        if keep_count is None:
             raise BadCall(
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
         if has_lifecycle(group):
-            rewound: bool = yield LazyCall(group.rewind_run, self.name, kept)
+            rewound: bool = yield LazyCall(group.rewind_run, self.name, keep_count)
         else:
-            rewound = (yield LazyCall(group.forget_run, self.name, kept)) and (
+            rewound = (yield LazyCall(group.forget_run, self.name, keep_count)) and (
                 yield LazyCall(group.retry, RUNS, [self.name])
             )
-        needed = files_of(entry[3] for _, entry in history[:kept])
-        remove_files({*files_of(entry[3] for _, entry in history[kept:])} - {*needed} if rewound else ())
+        needed = spilled_files(entry[3] for _, entry in history[:keep_count])
+        remove_files({*spilled_files(entry[3] for _, entry in history[keep_count:])} - {*needed} if rewound else ())
         return rewound
 
     @sync_and_async
@@ -485,7 +493,7 @@ class Flow(Structure):
         return forgotten
 
     def _forget(self) -> Waits[bool]:
-        files = files_of(entry[3] for _, entry in (yield from self._history()))
+        files = spilled_files(entry[3] for _, entry in (yield from self._history()))
         forgotten = bool((yield LazyCall(self._coordinator.forget_run, self.name, None)))
         remove_files(files if forgotten else ())
         return forgotten
@@ -496,8 +504,8 @@ class Flow(Structure):
 
     def _history(self) -> Waits[list[tuple[str, Step]]]:
         history: list[tuple[str, Step]] = []
-        while (found := (yield LazyCall(self._coordinator.run, self.name, len(history)))) and found[-1]:
-            history += found[-1]
+        while (page := (yield LazyCall(self._coordinator.run, self.name, len(history)))) and page[-1]:
+            history += page[-1]
         return history
 
 
@@ -526,7 +534,7 @@ def signature_of(call: Call) -> bytes:
 
 def require_lifecycle(coordinator: Handle, what: str) -> None:
     if not has_lifecycle(coordinator):
-        raise earlier(coordinator, what)
+        raise unsupported_error(coordinator, what)
 
 
 def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
@@ -544,4 +552,4 @@ def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
         data = run.classes.dumps((args, kwargs), portable=True)
     except Exception as error:
         raise BadCall(f"the arguments of continue_as_new() cannot be stored ({error}): pass plain data") from error
-    raise ContinueAsNew(fitting(run.coordinator, "the call to continue_as_new()", data))
+    raise ContinueAsNew(check_size(run.coordinator, "the call to continue_as_new()", data))

@@ -12,15 +12,15 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
 from rayraft.coordination.flow import Flow, require_lifecycle
 from rayraft.coordination.journal import SCOPE, Branch
-from rayraft.coordination.outcomes import files_of, remove_files
+from rayraft.coordination.outcomes import remove_files, spilled_files
 from rayraft.coordination.replay.hosts import host_for
 from rayraft.coordination.replay.worker import has_lifecycle
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 
-PAGE = 1000  # runs per query
-FINISHED: Final = DONE, FAILED, CANCELLED
-STATES: Final = WORKING, WAITING, LEFT, RESTING, *FINISHED
+PAGE_SIZE = 1000  # runs per query
+FINISHED_STATES: Final = DONE, FAILED, CANCELLED
+STATES: Final = WORKING, WAITING, LEFT, RESTING, *FINISHED_STATES
 States = str | Iterable[str] | None
 
 
@@ -60,7 +60,9 @@ class Flows:
             raise BadCall(f"prefix and after must be strings, not {prefix!r} and {after!r}")
         if limit is not None and (type(limit) is not int or limit < 0):
             raise BadCall(f"limit must be a non-negative integer, or None for all runs, not {limit!r}")
-        return islice(self._pages(prefix, _states(state, STATES), after, min(PAGE, limit or PAGE)), limit)
+        return islice(
+            self._pages(prefix, _check_states(state, STATES), after, min(PAGE_SIZE, limit or PAGE_SIZE)), limit
+        )
 
     def _pages(self, prefix: str, states: tuple[str, ...], after: str, size: int) -> Iterator[tuple[str, Any]]:
         group = self._coordinator
@@ -90,13 +92,13 @@ class Flows:
             state: ``"done"``, ``"failed"``, ``"cancelled"``, or several of these.
             older_than: Delete only runs that finished at least this many seconds ago.
         """
-        group, age = self._coordinator, _seconds("older_than", older_than, 0)
+        group, age = self._coordinator, _check_seconds("older_than", older_than, 0)
         require_lifecycle(group, "bulk deletion of runs")
         before, count = host_for(group).now() - age, 0
-        runs = self.list(prefix, state=_states(state, FINISHED) or FINISHED)
-        while page := [*islice(runs, PAGE)]:
+        runs = self.list(prefix, state=_check_states(state, FINISHED_STATES) or FINISHED_STATES)
+        while page := [*islice(runs, PAGE_SIZE)]:
             old = {name: run for name, run in page if not run["cleaning_up"] and (not age or run["since"] <= before)}
-            for each in FINISHED:
+            for each in FINISHED_STATES:
                 count += self._forget({name: run["steps"] for name, run in old.items() if run["state"] == each}, each)
         return count
 
@@ -104,7 +106,7 @@ class Flows:
         """Delete runs unless their state has changed. Runs with steps may have spilled results to files."""
         group, count = self._coordinator, 0
         for name in filter(steps.get, steps):
-            files = files_of(entry[3] for _, entry in wait(Flow(group, name)._history()))
+            files = spilled_files(entry[3] for _, entry in wait(Flow(group, name)._history()))
             count += (forgotten := group.forget_runs([name], state))
             remove_files(files if forgotten else ())
         names = [name for name, number in steps.items() if not number]
@@ -113,14 +115,14 @@ class Flows:
     def set_retention(self, period: float | timedelta | None) -> None:
         """Delete each run automatically ``period`` seconds after it finishes. None, the default, keeps all runs."""
         require_lifecycle(self._coordinator, "run retention")
-        self._coordinator.retain_runs(None if period is None else _seconds("the retention period", period, 1))
+        self._coordinator.retain_runs(None if period is None else _check_seconds("the retention period", period, 1))
 
     def retention(self) -> float | None:
         """Return the retention period in seconds, or None."""
         return (self._coordinator.look(RUNS) or {}).get("retention")
 
 
-def _states(given: States, allowed: tuple[str, ...]) -> tuple[str, ...]:
+def _check_states(given: States, allowed: tuple[str, ...]) -> tuple[str, ...]:
     states = (
         ()
         if given is None
@@ -133,8 +135,8 @@ def _states(given: States, allowed: tuple[str, ...]) -> tuple[str, ...]:
     return states
 
 
-def _seconds(what: str, given: float | timedelta, least: float) -> float:
+def _check_seconds(what: str, given: float | timedelta, minimum: float) -> float:
     value = given.total_seconds() if isinstance(given, timedelta) else given
-    if type(value) not in (int, float) or not least <= value < 9e8:
-        raise BadCall(f"{what} must be a timedelta or a number of seconds, from {least} s to 28 years, not {given!r}")
+    if type(value) not in (int, float) or not minimum <= value < 9e8:
+        raise BadCall(f"{what} must be a timedelta or a number of seconds, from {minimum} s to 28 years, not {given!r}")
     return value

@@ -11,11 +11,11 @@ from rayraft.client.waiting import LazyCall, Waits, sync_and_async
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
 
-MAX_DRIFT = 0.01  # the fraction by which this machine's clock may run slower than the leader's
+MAX_CLOCK_DRIFT = 0.01  # the fraction by which this machine's clock may run slower than the leader's
 NEVER = float("inf")
 
 
-class Lost(threading.Event):
+class LostEvent(threading.Event):
     """An event that is also set when the TTL or the lease expires, even if the group is unreachable."""
 
     def __init__(self, holding: Holding) -> None:
@@ -44,24 +44,24 @@ class Holding:
 
     __slots__ = ("__weakref__", "_lost", "_mailbox", "ended", "ticket", "ttl", "until", "was_lost")
 
-    def __init__(self, mailbox: Mailbox, ticket: str, ttl: float | None, asked: float) -> None:
+    def __init__(self, mailbox: Mailbox, ticket: str, ttl: float | None, requested_at: float) -> None:
         """Count the TTL from ``requested_at``, which is conservative: the group starts counting later."""
         self._mailbox = mailbox
         self.ticket = ticket
         self.ttl = ttl
         self.ended = self.was_lost = False
-        self._lost: Lost | None = None
-        self._live_from(asked)
-        mailbox.hold(self)
+        self._lost: LostEvent | None = None
+        self._start_ttl(requested_at)
+        mailbox.track(self)
 
-    def _live_from(self, moment: float) -> None:
-        self.until = NEVER if self.ttl is None else moment + self.ttl * (1 - MAX_DRIFT)
+    def _start_ttl(self, start: float) -> None:
+        self.until = NEVER if self.ttl is None else start + self.ttl * (1 - MAX_CLOCK_DRIFT)
 
     @property
     def lost(self) -> threading.Event:
         """An event that is set when ownership may be lost: the TTL expired or this process may be presumed dead."""
         if self._lost is None:
-            self._lost = Lost(self)
+            self._lost = LostEvent(self)
             if self.was_lost:  # another thread may have set the flag just now
                 self._lost.set()
         return self._lost
@@ -69,11 +69,11 @@ class Holding:
     @property
     def sure_until(self) -> float:
         """The uptime until which ownership is guaranteed, as far as this process currently knows."""
-        return min(self.until, self._mailbox.lease.until)
+        return min(self.until, self._mailbox.lease.expires_at)
 
     @property
     def is_lost(self) -> bool:
-        if not self.was_lost and not self.ended and self._mailbox.lease.is_over():
+        if not self.was_lost and not self.ended and self._mailbox.lease.is_expired():
             self.lose()  # the loss is permanent, because the holder may already have stopped its work
             self._mailbox.release_later(self.ticket)
         return self.was_lost or (self.until != NEVER and uptime() >= self.until)
@@ -112,18 +112,18 @@ class Holding:
         """Restart the TTL. Raise LockLost if it has already expired."""
         if self.ttl is None:
             return
-        asked = uptime()
+        requested_at = uptime()
         if self.is_over or not (yield LazyCall(self._mailbox.coordinator.renew, self.ticket, self.ttl)):
             self.lose()
             raise LockLost(
                 f"the TTL of {self.ttl} s expired before it was renewed, so another process may have taken over"
             )
-        self._live_from(asked)
+        self._start_ttl(requested_at)
 
     def catch_up(self, asked: float) -> Waits[None]:
         """Renew if the grant may have come long after ``asked``, because the start of the TTL is then unknown."""
         if self.ttl is not None and uptime() - asked > self.ttl / 4:
-            self._live_from(uptime())
+            self._start_ttl(uptime())
             try:
                 yield from self.renew.generator()
             except BaseException:  # the caller may keep the exception, which keeps this holding alive

@@ -51,13 +51,13 @@ class Branch:
         self.is_task = False  # asyncio propagates cancellation to tasks
         self.is_cancelled = False  # the branch has seen the run's cancellation, or was created during cleanup
         # True once the branch has seen a result that no earlier execution saw, so its next step is a first attempt.
-        self.is_new = False
-        self.namesakes: dict[bytes, int] = {}  # the number of child branches named after each first call
+        self.has_seen_new_result = False
+        self.first_call_counts: dict[bytes, int] = {}  # the number of child branches named after each first call
         self._steps = self._decisions = self._children = 0
         self._ticks: list[int] = []
         self._log: list[str | Branch] = []
         if parent is not None:
-            parent._note(self)
+            parent._log_event(self)
 
     def next_step(self) -> str:
         self._steps += 1
@@ -72,20 +72,24 @@ class Branch:
         """Return the branch for a task or thread that this branch is creating."""
         self._children += 1
         child = Branch(self.run, None, self, f"{self._steps}.{self._children}")
-        child.is_task, child.is_cancelled, child.is_new = is_task, self.is_cancelled, self.is_new
+        child.is_task, child.is_cancelled, child.has_seen_new_result = (
+            is_task,
+            self.is_cancelled,
+            self.has_seen_new_result,
+        )
         return child
 
-    def for_another_thread(self) -> Branch:
+    def hand_off(self) -> Branch:
         """Release ownership of this branch to the next thread that uses it, and return the branch."""
         self.owner = None
         return self
 
-    def _note(self, event: str | Branch) -> None:
+    def _log_event(self, event: str | Branch) -> None:
         self._ticks.append(next(ticks))
         self._log.append(event)
 
-    def claimed(self, key: str) -> None:
-        self._note(key)
+    def record_claim(self, key: str) -> None:
+        self._log_event(key)
 
     def keys_after(self, tick: int) -> Iterator[str]:
         """Yield the keys that may depend on what this branch saw at ``tick``.

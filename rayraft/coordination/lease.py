@@ -6,7 +6,7 @@ import threading
 
 from rayraft.client.uptime import uptime
 
-NEWS_SECONDS = 1.0  # time for a stalled process to read the poll responses waiting in its sockets
+RENEWAL_GRACE_SECONDS = 1.0  # time for a stalled process to read the poll responses waiting in its sockets
 
 
 class ProcessLease:
@@ -19,9 +19,9 @@ class ProcessLease:
     """
 
     def __init__(self) -> None:
-        self.until = float("inf")
-        self._next = self.until
-        self._moved = threading.Condition()
+        self.expires_at = float("inf")
+        self._next_expiry = self.expires_at
+        self._renewed = threading.Condition()
 
     def renew(self, seconds: float | None) -> bool:
         """Extend the lease to ``seconds`` from now, or indefinitely if ``seconds`` is None.
@@ -29,21 +29,21 @@ class ProcessLease:
         Return False if the lease had already expired. The caller must then verify its holdings and call `resume`.
         """
         now = uptime()
-        self._next = float("inf") if seconds is None else now + seconds
-        if now >= self.until:
+        self._next_expiry = float("inf") if seconds is None else now + seconds
+        if now >= self.expires_at:
             return False
-        self.until = self._next
+        self.expires_at = self._next_expiry
         return True
 
     def resume(self) -> None:
         """Extend an expired lease after the process has verified its holdings."""
-        with self._moved:
-            self.until = self._next
-            self._moved.notify_all()
+        with self._renewed:
+            self.expires_at = self._next_expiry
+            self._renewed.notify_all()
 
-    def is_over(self) -> bool:
+    def is_expired(self) -> bool:
         """Return whether the lease has expired. Wait briefly for a renewal first, in case the process stalled."""
-        if uptime() < self.until:
+        if uptime() < self.expires_at:
             return False
-        with self._moved:
-            return not self._moved.wait_for(lambda: uptime() < self.until, NEWS_SECONDS)
+        with self._renewed:
+            return not self._renewed.wait_for(lambda: uptime() < self.expires_at, RENEWAL_GRACE_SECONDS)

@@ -11,11 +11,11 @@ from msgspec import msgpack
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, Waits, sync_and_async
-from rayraft.coordination.tasks import Task, Tasks
+from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.machine.digest import digest_of
 
 log = logging.getLogger("rayraft")
-PLANNED = 10_000  # parts per command
+PLAN_BATCH_SIZE = 10_000  # parts per command
 
 
 class Part(Task):
@@ -33,15 +33,15 @@ class Part(Task):
 
     __slots__ = ("key",)
 
-    def __init__(self, source: Progress, ticket: str, asked: float, key: Hashable, attempt: int) -> None:
-        super().__init__(source, ticket, asked, attempt)
+    def __init__(self, source: Progress, ticket: str, requested_at: float, key: Hashable, attempt: int) -> None:
+        super().__init__(source, ticket, requested_at, attempt)
         self.key: Any = key
 
     def __repr__(self) -> str:
         return f"<rayraft Part {self.key!r}, attempt {self.attempt}>"
 
 
-class Progress(Tasks[Part]):
+class Progress(TaskSource[Part]):
     """Tracks a batch job. Completed parts stay completed across crashes and restarts.
 
     ```python
@@ -82,7 +82,7 @@ class Progress(Tasks[Part]):
         super().__init__(coordinator, name, ttl, attempts)
         # An empty list means that there is no work. An empty tuple is the default, for compatibility.
         self._new = None if isinstance(items, tuple) and not items else [*dict.fromkeys(items)]
-        self._items = None if self._new is None else _name_of(self._new)
+        self._items = None if self._new is None else _list_id(self._new)
 
     def __getstate__(self) -> dict[str, Any]:
         if self._new is not None:
@@ -96,29 +96,31 @@ class Progress(Tasks[Part]):
     def plan(self, items: Iterable[Hashable] = ()) -> Waits[None]:
         """Add parts, starting with those passed to the constructor. A loop calls this when it starts."""
         if self._new is not None:
-            of: tuple[Any, ...] = (self._items, len(self._new)) if self.knows_failures else ()
-            for start in range(0, max(1, len(self._new)), PLANNED):
-                yield LazyCall(self._coordinator.plan, self._place, self._new[start : start + PLANNED], *of)
+            list_args: tuple[Any, ...] = (self._items, len(self._new)) if self.knows_failures else ()
+            for start in range(0, max(1, len(self._new)), PLAN_BATCH_SIZE):
+                yield LazyCall(
+                    self._coordinator.plan, self._place, self._new[start : start + PLAN_BATCH_SIZE], *list_args
+                )
             self._new = None
-        more = [*items]
-        of = (self._items,) if self.knows_failures and self._items else ()
-        for start in range(0, len(more), PLANNED):
-            yield LazyCall(self._coordinator.plan, self._place, more[start : start + PLANNED], *of)
+        added = [*items]
+        list_args = (self._items,) if self.knows_failures and self._items else ()
+        for start in range(0, len(added), PLAN_BATCH_SIZE):
+            yield LazyCall(self._coordinator.plan, self._place, added[start : start + PLAN_BATCH_SIZE], *list_args)
 
-    def _arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
+    def _take_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return self._ttl, [*finished], *((wait, self._attempts, self._items) if self.knows_failures else ())
 
-    def _next(self, limit: float | None) -> Waits[Part | None]:
+    def _next_task(self, limit: float | None) -> Waits[Part | None]:
         if self._new is not None:
             yield from self.plan.generator()
-        return (yield from super()._next(limit))
+        return (yield from super()._next_task(limit))
 
-    def _next_in_a_loop(self) -> Waits[Part | None]:
-        part = yield from self._next(None)
+    def _next_for_iteration(self) -> Waits[Part | None]:
+        part = yield from self._next_task(None)
         if part is None and self.knows_failures:
-            found = yield LazyCall(self._coordinator.failed, self._place, 4)
-            if left := [repr(each[0]) for each in found.get(self._place, ())]:
-                names = ", ".join([*left[:3], "others"][: len(left)])
+            failures = yield LazyCall(self._coordinator.failed, self._place, 4)
+            if failed_keys := [repr(each[0]) for each in failures.get(self._place, ())]:
+                names = ", ".join([*failed_keys[:3], "others"][: len(failed_keys)])
                 log.warning(
                     "the loop over %r ended without completing %s: failed() shows the errors, and retry() tries again",
                     self.name,
@@ -129,23 +131,23 @@ class Progress(Tasks[Part]):
     @sync_and_async
     def take(self) -> Waits[Part | None]:
         """Return a part to work on, or None if all parts are done."""
-        return (yield from self._next(None))
+        return (yield from self._next_task(None))
 
     @sync_and_async
     def counts(self) -> Waits[dict[str, int]]:
         """Return the number of parts that are ``todo``, ``doing``, ``done`` and, if any, permanently ``failed``."""
         if self._new is not None:
             yield from self.plan.generator()
-        found = yield from self._summary()
+        summary = yield from self._summary()
         if self.knows_failures:  # Such a coordinator also tracks item lists, and only this object's list counts.
-            found = yield LazyCall(self._coordinator.counts, self._place, self._items)
-        counts = {state: found.get(state, 0) for state in ("todo", "doing", "done")}
-        return {**counts, "failed": found["failed"]} if "failed" in found else counts
+            summary = yield LazyCall(self._coordinator.counts, self._place, self._items)
+        counts = {state: summary.get(state, 0) for state in ("todo", "doing", "done")}
+        return {**counts, "failed": summary["failed"]} if "failed" in summary else counts
 
     @sync_and_async
     def retry(self, *ids: Any) -> Waits[int]:
         """Redo the given parts, even if they are done, or by default all failed parts. Return how many."""
-        self._need("retry()")
+        self._require_failure_tracking("retry()")
         return (yield LazyCall(self._coordinator.retry, self._place, ids, self._items))  # type: ignore[no-any-return]
 
     @sync_and_async
@@ -155,7 +157,7 @@ class Progress(Tasks[Part]):
         return forgotten
 
 
-def _name_of(items: list[Hashable]) -> str:
+def _list_id(items: list[Hashable]) -> str:
     """Return an identifier for a list of items. Equal lists get the same identifier in every process."""
     try:
         return blake2b(msgpack.encode(items), digest_size=8).hexdigest()

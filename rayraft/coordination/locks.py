@@ -11,7 +11,7 @@ from rayraft.client.waiting import LazyCall, Waits, sync_and_async, task_or_thre
 from rayraft.client.watch import Watch, watch
 from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, request
-from rayraft.coordination.structure import Structure, check_ttl, seconds
+from rayraft.coordination.primitive import Primitive, check_timeout, check_ttl
 from rayraft.errors import BadCall, LockLost
 
 
@@ -64,7 +64,7 @@ class Holder(NamedTuple):
     value: Any
 
 
-class _Turns(Structure):
+class _LockBase(Primitive):
     """The base class of locks, semaphores and elections: a set of holders and a FIFO queue of waiters."""
 
     _size = 1
@@ -78,7 +78,7 @@ class _Turns(Structure):
         return {**vars(self), "_entered": {}}
 
     def _acquire(self, timeout: float | None, amount: int = 1, value: Any = None) -> Waits[Held | None]:
-        timeout, since = seconds(timeout), uptime()
+        timeout, since = check_timeout(timeout), uptime()
         options: dict[str, Any] = {
             name: given
             for name, given, default in (
@@ -98,17 +98,17 @@ class _Turns(Structure):
         return held
 
     def _enter(self) -> Waits[Held]:
-        who = task_or_thread()
-        entered = self._entered.get(who, [])
+        owner = task_or_thread()
+        entered = self._entered.get(owner, [])
         if self._size == 1 and any(not held.is_over for held in entered):
             raise BadCall(
-                f"{self!r} is already held by this {'task' if isinstance(who, asyncio.Task) else 'thread'}, so "
+                f"{self!r} is already held by this {'task' if isinstance(owner, asyncio.Task) else 'thread'}, so "
                 "acquiring it again would deadlock"
             )
         held = yield from self._acquire(None)
         if held is None:
             raise LockLost(f"the request for {self!r} was withdrawn while it was waiting")
-        self._entered.setdefault(who, []).append(held)
+        self._entered.setdefault(owner, []).append(held)
         return held
 
     def __enter__(self) -> Held:
@@ -118,12 +118,12 @@ class _Turns(Structure):
         return await wait_async(self._enter())
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        who = task_or_thread()
-        if who not in self._entered:  # A different task may exit the block than entered it, as in a test fixture.
-            who = next(reversed(self._entered))
-        self._entered[who].pop().release()
-        if not self._entered[who]:
-            del self._entered[who]
+        owner = task_or_thread()
+        if owner not in self._entered:  # A different task may exit the block than entered it, as in a test fixture.
+            owner = next(reversed(self._entered))
+        self._entered[owner].pop().release()
+        if not self._entered[owner]:
+            del self._entered[owner]
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.__exit__(kind, error, trace)
@@ -131,17 +131,17 @@ class _Turns(Structure):
     @sync_and_async
     def holders(self) -> Waits[list[Holder]]:
         """Return the current holders."""
-        found = yield from self._summary()
-        return [Holder(**each) for each in found.get("holding", ())]
+        summary = yield from self._summary()
+        return [Holder(**each) for each in summary.get("holding", ())]
 
     @sync_and_async
     def waiting(self) -> Waits[list[str]]:
         """Return the waiting processes, in the order in which they will be served."""
-        found = yield from self._summary()
-        return list(found.get("waiting", ()))
+        summary = yield from self._summary()
+        return list(summary.get("waiting", ()))
 
 
-class Lock(_Turns):
+class Lock(_LockBase):
     """A cluster-wide lock. Waiters acquire it in FIFO order.
 
     ```python
@@ -178,7 +178,7 @@ class Lock(_Turns):
         return bool((yield from self._summary()).get("holding"))
 
 
-class Semaphore(_Turns):
+class Semaphore(_LockBase):
     """A cluster-wide semaphore for a limited resource, such as GPUs, licenses or database connections.
 
     ```python
@@ -204,7 +204,7 @@ class Semaphore(_Turns):
             ttl: Seconds after which a holder loses its permits, unless it calls `Held.renew`.
         """
         super().__init__(coordinator, name, ttl=ttl)
-        self._size = _check_parts(value)
+        self._size = _check_permits(value)
 
     @sync_and_async
     def acquire(self, n: int = 1, *, blocking: bool = True, timeout: float | None = None) -> Waits[Held | None]:
@@ -227,11 +227,11 @@ class Semaphore(_Turns):
                 "cluster.upgrade(rayraft.Coordinator), then rayraft.connect(...) to get a handle that supports "
                 "resize()"
             )
-        yield LazyCall(self._coordinator.resize, self._place, _check_parts(value))
+        yield LazyCall(self._coordinator.resize, self._place, _check_permits(value))
         self._size = value
 
 
-def _check_parts(value: int) -> int:
+def _check_permits(value: int) -> int:
     if not isinstance(value, int) or value < 1:
         raise BadCall(f"the number of permits in a semaphore must be a positive integer, not {value!r}")
     return value
@@ -242,7 +242,7 @@ class Leader(NamedTuple):
     token: int
 
 
-class Election(_Turns):
+class Election(_LockBase):
     """Elects one leader among candidate processes and lets other processes discover it.
 
     ```python

@@ -28,21 +28,23 @@ from rayraft.machine.feed import FROM_NOW, News, Poll, decode_value
 if TYPE_CHECKING:
     from rayraft.coordination.held import Holding
 
-_numbers = itertools.count(1)
-_unsent: dict[str, list[tuple[str, tuple[Any, ...]]]] = {}  # commands that a closed client could not send, by group
-_making = threading.Lock()
+_ticket_numbers = itertools.count(1)
+_unsent_commands: dict[
+    str, list[tuple[str, tuple[Any, ...]]]
+] = {}  # commands that a closed client could not send, by group
+_creation_lock = threading.Lock()
 _mailboxes: weakref.WeakSet[Mailbox] = weakref.WeakSet()
 _deferred: SimpleQueue[tuple[float, Callable[[], None]]] = SimpleQueue()  # pairs of due time and callback
-_NOTHING: Final = object()
+_UNSET: Final = object()
 # Called before a workflow blocks on other runs. Its worker then takes another run, possibly one of those.
 FREE_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_slot", default=lambda: None)
 # How long a timed-out request waits for its withdrawal to be confirmed. If the group does not reply, the withdrawal
 # completes later.
-GOODBYE_SECONDS = 0.5
-AGAIN_SECONDS = 1.0  # between attempts to reach an unavailable group
+WITHDRAW_SECONDS = 0.5
+RECONNECT_SECONDS = 1.0  # between attempts to reach an unavailable group
 
 
-class Contender:
+class Waiter:
     """A request to the coordinator, tracked from before it is sent until it is granted or abandoned.
 
     1. However the wait ends, the request leaves the wait queue unless it is known to be granted or refused.
@@ -55,42 +57,42 @@ class Contender:
     def __init__(self, mailbox: Mailbox, ticket: str, place: str) -> None:
         self._mailbox = mailbox
         self.ticket, self.place = ticket, place
-        self.answer: Any = _NOTHING  # a response that arrived before the caller started waiting
+        self.answer: Any = _UNSET  # a response that arrived before the caller started waiting
         # The latest event for the ticket, which may overtake the response. None means that the ticket is lost.
-        self.latest: Any = _NOTHING
+        self.latest: Any = _UNSET
         self.arrival: WaitableFuture | None = None
         self.is_settled = self.is_withdrawn = False
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Leave the wait queue, unless the request is already settled."""
         if not self.is_settled:
-            self._mailbox.give_up(self.ticket)
+            self._mailbox.abandon(self.ticket)
             self.is_settled = True
-        self._mailbox.contenders.pop(self.ticket, None)
+        self._mailbox.waiters.pop(self.ticket, None)
 
-    def wait_in_line(self) -> WaitableFuture:
+    def response_future(self) -> WaitableFuture:
         """Return a future for the response."""
         arrival = WaitableFuture()
         with self._mailbox.lock:
             self.arrival = arrival
             if self._mailbox.error is not None:
                 arrival.set_exception(copy_error(self._mailbox.error))
-            elif self.answer is not _NOTHING:
+            elif self.answer is not _UNSET:
                 arrival.set_result(self.answer)
         return arrival
 
-    def deliver(self, answer: Any) -> None:
+    def deliver(self, response: Any) -> None:
         """Accept the group's response for the ticket. The same response may be delivered twice."""
         with self._mailbox.lock:
             arrival = self.arrival
-            if arrival is None and self.answer is _NOTHING:
-                self.answer = answer
+            if arrival is None and self.answer is _UNSET:
+                self.answer = response
         if arrival is not None:
-            arrival.resolve(answer)
+            arrival.resolve(response)
 
     def __del__(self) -> None:
         if not getattr(self, "is_settled", True):  # Ctrl-C interrupted the normal cleanup
-            defer(partial(self._mailbox.give_up, self.ticket))
+            defer(partial(self._mailbox.abandon, self.ticket))
 
 
 class Mailbox:
@@ -104,22 +106,22 @@ class Mailbox:
     def __init__(self, coordinator: Handle) -> None:
         """Create the mailbox. It receives no events until `connect` is called."""
         if "acquire" not in coordinator._group.commands:
-            raise BadCall(not_a_coordinator(coordinator))
+            raise BadCall(not_a_coordinator_message(coordinator))
         self.coordinator = coordinator
         self._timeout_s = coordinator._timeout_s
         self._client: Client
-        self._lifeline: KeepAlive
+        self._keepalive: KeepAlive
         self._topic = f"@{this_process()}"
         self.lock = threading.Lock()  # never held while sending
-        self.contenders: dict[str, weakref.ref[Contender]] = {}
+        self.waiters: dict[str, weakref.ref[Waiter]] = {}
         self._held: dict[str, weakref.ref[Holding]] = {}
         self._posted: deque[tuple[str, tuple[Any, ...], Result]] = deque()  # fire-and-forget commands
-        self._listens = False
+        self._is_polling = False
         self.started = WaitableFuture()
         self.lease = ProcessLease()
         self.error: BaseException | None = None
         _mailboxes.add(self)
-        _start_helper()
+        _start_deferred_thread()
 
     @classmethod
     def of(cls, handle: Handle, timeout_s: float | None = None) -> Mailbox:
@@ -131,71 +133,71 @@ class Mailbox:
         mailbox: Mailbox | None = access.mailbox
         if mailbox is None:
             made = cls(handle)
-            with _making:  # another thread may do the same
+            with _creation_lock:  # another thread may do the same
                 mailbox = access.mailbox = access.mailbox or made
-        if not mailbox._listens:
+        if not mailbox._is_polling:
             mailbox.connect(handle._timeout_s if timeout_s is None else timeout_s)
         return mailbox
 
     def connect(self, timeout_s: float) -> None:
         """Start polling for events. Raise ClientClosed if the handle is closed."""
-        client, lifeline = self.coordinator._access.client(timeout_s)
+        client, keepalive = self.coordinator._access.client(timeout_s)
         with self.lock:
-            if self._listens:  # another thread connected first
+            if self._is_polling:  # another thread connected first
                 return
-            self._client, self._lifeline = client, lifeline
-            self.started, self.error, self._listens = WaitableFuture(), None, True
+            self._client, self._keepalive = client, keepalive
+            self.started, self.error, self._is_polling = WaitableFuture(), None, True
         try:
-            self._ask(Poll("", FROM_NOW, self._topic, exact=True, state=False))
+            self._send_poll(Poll("", FROM_NOW, self._topic, exact=True, state=False))
         except BaseException:
-            self._listens = False
+            self._is_polling = False
             raise
         self._resend_failed()
 
-    def _ask(self, poll: Poll) -> None:
+    def _send_poll(self, poll: Poll) -> None:
         # The client must not keep the mailbox alive, because the mailbox keeps the client open.
-        mine = weakref.ref(self)
+        mailbox_ref = weakref.ref(self)
 
         def deliver(news: News | BaseException) -> None:
-            if (mailbox := mine()) is not None:
-                mailbox._on_news(news)
+            if (mailbox := mailbox_ref()) is not None:
+                mailbox._on_poll_response(news)
 
         self._client.poll(poll, deliver)
 
     # --- tickets ------------------------------------------------------------------------------------------------------
 
-    def enter(self, place: str, suffix: str = "") -> Contender:
+    def new_waiter(self, place: str, suffix: str = "") -> Waiter:
         """Return a `Waiter` with a new ticket. An early response is buffered until the caller waits for it."""
         if self.error is not None:
             raise copy_error(self.error)
-        contender = Contender(self, f"{self._topic[1:]}#{next(_numbers)}{suffix}", place)
-        self.contenders[contender.ticket] = weakref.ref(contender)
-        return contender
+        waiter = Waiter(self, f"{self._topic[1:]}#{next(_ticket_numbers)}{suffix}", place)
+        self.waiters[waiter.ticket] = weakref.ref(waiter)
+        return waiter
 
-    def _all_contenders(self) -> list[Contender]:
-        return [found for each in [*self.contenders.values()] if (found := each()) is not None]
+    def _live_waiters(self) -> list[Waiter]:
+        return [waiter for each in [*self.waiters.values()] if (waiter := each()) is not None]
 
     def withdraw(self, place: str) -> None:
         """Abandon this process's pending requests for a primitive, and release its holdings there."""
-        for contender in self._all_contenders():
-            if contender.place == place:
-                contender.is_withdrawn = True
-                contender.deliver(None)
+        for waiter in self._live_waiters():
+            if waiter.place == place:
+                waiter.is_withdrawn = True
+                waiter.deliver(None)
         for ticket, each in [*self._held.items()]:
             if getattr(each(), "place", None) == place:
                 self._revoke(ticket)
 
-    def hold(self, holding: Holding) -> None:
+    def track(self, holding: Holding) -> None:
         """Register ``holding`` to be notified if it is lost."""
         self._held[holding.ticket] = weakref.ref(holding)
 
-    def let_go(self, ticket: str) -> None:
+    def untrack(self, ticket: str) -> None:
         """Stop tracking the holding for a ticket. It is ending, so it needs no loss notification."""
         self._held.pop(ticket, None)
 
     def _revoke(self, ticket: str) -> None:
         """Release the holding for a ticket, and mark it as lost if it still exists."""
-        self._lose(ticket)
+        self._mark_lost(ticket)
         self.post("leave", ticket)
 
     def release_all(self) -> None:
@@ -203,38 +205,38 @@ class Mailbox:
         self._fail(ClientClosed(CLOSED_MESSAGE))
         for ticket in [*self._held]:
             self._revoke(ticket)
-        for ticket in [*self.contenders]:
-            self.give_up(ticket)
+        for ticket in [*self.waiters]:
+            self.abandon(ticket)
 
     # --- events (any thread) ------------------------------------------------------------------------------------------
 
-    def _on_news(self, news: News | BaseException) -> None:
-        if isinstance(news, BaseException):
-            self._fail(news)
-            if self._held and not isinstance(news, ClientClosed):
-                threading.Thread(target=self._come_back, name="rayraft-come-back", daemon=True).start()
+    def _on_poll_response(self, response: News | BaseException) -> None:
+        if isinstance(response, BaseException):
+            self._fail(response)
+            if self._held and not isinstance(response, ClientClosed):
+                threading.Thread(target=self._reconnect, name="rayraft-come-back", daemon=True).start()
             return
-        if not self._listens:
+        if not self._is_polling:
             return
-        in_touch = self.lease.renew(news.trust)
-        missed = news.state is not None
-        home = news.home if in_touch or missed else ""  # with an empty home, the poll returns immediately
+        lease_valid = self.lease.renew(response.trust)
+        missed = response.state is not None
+        home = response.home if lease_valid or missed else ""  # with an empty home, the poll returns immediately
         with contextlib.suppress(ClientClosed):  # the client has already failed this mailbox
-            self._ask(Poll(home, news.position, self._topic, exact=True, state=False))
+            self._send_poll(Poll(home, response.position, self._topic, exact=True, state=False))
         if not self.started.done():
             self.started.set_result(None)
-            missed = bool(self._held) or not in_touch  # events may have been missed while disconnected
+            missed = bool(self._held) or not lease_valid  # events may have been missed while disconnected
         if missed:
-            threading.Thread(target=self._catch_up, name="rayraft-catch-up", daemon=True).start()
+            threading.Thread(target=self._resync_tickets, name="rayraft-catch-up", daemon=True).start()
         self._resend_failed()
-        for _, _, data in news.events:
+        for _, _, data in response.events:
             if data is not None:
                 self._deliver(*decode_value(data))
 
-    def _come_back(self) -> None:
+    def _reconnect(self) -> None:
         """Resume polling once the group restarts, because the group still counts this process as a holder."""
-        while self._held and not self._listens:
-            time.sleep(AGAIN_SECONDS)
+        while self._held and not self._is_polling:
+            time.sleep(RECONNECT_SECONDS)
             try:
                 self.connect(self._timeout_s)
             except ClientClosed:
@@ -242,50 +244,50 @@ class Mailbox:
             except RayraftError:  # the group is still unavailable
                 continue
 
-    def _deliver(self, ticket: str, answer: Any) -> None:
-        found = self.contenders.get(ticket)
-        if found is not None and (contender := found()) is not None:
-            contender.latest = answer
-            if answer is not None:
-                contender.deliver(answer)
-        self._update(ticket, answer)
+    def _deliver(self, ticket: str, response: Any) -> None:
+        reference = self.waiters.get(ticket)
+        if reference is not None and (waiter := reference()) is not None:
+            waiter.latest = response
+            if response is not None:
+                waiter.deliver(response)
+        self._update_holding(ticket, response)
 
-    def _update(self, ticket: str, answer: Any) -> None:
+    def _update_holding(self, ticket: str, response: Any) -> None:
         """Forward an event to the holding for a ticket."""
-        if answer is None:
-            self._lose(ticket)
+        if response is None:
+            self._mark_lost(ticket)
         elif (held := self._held.get(ticket)) is not None and (holding := held()) is not None:
-            holding.update(answer)
+            holding.update(response)
 
-    def _lose(self, ticket: str) -> None:
+    def _mark_lost(self, ticket: str) -> None:
         holding = self._held.pop(ticket, None)
-        if holding is not None and (found := holding()) is not None:
-            found.lose()
+        if holding is not None and (alive := holding()) is not None:
+            alive.lose()
 
     def _fail(self, error: BaseException) -> None:
         with self.lock:
-            self.error, self._listens = error, False
-            waiting = [contender.arrival for contender in self._all_contenders()]
+            self.error, self._is_polling = error, False
+            waiting = [waiter.arrival for waiter in self._live_waiters()]
         for arrival in (self.started, *waiting):
             if arrival is not None:
                 arrival.resolve(copy_error(error))
 
-    def _catch_up(self) -> None:
+    def _resync_tickets(self) -> None:
         """Query the state of all tickets after events were missed. Block until the group replies."""
-        waiting = {each.ticket: each.arrival for each in self._all_contenders()}
+        waiting = {each.ticket: each.arrival for each in self._live_waiters()}
         tickets = [*waiting, *self._held]
         call = encode_call("answers", (tickets,), {})
         answers: dict[str, Any] | None = None
-        while answers is None and self._listens:
+        while answers is None and self._is_polling:
             try:
                 answers = self._client.query(call, self._timeout_s, waits=True).result()
             except RayraftError:  # the group is unavailable
-                time.sleep(AGAIN_SECONDS)
+                time.sleep(RECONNECT_SECONDS)
         for ticket, answer in (answers or {}).items():
             if answer is not None:
                 self._deliver(ticket, answer)
             elif ticket not in waiting:
-                self._lose(ticket)
+                self._mark_lost(ticket)
             elif (arrival := waiting[ticket]) is not None:  # otherwise its command may still be in flight
                 arrival.resolve(LockLost("the group has no record of this request: send it again"))
         if answers is not None:
@@ -295,18 +297,18 @@ class Mailbox:
 
     def post(self, method: str, ticket: str, *args: Any) -> None:
         """Send a fire-and-forget command, batched with the next command if one follows immediately."""
-        self.let_go(ticket)
+        self.untrack(ticket)
         timeout_s = self._timeout_s if method == "finish" else min(self._timeout_s, MIN_REPLY_TIMEOUT_SECONDS)
         try:
             result = self._client.command_soon(encode_call(method, (ticket, *args), {}), timeout_s)
             self._posted.append((method, (ticket, *args), result))
         except ClientClosed:
-            _unsent.setdefault(self.coordinator.name, []).append((method, (ticket, *args)))
+            _unsent_commands.setdefault(self.coordinator.name, []).append((method, (ticket, *args)))
         with contextlib.suppress(IndexError):  # another thread may be draining the queue too
             if self._posted[0][2].done():
                 self._resend_failed()
 
-    def give_up(self, ticket: str) -> None:
+    def abandon(self, ticket: str) -> None:
         """Leave the wait queue. Anything granted in the meantime is returned as if it had never been taken."""
         self.post("put_back" if "put_back" in self.coordinator._group.commands else "leave", ticket)
 
@@ -314,7 +316,7 @@ class Mailbox:
         """Release a ticket's holding in the background. Safe to call from the garbage collector."""
         defer(partial(self.post, "leave", ticket))
 
-    def silence(self, seconds: float) -> CommandTimeout:
+    def timeout_error(self, seconds: float) -> CommandTimeout:
         """Return the error for a request that got no response in time."""
         advice = (
             "The request was withdrawn, so nothing will be acquired for it later. Try again when the group is available"
@@ -323,16 +325,16 @@ class Mailbox:
 
     def _resend_failed(self) -> None:
         """Drop the commands that were acknowledged, and resend those whose outcome is unknown."""
-        again = _unsent.pop(self.coordinator.name, []) if self._listens else []
+        to_resend = _unsent_commands.pop(self.coordinator.name, []) if self._is_polling else []
         with self.lock:
             while self._posted and self._posted[0][2].done():
                 method, args, result = self._posted.popleft()
                 if result.failed:
-                    again.append((method, args))
-        for method, args in again:
+                    to_resend.append((method, args))
+        for method, args in to_resend:
             self.post(method, *args)
 
-    def settled(self, group: Handle) -> Waits[bool]:
+    def flush(self, group: Handle) -> Waits[bool]:
         """Wait until the group has applied all posted commands, so that later reads see their effects.
 
         Return whether it was necessary to wait.
@@ -353,7 +355,7 @@ def defer(work: Callable[[], None], delay: float = 0.0) -> None:
 
 
 @cache
-def _start_helper() -> None:
+def _start_deferred_thread() -> None:
     def run() -> None:
         while True:
             due, work = _deferred.get()
@@ -365,23 +367,23 @@ def _start_helper() -> None:
     threading.Thread(target=run, name="rayraft-helper", daemon=True).start()
 
 
-def give_back_all() -> None:
+def release_all_holdings() -> None:
     """Leave every wait queue and release every holding, for a process exit that the group cannot detect."""
     for mailbox in [*_mailboxes]:
         mailbox.release_all()
 
 
-def check_handle(found: Handle) -> Handle:
+def check_handle(handle: Handle) -> Handle:
     """Return the handle. Raise BadCall if it is not a handle to a single group."""
-    if found.__class__ is not Handle:
-        raise BadCall(not_a_coordinator(found))
-    return found
+    if handle.__class__ is not Handle:
+        raise BadCall(not_a_coordinator_message(handle))
+    return handle
 
 
-def not_a_coordinator(found: object) -> str:
+def not_a_coordinator_message(value: object) -> str:
     """Return the error message for a value that is not a coordinator's handle."""
     return (
-        f"the first argument must be the handle of a rayraft.Coordinator, not {found!r}: start one for all your locks "
+        f"the first argument must be the handle of a rayraft.Coordinator, not {value!r}: start one for all your locks "
         'and queues with rayraft.start(rayraft.Coordinator, name="coord", data_dir=...)'
     )
 
@@ -394,18 +396,18 @@ def request_many(
     See `request`.
     """
     mailbox = Mailbox.of(coordinator)
-    contenders = [mailbox.enter("", suffix) for _ in range(count)]
+    waiters = [mailbox.new_waiter("", suffix) for _ in range(count)]
     try:
-        answers = getattr(coordinator, command)([each.ticket for each in contenders], *args)
-        made = [make(each.ticket, answer) for each, answer in zip(contenders, answers, strict=False)]
-        for each in contenders:
+        answers = getattr(coordinator, command)([each.ticket for each in waiters], *args)
+        made = [make(each.ticket, answer) for each, answer in zip(waiters, answers, strict=False)]
+        for each in waiters:
             each.is_settled = True
-            if each.latest is not _NOTHING:
-                mailbox._update(each.ticket, each.latest)
+            if each.latest is not _UNSET:
+                mailbox._update_holding(each.ticket, each.latest)
         return made
     finally:
-        for each in contenders:
-            each.end()
+        for each in waiters:
+            each.close()
 
 
 def request(
@@ -432,37 +434,37 @@ def request(
         try:
             yield mailbox.started.with_timeout(limits.reply_seconds_left)
         except TimeoutError:
-            raise mailbox.silence(limits.reply_timeout_s) from None
+            raise mailbox.timeout_error(limits.reply_timeout_s) from None
     group = coordinator if timeout_s is None else coordinator.options(timeout_s=limits.reply_seconds_left)
-    contender = mailbox.enter(name, suffix)
+    waiter = mailbox.new_waiter(name, suffix)
     try:
-        answer = yield LazyCall(getattr(group, command), name, contender.ticket, *args, **kwargs)
+        answer = yield LazyCall(getattr(group, command), name, waiter.ticket, *args, **kwargs)
         if answer is None:
-            arrival = contender.wait_in_line()
+            arrival = waiter.response_future()
             FREE_SLOT.get()()
             try:
                 answer = yield arrival.with_timeout(limits.seconds_left)
             except TimeoutError:
-                last_s = min(coordinator._timeout_s, MIN_REPLY_TIMEOUT_SECONDS if is_final else GOODBYE_SECONDS)
+                last_s = min(coordinator._timeout_s, MIN_REPLY_TIMEOUT_SECONDS if is_final else WITHDRAW_SECONDS)
                 group = coordinator.options(timeout_s=last_s)
-                contender.is_settled = yield LazyCall(group.withdraw, contender.ticket)
-                if contender.is_settled:
+                waiter.is_settled = yield LazyCall(group.withdraw, waiter.ticket)
+                if waiter.is_settled:
                     return None
                 answer = yield arrival.with_timeout(coordinator._timeout_s)  # the request was granted just now
         if mailbox.error is not None and not is_final:
             raise copy_error(mailbox.error)
-        made = make(contender.ticket, answer)
-        if contender.latest is not _NOTHING:
-            mailbox._update(contender.ticket, contender.latest)
-        if contender.is_withdrawn:
+        made = make(waiter.ticket, answer)
+        if waiter.latest is not _UNSET:
+            mailbox._update_holding(waiter.ticket, waiter.latest)
+        if waiter.is_withdrawn:
             return None
-        contender.is_settled = True
+        waiter.is_settled = True
         return made
     except CommandTimeout as error:
         if is_final:
             raise
-        if contender.arrival is not None and mailbox.error is None:
+        if waiter.arrival is not None and mailbox.error is None:
             return None
-        raise copy_error(mailbox.error or mailbox.silence(limits.reply_timeout_s)) from error.__cause__
+        raise copy_error(mailbox.error or mailbox.timeout_error(limits.reply_timeout_s)) from error.__cause__
     finally:
-        contender.end()
+        waiter.close()

@@ -7,12 +7,12 @@ from threading import BrokenBarrierError
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, Waits, sync_and_async
 from rayraft.coordination.mailbox import request
-from rayraft.coordination.structure import Structure, seconds
+from rayraft.coordination.primitive import Primitive, check_timeout
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.barriers import BROKEN
 
 
-class Barrier(Structure):
+class Barrier(Primitive):
     """A cluster-wide barrier at which processes wait for one another.
 
     ```python
@@ -39,7 +39,7 @@ class Barrier(Structure):
         Raise `threading.BrokenBarrierError` if they do not arrive within ``timeout`` seconds, or if one of them exits.
         """
         rank: int | None = yield from request(
-            self._coordinator, "meet", self._place, seconds(timeout), self.parties, is_final=True
+            self._coordinator, "meet", self._place, check_timeout(timeout), self.parties, is_final=True
         )
         if rank is None:
             raise BrokenBarrierError(
@@ -55,7 +55,7 @@ class Barrier(Structure):
         return (yield from self._summary()).get("waiting", 0)  # type: ignore[no-any-return]
 
 
-class Latch(Structure):
+class Latch(Primitive):
     """A cluster-wide countdown latch. Once its count reaches 0, it stays open, even for later waiters.
 
     ```python
@@ -83,8 +83,8 @@ class Latch(Structure):
     @sync_and_async
     def wait(self, timeout: float | None = None) -> Waits[bool]:
         """Wait until the count reaches 0. Return False if that takes longer than ``timeout`` seconds."""
-        found = yield from request(self._coordinator, "pass_by", self._place, seconds(timeout), self._count)
-        return found is not None
+        response = yield from request(self._coordinator, "pass_by", self._place, check_timeout(timeout), self._count)
+        return response is not None
 
     @sync_and_async
     def left(self) -> Waits[int]:

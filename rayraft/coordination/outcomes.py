@@ -24,16 +24,20 @@ from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.storage.files import make_directory, write_file
 
 Dumps: TypeAlias = Callable[[Any], bytes]
-OVERHEAD: Final = 4096  # bytes that a command needs in addition to the step's result
+COMMAND_OVERHEAD_BYTES: Final = 4096  # bytes that a command needs in addition to the step's result
 SPILL_BYTES: Final = 100 << 10  # results of at least this size go to a file if the step has a spill_dir
 MAX_ERROR_BYTES: Final = 1 << 20
 SMALL_ERROR_BYTES: Final = 16 << 10  # limit for each further error once a chain or group has exceeded `MAX_ERROR_BYTES`
-LOST_TYPE: Final = "rayraft_lost_type"  # attribute set on the substitute for an error that cannot be recreated
-_GROUPS: Final[tuple[Any, ...]] = tuple(filter(None, [getattr(builtins, "BaseExceptionGroup", None)]))  # Python 3.11+
-_FILE: Final = b"F"  # no pickle starts with this byte; the file's SHA-256 and path follow
-_PATH: Final = len(_FILE) + hashlib.sha256().digest_size
-_FOLDERS: Final = Path(__file__).parents[1], *asyncio.__path__, *concurrent.__path__
-_PLUMBING: Final = tuple(f'  File "{folder}/' for folder in _FOLDERS)
+LOST_TYPE_ATTRIBUTE: Final = (
+    "rayraft_lost_type"  # attribute set on the substitute for an error that cannot be recreated
+)
+_EXCEPTION_GROUPS: Final[tuple[Any, ...]] = tuple(
+    filter(None, [getattr(builtins, "BaseExceptionGroup", None)])
+)  # Python 3.11+
+_SPILL_PREFIX: Final = b"F"  # no pickle starts with this byte; the file's SHA-256 and path follow
+_PATH_OFFSET: Final = len(_SPILL_PREFIX) + hashlib.sha256().digest_size
+_LIBRARY_DIRS: Final = Path(__file__).parents[1], *asyncio.__path__, *concurrent.__path__
+_LIBRARY_FRAME_PREFIXES: Final = tuple(f'  File "{folder}/' for folder in _LIBRARY_DIRS)
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
@@ -74,19 +78,19 @@ def spill(data: bytes, spill_dir: str | None) -> bytes:
     path = Path(spill_dir, f"{secrets.token_hex(16)}.result")  # a worker presumed dead writes a different file
     make_directory(path.parent)
     write_file(path, data)
-    return _FILE + hashlib.sha256(data).digest() + os.fsencode(path)
+    return _SPILL_PREFIX + hashlib.sha256(data).digest() + os.fsencode(path)
 
 
 def unspill(data: bytes) -> bytes:
     """Return the data that was passed to `spill`. Raise Unreadable if its file is missing or corrupt."""
-    if not data.startswith(_FILE):
+    if not data.startswith(_SPILL_PREFIX):
         return data
-    path = Path(os.fsdecode(data[_PATH:]))
+    path = Path(os.fsdecode(data[_PATH_OFFSET:]))
     try:
         content = path.read_bytes()
     except OSError as error:
         raise Unreadable(f"{error}. Every machine that executes the run needs the same spill_dir") from error
-    if hashlib.sha256(content).digest() != data[len(_FILE) : _PATH]:
+    if hashlib.sha256(content).digest() != data[len(_SPILL_PREFIX) : _PATH_OFFSET]:
         raise Unreadable(f"{path} is damaged")
     return content
 
@@ -96,9 +100,9 @@ def unpack(data: bytes) -> Any:
     return loads_result(unspill(data))
 
 
-def files_of(results: Iterable[bytes]) -> list[bytes]:
+def spilled_files(results: Iterable[bytes]) -> list[bytes]:
     """Return the paths of the results that were spilled to files."""
-    return [data[_PATH:] for data in results if data.startswith(_FILE)]
+    return [data[_PATH_OFFSET:] for data in results if data.startswith(_SPILL_PREFIX)]
 
 
 def remove_files(paths: Iterable[bytes]) -> None:
@@ -107,10 +111,10 @@ def remove_files(paths: Iterable[bytes]) -> None:
             os.unlink(path)
 
 
-def fitting(coordinator: Handle, what: str, data: bytes) -> bytes:
+def check_size(coordinator: Handle, what: str, data: bytes) -> bytes:
     """Return the data. Raise BadCall if it is too large for one command."""
     limit = coordinator._access.config.max_call_bytes
-    if len(data) + OVERHEAD > limit:
+    if len(data) + COMMAND_OVERHEAD_BYTES > limit:
         raise BadCall(
             f"{what} takes {len(data)} bytes, but the limit is {limit} (ClientConfig.max_call_bytes): write it to a "
             "durable file or bucket and pass its path instead. For a step, @rayraft.step(spill_dir=...) does this "
@@ -155,7 +159,7 @@ def pack_error(error: BaseException, dumps: Dumps = pickled, outer: BaseExceptio
 
     nodes, size = [], 0
     for each in errors:  # the list grows during iteration
-        members = [link(member) for member in each.exceptions] if isinstance(each, _GROUPS) else None
+        members = [link(member) for member in each.exceptions] if isinstance(each, _EXCEPTION_GROUPS) else None
         data = _pack_one(each, dumps, MAX_ERROR_BYTES if size < MAX_ERROR_BYTES else SMALL_ERROR_BYTES)
         size += len(data)
         nodes.append((data, members, link(each.__cause__), link(each.__context__), each.__suppress_context__))
@@ -170,19 +174,19 @@ def _pack_one(error: BaseException, dumps: Dumps, limit: int) -> bytes:
     Many exception classes cannot be recreated from their ``args``, as pickle attempts, or they hold a connection or a
     whole document. Such errors are stored without the parts that do not fit.
     """
-    small, usable = partial(_small, dumps, limit // 16), []
+    small, usable = partial(_storable_part, dumps, limit // 16), []
 
     def in_parts() -> bytes:
         attributes = {name: small(value) for name, value in vars(error).items()}
-        if isinstance(error, _GROUPS):
+        if isinstance(error, _EXCEPTION_GROUPS):
             return dumps((type(error), error.message, attributes))
         slots = {name: small(value) for name, value in _slots(error).items()}
         return dumps(_Reduced(rebuild_error, type(error), tuple(map(small, error.args)), attributes, slots))
 
-    for pack_it in (in_parts,) if isinstance(error, _GROUPS) else (partial(dumps, error), in_parts):
+    for pack_it in (in_parts,) if isinstance(error, _EXCEPTION_GROUPS) else (partial(dumps, error), in_parts):
         with contextlib.suppress(Exception):
             if len(data := pack_it()) <= (MAX_ERROR_BYTES if pack_it is in_parts else limit):
-                if isinstance(error, _GROUPS) or _looks_like(copy := unpack(data), error):
+                if isinstance(error, _EXCEPTION_GROUPS) or _is_faithful_copy(copy := unpack(data), error):
                     return data
                 usable += (
                     [data] if isinstance(copy, BaseException) and type(copy).__name__ == type(error).__name__ else []
@@ -190,7 +194,7 @@ def _pack_one(error: BaseException, dumps: Dumps, limit: int) -> bytes:
     if usable:
         return usable[-1]
     substitute = CommandFailed(traceback_of(error))
-    vars(substitute)[LOST_TYPE] = type(error).__name__
+    vars(substitute)[LOST_TYPE_ATTRIBUTE] = type(error).__name__
     return pickled(substitute)
 
 
@@ -201,7 +205,7 @@ def _slots(error: BaseException) -> dict[str, Any]:
     return {name: value for name in names if name[:2] != "__" and (value := getattr(error, name, None)) is not None}
 
 
-def _looks_like(copy: Any, error: BaseException) -> bool:
+def _is_faithful_copy(copy: Any, error: BaseException) -> bool:
     def shape(each: Any) -> Any:
         return type(each), str(each), len(each.args), vars(each).keys(), _slots(each).keys()
 
@@ -218,7 +222,7 @@ class _Reduced:
         return self._call
 
 
-def _small(dumps: Dumps, limit: int, value: Any) -> Any:
+def _storable_part(dumps: Dumps, limit: int, value: Any) -> Any:
     """Return a value if it can be stored, a truncated copy of a long string, or None."""
     if isinstance(value, (str, bytes)):
         return value[:limit]
@@ -247,11 +251,11 @@ def rebuild_chain(nodes: list[tuple[bytes, list[int] | None, int | None, int | N
     @cache
     def build(number: int) -> Any:
         data, members, *_ = nodes[number]
-        found = unpack(data)
-        if members is None or isinstance(found, BaseException):
-            return found
-        cls, message, attributes = found
-        group = _GROUPS[0].__new__(cls, message, [build(member) for member in members if member is not None])
+        loaded = unpack(data)
+        if members is None or isinstance(loaded, BaseException):
+            return loaded
+        cls, message, attributes = loaded
+        group = _EXCEPTION_GROUPS[0].__new__(cls, message, [build(member) for member in members if member is not None])
         vars(group).update(attributes)
         return group
 
@@ -265,4 +269,4 @@ def rebuild_chain(nodes: list[tuple[bytes, list[int] | None, int | None, int | N
 def traceback_of(error: BaseException) -> str:
     """Return the end of the traceback, without the library frames that would crowd out the user's code."""
     parts = traceback.format_exception(error)
-    return "".join(part for part in parts if not part.startswith(_PLUMBING))[-MAX_ERROR:]
+    return "".join(part for part in parts if not part.startswith(_LIBRARY_FRAME_PREFIXES))[-MAX_ERROR:]

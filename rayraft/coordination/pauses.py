@@ -39,7 +39,7 @@ def seconds_until(when: float | timedelta | datetime, host: RunHost) -> float:
     return when.total_seconds() if isinstance(when, timedelta) else when
 
 
-def _checked(name: str, span: Any) -> float:
+def _check_duration(name: str, span: Any) -> float:
     if not isinstance(span, (int, float)) or not 0 <= span < 9e8:
         raise BadCall(f"rayraft.{name} takes a non-negative duration, not {span!r}")
     return span
@@ -64,8 +64,8 @@ def sleep(
     """
     scope = scope_of("sleep")
     span = seconds_until(seconds, scope.run.host if isinstance(scope, Branch) else DEFAULT_HOST)
-    span, minutes, hours, days = (_checked("sleep", each) for each in (span, minutes, hours, days))
-    span = _checked("sleep", span + 60 * (minutes + 60 * (hours + 24 * days)))
+    span, minutes, hours, days = (_check_duration("sleep", each) for each in (span, minutes, hours, days))
+    span = _check_duration("sleep", span + 60 * (minutes + 60 * (hours + 24 * days)))
     if not isinstance(scope, Branch):
         yield SyncOrAsync(lambda: time.sleep(span), lambda: asyncio.sleep(span))
         return
@@ -96,7 +96,7 @@ def receive(timeout: float | timedelta | datetime | None = None) -> Waits[Any]:
         raise BadCall("rayraft.receive() must be called in the function of a rayraft.Flow, outside its steps")
     run, until = scope.run, None
     if timeout is not None:
-        span = _checked("receive", seconds_until(timeout, run.host))
+        span = _check_duration("receive", seconds_until(timeout, run.host))
         scope, until = _deadline(scope, "receive", span, *(() if isinstance(timeout, datetime) else (span,)))
     claim = run.claim(scope, "receive", (), {}, has_effect=False)
     inbox, result = run.inbox, RecordedResult(claim)

@@ -10,8 +10,8 @@ from typing import Any
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import Waits, sync_and_async
 from rayraft.coordination.mailbox import request
-from rayraft.coordination.structure import check_delay, seconds
-from rayraft.coordination.tasks import Task, Tasks
+from rayraft.coordination.primitive import check_delay, check_timeout
+from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.errors import BadCall, RayraftError
 
 
@@ -32,9 +32,9 @@ class Job(Task):
     __slots__ = ("id", "value")
 
     def __init__(
-        self, source: Queue, ticket: str, asked: float, value: Any, attempt: int, id: str | int | None = None
+        self, source: Queue, ticket: str, requested_at: float, value: Any, attempt: int, id: str | int | None = None
     ) -> None:
-        super().__init__(source, ticket, asked, attempt)
+        super().__init__(source, ticket, requested_at, attempt)
         self.value = value
         self.id = id
 
@@ -42,7 +42,7 @@ class Job(Task):
         return f"<rayraft Job {self.value!r}, attempt {self.attempt}>"
 
 
-class Queue(Tasks[Job]):
+class Queue(TaskSource[Job]):
     """A durable, cluster-wide queue with the methods and exceptions of `queue.Queue`.
 
     ```python
@@ -122,30 +122,38 @@ class Queue(Tasks[Job]):
     def _put(
         self, items: list[Any], block: bool, timeout: float | None, ids: list[str] | None, delay: float
     ) -> Waits[int]:
-        limit = seconds(timeout) if block else 0
-        more: tuple[Any, ...] = ()
+        limit = check_timeout(timeout) if block else 0
+        extra_args: tuple[Any, ...] = ()
         if ids is not None or delay:
-            self._need("ids and delays")
+            self._require_failure_tracking("ids and delays")
             _check_ids(items, ids)
             check_delay(delay)
-            more = ids or (), delay
-        answer = yield from request(
-            self._coordinator, "put", self._place, limit, items, limit != 0, max(0, self.maxsize), *more, is_final=True
+            extra_args = ids or (), delay
+        response = yield from request(
+            self._coordinator,
+            "put",
+            self._place,
+            limit,
+            items,
+            limit != 0,
+            max(0, self.maxsize),
+            *extra_args,
+            is_final=True,
         )
-        if not answer:
+        if not response:
             raise queue.Full
-        return answer[0] if ids else len(items)
+        return response[0] if ids else len(items)
 
     def put_nowait(self, item: Any) -> None:
         self.put(item, block=False)
 
-    def _arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
+    def _take_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return wait, True, self._ttl, [*finished], *((self._attempts or 0,) if self.knows_failures else ())
 
     @sync_and_async
     def take(self, block: bool = True, timeout: float | None = None) -> Waits[Job]:
         """Take the oldest job, waiting for one if necessary. Raise `queue.Empty` after ``timeout`` seconds."""
-        job = yield from self._next(seconds(timeout) if block else 0)
+        job = yield from self._next_task(check_timeout(timeout) if block else 0)
         if job is None:
             raise queue.Empty
         return job
@@ -156,7 +164,7 @@ class Queue(Tasks[Job]):
 
         The job is lost if this process exits before finishing the work. Use `take` to prevent that.
         """
-        job = yield from self._next(seconds(timeout) if block else 0)
+        job = yield from self._next_task(check_timeout(timeout) if block else 0)
         if job is None:
             raise queue.Empty
         with contextlib.suppress(RayraftError):  # the acknowledgment is resent in the background

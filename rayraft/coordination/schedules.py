@@ -23,12 +23,12 @@ from rayraft.coordination.steps import step
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED
 
-PREFIX: Final = "schedule:"  # name prefix of the run that drives a schedule
-MISSED: Final = "latest", "skip", "all"
-OVERLAP: Final = "allow", "skip"
+RUN_PREFIX: Final = "schedule:"  # name prefix of the run that drives a schedule
+MISSED_POLICIES: Final = "latest", "skip", "all"
+OVERLAP_POLICIES: Final = "allow", "skip"
 GRACE_SECONDS: Final = 60.0  # a tick more than this late counts as missed
-CATCH_UP: Final = 100  # ticks to start before the history is cleared
-MACROS: Final = {
+MAX_CATCH_UP_TICKS: Final = 100  # ticks to start before the history is cleared
+CRON_MACROS: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@weekly": "0 0 * * 0",
@@ -64,7 +64,7 @@ class Scheduler:
             raise BadCall(f'timezone is an IANA name such as "Europe/Berlin", not {self.timezone!r}') from error
         try:
             ticks: Iterator[datetime] = CronSim(
-                MACROS.get(self.cron, self.cron), datetime.fromtimestamp(start, zone), reverse=reverse
+                CRON_MACROS.get(self.cron, self.cron), datetime.fromtimestamp(start, zone), reverse=reverse
             )
         except (CronSimError, AttributeError) as error:
             raise BadCall(
@@ -82,8 +82,8 @@ class Scheduler:
             past = takewhile(lambda tick: tick.timestamp() > start, self.ticks(int(now) + 1, reverse=True))
             ticks = [*islice(past, 1)]
         else:
-            ticks = [*islice(takewhile(lambda tick: tick.timestamp() <= now, self.ticks(start)), CATCH_UP)]
-        settled = ticks[-1].timestamp() if len(ticks) == CATCH_UP else max(now, last or now)
+            ticks = [*islice(takewhile(lambda tick: tick.timestamp() <= now, self.ticks(start)), MAX_CATCH_UP_TICKS)]
+        settled = ticks[-1].timestamp() if len(ticks) == MAX_CATCH_UP_TICKS else max(now, last or now)
         return ticks, settled, next(self.ticks(settled), None)
 
     def __call__(self, last: float | None = None, previous: str = "") -> None:
@@ -97,7 +97,7 @@ class Scheduler:
 
         ticks, settled, upcoming, overlap = plan()
         for tick in ticks:
-            if overlap == "skip" and previous and not _is_over(Flow(group, previous).status()):
+            if overlap == "skip" and previous and not _is_finished(Flow(group, previous).status()):
                 continue
             previous = f"{self.name}/{tick.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
             function, args, kwargs = self.call
@@ -109,7 +109,7 @@ class Scheduler:
         continue_as_new(settled, previous)
 
 
-def _is_over(status: dict[str, Any]) -> bool:
+def _is_finished(status: dict[str, Any]) -> bool:
     return status["state"] in (DONE, FAILED, CANCELLED, "not begun") and not status.get("cleaning_up")
 
 
@@ -148,7 +148,7 @@ class Schedule:
         require_lifecycle(coordinator, "schedules")
         self.name, self._coordinator, self._cron = name, coordinator, cron
         self._call = None if function is None else (function, args, kwargs)
-        self._run = Flow(coordinator, PREFIX + name)
+        self._run = Flow(coordinator, RUN_PREFIX + name)
 
     def start(
         self,
@@ -169,7 +169,7 @@ class Schedule:
         """
         if self._cron is None or self._call is None:
             raise BadCall("to start a schedule, write rayraft.Schedule(coordinator, name, cron, function).start()")
-        for option, value, allowed in (("missed", missed, MISSED), ("overlap", overlap, OVERLAP)):
+        for option, value, allowed in (("missed", missed, MISSED_POLICIES), ("overlap", overlap, OVERLAP_POLICIES)):
             if value not in allowed:
                 raise BadCall(f"{option} must be one of {', '.join(map(repr, allowed))}, not {value!r}")
         self._run.options(timeout=timeout)

@@ -15,12 +15,12 @@ from types import FrameType, MethodType
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
 from rayraft.coordination.journal import SCOPE, Branch, ThisStep
+from rayraft.coordination.primitive import check_timeout
 from rayraft.coordination.replay.calls import InPlace, call_remotely, call_unrecorded
 from rayraft.coordination.replay.execution import Claim
 from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.results import StepResult, completion_order
 from rayraft.coordination.replay.runtime import workshop
-from rayraft.coordination.structure import seconds
 from rayraft.errors import BadCall
 
 Arguments = ParamSpec("Arguments")
@@ -55,9 +55,9 @@ class StepFunction(Generic[Arguments, Value]):
         self.resources: dict[str, Any] = {}
         self.name = function.__qualname__.rpartition("<locals>.")[2]
         self.is_local = isinstance(SCOPE.get(), Branch)
-        self._set(options)
+        self._apply_options(options)
 
-    def _set(self, options: dict[str, Any]) -> None:
+    def _apply_options(self, options: dict[str, Any]) -> None:
         vars(self).update({name: value for name, value in options.items() if name in OPTIONS})
         self.resources = self.resources | {name: value for name, value in options.items() if name not in OPTIONS}
 
@@ -81,27 +81,27 @@ class StepFunction(Generic[Arguments, Value]):
         """Return the same step with different options. See `step`."""
         given = {name: value for name, value in (("retries", retries), ("spill_dir", spill_dir)) if value is not None}
         other = copy.copy(self)
-        other._set(_checked(given | options))
+        other._apply_options(_check_options(given | options))
         return other
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         """Execute the step in this thread, or return its recorded result."""
         claim = self._claim(args, kwargs, sys._getframe(1))
         is_async = inspect.iscoroutinefunction(self.function) or (running_loop() and _wraps_coroutine(self.function))
-        found: Any
+        result: Any
         if isinstance(claim, Claim):
             call = InPlace(self, claim, args, kwargs)
-            found = call.call_later() if is_async else call.call()
+            result = call.call_later() if is_async else call.call()
         elif is_async:
-            found = self._call_later(args, kwargs, claim)
+            result = self._call_async(args, kwargs, claim)
         else:
             values = [each.result() if isinstance(each, StepResult) else each for each in (*args, *kwargs.values())]
-            found = call_here(
+            result = call_here(
                 self.function, values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True)), claim
             )
-        return found  # type: ignore[no-any-return]
+        return result  # type: ignore[no-any-return]
 
-    async def _call_later(self, args: Any, kwargs: Any, this: ThisStep) -> Any:
+    async def _call_async(self, args: Any, kwargs: Any, this: ThisStep) -> Any:
         values = [await each if isinstance(each, StepResult) else each for each in (*args, *kwargs.values())]
         function: Any = self.function
         before = SCOPE.set(this)
@@ -200,9 +200,9 @@ def step(
     given = {"spill_dir": spill_dir, "timeout": timeout, "non_retryable": non_retryable, "max_attempts": max_attempts}
     given |= {"interval_seconds": interval_seconds, "backoff_rate": backoff_rate}
     given = {name: value for name, value in given.items() if value is not None}
-    options = _checked(given | ({} if type(retries) is int and not retries else {"retries": retries}) | resources)
+    options = _check_options(given | ({} if type(retries) is int and not retries else {"retries": retries}) | resources)
 
-    def mark(function: Callable[..., Any]) -> StepFunction[Any, Any]:
+    def decorate(function: Callable[..., Any]) -> StepFunction[Any, Any]:
         if isinstance(function, StepFunction) or not hasattr(function, "__qualname__"):
             raise BadCall(f"@rayraft.step must decorate a function, not {function!r}")
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -211,10 +211,10 @@ def step(
             )
         return StepFunction(function, options)
 
-    return mark if function is None else mark(function)
+    return decorate if function is None else decorate(function)
 
 
-def _checked(given: dict[str, Any]) -> dict[str, Any]:
+def _check_options(given: dict[str, Any]) -> dict[str, Any]:
     """Validate step options and return them in their stored form. Raise BadCall if they are invalid."""
     options = {**given}
     for name in options.keys() - {*OPTIONS, *TASK_OPTIONS}:
@@ -268,7 +268,7 @@ def this_step() -> ThisStep:
 # --- waiting for multiple steps ---------------------------------------------------------------------------------------
 
 
-def _futures(function: str, given: list[Any]) -> list[StepResult]:
+def _as_futures(function: str, given: list[Any]) -> list[StepResult]:
     for each in given:
         if not isinstance(each, StepResult) and not hasattr(each, "_future"):
             advice = (
@@ -285,7 +285,7 @@ def _futures(function: str, given: list[Any]) -> list[StepResult]:
 
 def wait(steps: Iterable[Any]) -> list[Any]:
     """Return the results of remote steps or runs, in the order of ``steps``, or raise the first error in that order."""
-    return [each.result() for each in _futures("wait", [*steps])]
+    return [each.result() for each in _as_futures("wait", [*steps])]
 
 
 def as_completed(steps: Iterable[Awaitable], timeout: float | None = None) -> Iterator[Awaitable]:
@@ -295,8 +295,8 @@ def as_completed(steps: Iterable[Awaitable], timeout: float | None = None) -> It
     `asyncio.as_completed`, which also replays deterministically.
     """
     given = [*steps]
-    order = completion_order(_futures("as_completed", given), seconds(timeout))
-    return (given[at] for at in order)
+    positions = completion_order(_as_futures("as_completed", given), check_timeout(timeout))
+    return (given[at] for at in positions)
 
 
 def wait_first(steps: Iterable[Awaitable], timeout: float | None = None) -> Awaitable:
@@ -306,4 +306,4 @@ def wait_first(steps: Iterable[Awaitable], timeout: float | None = None) -> Awai
     """
     if not (given := [*steps]):
         raise BadCall("rayraft.wait_first requires at least one remote step or run, but got none")
-    return given[next(completion_order(_futures("wait_first", given), seconds(timeout)))]
+    return given[next(completion_order(_as_futures("wait_first", given), check_timeout(timeout)))]

@@ -16,12 +16,12 @@ from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, Waits, sync_and_async, wait, wait_async
 from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, defer, request
-from rayraft.coordination.structure import Structure, check_ttl, earlier
+from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
 from rayraft.errors import BadCall, LockLost, RayraftError
 from rayraft.machine.coordination.retries import MAX_ERROR
 
-SOON: Final = 0.02  # a worker that requests its next task within this time counts as busy
-_prefetching: set[Tasks[Any]] = set()  # sources with a `TaskSource._expire` call scheduled
+PREFETCH_SECONDS: Final = 0.02  # a worker that requests its next task within this time counts as busy
+_prefetching: set[TaskSource[Any]] = set()  # sources with a `TaskSource._expire` call scheduled
 
 
 class Failure(NamedTuple):
@@ -50,8 +50,8 @@ class Task(Holding):
 
     __slots__ = ("_source", "attempt")
 
-    def __init__(self, source: Tasks[Any], ticket: str, asked: float, attempt: int) -> None:
-        super().__init__(Mailbox.of(source._coordinator), ticket, source._ttl, asked)
+    def __init__(self, source: TaskSource[Any], ticket: str, requested_at: float, attempt: int) -> None:
+        super().__init__(Mailbox.of(source._coordinator), ticket, source._ttl, requested_at)
         self._source = source
         self.attempt = attempt
 
@@ -96,10 +96,10 @@ class Task(Holding):
             await wait_async(self.finish_steps())
 
 
-OneTask = TypeVar("OneTask", bound=Task)
+TaskT = TypeVar("OneTask", bound=Task)
 
 
-class Tasks(Structure, Generic[OneTask]):
+class TaskSource(Primitive, Generic[TaskT]):
     """The base class of primitives that hand out tasks.
 
     A worker that takes tasks back to back needs only one request per task. If the worker asked for its current task
@@ -110,7 +110,7 @@ class Tasks(Structure, Generic[OneTask]):
     """
 
     command = ""  # the coordinator command that takes a task
-    _task: type[OneTask]
+    _task: type[TaskT]
 
     def __init__(self, coordinator: Handle, name: str, ttl: float | None, attempts: int | None) -> None:
         super().__init__(coordinator, name)
@@ -121,7 +121,7 @@ class Tasks(Structure, Generic[OneTask]):
         self._reset_prefetching()
 
     def _reset_prefetching(self) -> None:
-        self._prefetched: deque[tuple[float, OneTask]] = deque()  # pairs of request time and task
+        self._prefetched: deque[tuple[float, TaskT]] = deque()  # pairs of request time and task
         self._ended_at = 0.0  # when the last task ended
         self._goes_on = False  # whether the next task was requested immediately after that
 
@@ -133,46 +133,46 @@ class Tasks(Structure, Generic[OneTask]):
         vars(self).update({"_attempts": None, **state})
         self._reset_prefetching()
 
-    def _make(self, asked: float, ticket: str, answer: Any) -> OneTask | None:
+    def _make_task(self, requested_at: float, ticket: str, response: Any) -> TaskT | None:
         """Return the task that the coordinator granted to a ticket, if any."""
-        return self._task(self, ticket, asked, *answer) if answer else None
+        return self._task(self, ticket, requested_at, *response) if response else None
 
-    def _arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
+    def _take_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         """Return the arguments of `command` after the name and ticket. ``finished`` lists tickets to acknowledge."""
         raise NotImplementedError
 
     # --- taking tasks -------------------------------------------------------------------------------------------------
 
-    def _next(self, limit: float | None) -> Waits[OneTask | None]:
+    def _next_task(self, limit: float | None) -> Waits[TaskT | None]:
         """Return a task, or None if none arrives within ``limit`` seconds or none remain."""
         since = uptime()
-        self._goes_on = since - self._ended_at < SOON
+        self._goes_on = since - self._ended_at < PREFETCH_SECONDS
         while self._prefetched:
             with contextlib.suppress(IndexError, LockLost):  # another thread took the task, or its TTL expired
                 since, task = self._prefetched.popleft()
                 yield from task.catch_up(since)
                 return task
-        arguments, make = self._arguments(limit != 0), partial(self._make, since)
-        found: OneTask | None = yield from request(
+        arguments, make = self._take_arguments(limit != 0), partial(self._make_task, since)
+        taken: TaskT | None = yield from request(
             self._coordinator, self.command, self._place, limit, *arguments, make=make
         )
-        if found is not None:
-            yield from found.catch_up(since)
-        return found
+        if taken is not None:
+            yield from taken.catch_up(since)
+        return taken
 
-    def _next_in_a_loop(self) -> Waits[OneTask | None]:
-        return self._next(None)
+    def _next_for_iteration(self) -> Waits[TaskT | None]:
+        return self._next_task(None)
 
-    def __iter__(self) -> Iterator[OneTask]:
+    def __iter__(self) -> Iterator[TaskT]:
         try:
-            while (task := wait(self._next_in_a_loop())) is not None:
+            while (task := wait(self._next_for_iteration())) is not None:
                 yield task
         finally:
             self.give_back_brought()
 
-    async def __aiter__(self) -> AsyncIterator[OneTask]:
+    async def __aiter__(self) -> AsyncIterator[TaskT]:
         try:
-            while (task := await wait_async(self._next_in_a_loop())) is not None:
+            while (task := await wait_async(self._next_for_iteration())) is not None:
                 yield task
         finally:
             self.give_back_brought()
@@ -182,7 +182,7 @@ class Tasks(Structure, Generic[OneTask]):
     def finish(self, ticket: str) -> Waits[bool]:
         """Mark a task as done and wait until that is committed. Return whether the ticket still held the task."""
         mailbox = Mailbox.of(self._coordinator)
-        mailbox.let_go(ticket)
+        mailbox.untrack(ticket)
         try:
             done: bool = yield LazyCall(self._coordinator.finish, ticket)
         except BaseException:
@@ -196,17 +196,17 @@ class Tasks(Structure, Generic[OneTask]):
         if not (self._goes_on and self.knows_failures):
             yield from self.finish(ticket)
             return
-        mailbox, asked = Mailbox.of(self._coordinator), uptime()
-        mailbox.let_go(ticket)
-        arguments, make = self._arguments(False, ticket), partial(self._make, asked)
+        mailbox, requested_at = Mailbox.of(self._coordinator), uptime()
+        mailbox.untrack(ticket)
+        arguments, make = self._take_arguments(False, ticket), partial(self._make_task, requested_at)
         try:
             task = yield from request(self._coordinator, self.command, self._place, None, *arguments, make=make)
         except BaseException:
             self._finish_later(mailbox, ticket)
             raise
         if task is not None:
-            self._prefetched.append((asked, task))
-            self._order_expiry()
+            self._prefetched.append((requested_at, task))
+            self._schedule_expiry()
         self._ended_at = uptime()
 
     @staticmethod
@@ -217,23 +217,23 @@ class Tasks(Structure, Generic[OneTask]):
 
     # --- prefetched tasks ---------------------------------------------------------------------------------------------
 
-    def _order_expiry(self) -> None:
+    def _schedule_expiry(self) -> None:
         if self in _prefetching:
             return
-        _give_back_at_exit()
+        _release_prefetched_at_exit()
         try:
             _prefetching.add(self)
-            defer(self._expire, SOON)
+            defer(self._expire, PREFETCH_SECONDS)
         except BaseException:  # after Ctrl-C, the entry would block all future expiry calls
             _prefetching.discard(self)
             raise
 
     def _expire(self) -> None:
         """Release the tasks that were prefetched for workers that are now idle."""
-        self.give_back_brought(SOON)
+        self.give_back_brought(PREFETCH_SECONDS)
         _prefetching.discard(self)  # discard first, so that a concurrent prefetch schedules the next call
         if self._prefetched:
-            self._order_expiry()
+            self._schedule_expiry()
 
     def give_back_brought(self, but_newest: float = 0.0) -> None:
         """Release prefetched tasks, except those that have waited for less than ``but_newest`` seconds."""
@@ -259,22 +259,22 @@ class Tasks(Structure, Generic[OneTask]):
         """Whether the group tracks failures. Earlier versions of the coordinator do not."""
         return "retry" in self._coordinator._group.commands
 
-    def _need(self, what: str) -> None:
+    def _require_failure_tracking(self, feature: str) -> None:
         if not self.knows_failures:
-            raise earlier(self._coordinator, what)
+            raise unsupported_error(self._coordinator, feature)
 
     @sync_and_async
     def failed(self) -> Waits[list[Failure]]:
         """Return the dead-lettered tasks, followed by those that are waiting out a backoff."""
-        self._need("failed()")
+        self._require_failure_tracking("failed()")
         yield from self._summary()
-        found = yield LazyCall(self._coordinator.failed, self._place, sys.maxsize)
-        return [Failure(*each) for each in found.get(self._place, ())]
+        failures = yield LazyCall(self._coordinator.failed, self._place, sys.maxsize)
+        return [Failure(*each) for each in failures.get(self._place, ())]
 
     @sync_and_async
     def retry(self, *ids: Any) -> Waits[int]:
         """Retry the tasks with these IDs now, or by default all failed tasks. Return how many were found."""
-        self._need("retry()")
+        self._require_failure_tracking("retry()")
         return (yield LazyCall(self._coordinator.retry, self._place, ids))  # type: ignore[no-any-return]
 
     @sync_and_async
@@ -283,13 +283,13 @@ class Tasks(Structure, Generic[OneTask]):
 
         A worker that currently holds one of them is notified through the task's ``lost`` event.
         """
-        self._need("cancel()")
+        self._require_failure_tracking("cancel()")
         self.give_back_brought()
         return (yield LazyCall(self._coordinator.drop, self._place, ids))  # type: ignore[no-any-return]
 
 
 @cache
-def _give_back_at_exit() -> None:
+def _release_prefetched_at_exit() -> None:
     """Release prefetched tasks at exit. The hook is registered late so that it runs before the clients close."""
 
     @atexit.register

@@ -10,7 +10,7 @@ from contextlib import suppress
 from math import inf
 
 from rayraft.client.handle import Handle
-from rayraft.coordination.flows import FINISHED, Flows
+from rayraft.coordination.flows import FINISHED_STATES, Flows
 from rayraft.coordination.replay.execution import WAIT, TakenRun
 from rayraft.coordination.replay.hosts import RunHost
 from rayraft.coordination.replay.runtime import workshop
@@ -98,7 +98,7 @@ class LocalWorkers(RunHost):
         if any(pause.listens and key not in operations for key, pause in pauses.items()):  # its message has arrived
             return False
         states = [coordinator.runs(name, exact=True).get(name, {}).get("state") for name in children]
-        if any(state is None or state in FINISHED for state in states):
+        if any(state is None or state in FINISHED_STATES for state in states):
             return False
         return bool(timers or pauses or children) and min(timers, default=inf) > self.now()
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.coordination.tasks import Tasks
+from rayraft.coordination.tasks import TaskSource
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.coordination.ledgers import PATIENCE as ENOUGH
 from rayraft.machine.coordination.queues import Jobs
@@ -21,7 +21,7 @@ def name_of(task: Any) -> Any:
     return task.key if isinstance(task, rayraft.Part) else task.value
 
 
-def work_off(group: Solo, tasks: Tasks[Any], bad: set[Any], rests: float = 0.0, stop: int = 1000) -> list[Any]:
+def work_off(group: Solo, tasks: TaskSource[Any], bad: set[Any], rests: float = 0.0, stop: int = 1000) -> list[Any]:
     """Catch the errors of bad tasks and go on. Return what was begun, in order."""
     begun: list[Any] = []
     while len(begun) < stop:

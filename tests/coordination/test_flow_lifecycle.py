@@ -421,7 +421,7 @@ def test_continue_as_new_keeps_unread_messages_and_no_history(coord: Handle) -> 
 
 
 def test_runs_are_listed_in_pages_and_forgotten_in_bulk(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.coordination.flows.PAGE", 2)
+    monkeypatch.setattr("rayraft.coordination.flows.PAGE_SIZE", 2)
     for number in (4, 0, 3, 1, 2, 5):
         with contextlib.suppress(ZeroDivisionError):
             Flow(coord, f"job/{number}", lambda number: 1 / (do(number) % 3), number).result()

@@ -174,7 +174,7 @@ def test_who_was_taken_for_dead_keeps_nothing(group: Solo, processes: Processes)
 
 
 def test_what_was_done_while_the_group_was_away_is_kept(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.coordination.lease.NEWS_SECONDS", 0.01)
+    monkeypatch.setattr("rayraft.coordination.lease.RENEWAL_GRACE_SECONDS", 0.01)
     _, coord = processes.new()
 
     @step

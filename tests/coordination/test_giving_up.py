@@ -135,7 +135,7 @@ def test_a_job_for_one_who_has_just_given_up_stays(group: Solo, processes: Proce
             await asyncio.sleep(0)
         others.put("order 17")
         mailbox = Mailbox.of(ann)
-        while not all(each.arrival.done() for each in mailbox._all_contenders()):  # type: ignore[union-attr]
+        while not all(each.arrival.done() for each in mailbox._live_waiters()):  # type: ignore[union-attr]
             threading.Event().wait(0.001)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -11,7 +11,7 @@ import pytest
 
 import rayraft
 from rayraft.client.uptime import uptime
-from rayraft.coordination.mailbox import Mailbox, give_back_all
+from rayraft.coordination.mailbox import Mailbox, release_all_holdings
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, LockLost, NoSuchGroup, StaleFence
 from rayraft.machine.keyvalue import KeyValue
 from tests.coordination.support import PATIENCE, Processes, Solo, Thread, solo, until
@@ -311,7 +311,7 @@ def test_a_holder_that_hears_nothing_of_the_group_knows_it(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apart = Apart(monkeypatch)
-    monkeypatch.setattr("rayraft.coordination.lease.NEWS_SECONDS", 0.0)
+    monkeypatch.setattr("rayraft.coordination.lease.RENEWAL_GRACE_SECONDS", 0.0)
     (_, ann), (_, bob) = processes.new(), processes.new()
     held = rayraft.Lock(ann, "nightly").acquire()
     assert held is not None
@@ -329,7 +329,7 @@ def test_a_holder_that_stood_still_first_asks_what_it_still_has(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apart = Apart(monkeypatch)
-    monkeypatch.setattr("rayraft.coordination.lease.NEWS_SECONDS", PATIENCE)
+    monkeypatch.setattr("rayraft.coordination.lease.RENEWAL_GRACE_SECONDS", PATIENCE)
     (name, ann), (_, bob) = processes.new(), processes.new()
     kept, lost = rayraft.Lock(ann, "kept").acquire(), rayraft.Lock(ann, "lost").acquire()
     assert kept is not None
@@ -348,7 +348,7 @@ def test_a_process_that_shows_no_sign_is_given_up(
 ) -> None:
     (name, ann), (_, bob) = processes.new(), processes.new()
     held = rayraft.Lock(ann, "nightly").acquire()
-    monkeypatch.setattr(Mailbox, "_ask", lambda self, poll: None)
+    monkeypatch.setattr(Mailbox, "_send_poll", lambda self, poll: None)
 
     def is_free_after(seconds: float) -> bool:
         group.pass_time(seconds)
@@ -367,7 +367,7 @@ def test_a_program_that_nobody_can_ask_gives_all_back_at_its_end(group: Solo, pr
     assert held is not None
     waiting = Thread(rayraft.Lock(ann, "nightly").acquire)
     until(lambda: rayraft.Lock(bob, "nightly").waiting())
-    give_back_all()
+    release_all_holdings()
     assert held.lost.is_set()
     with pytest.raises(ClientClosed):
         waiting.result()
@@ -377,14 +377,14 @@ def test_a_program_that_nobody_can_ask_gives_all_back_at_its_end(group: Solo, pr
 def test_a_holder_hears_of_a_group_that_is_started_again(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rayraft.coordination.mailbox.AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr("rayraft.coordination.mailbox.RECONNECT_SECONDS", 0.0)
     _, ann = processes.new()
     kept, lost = rayraft.Lock(ann, "kept").acquire(), rayraft.Lock(ann, "lost").acquire()
     assert kept is not None
     assert lost is not None
     mailbox = Mailbox.of(ann)
     ann.leave(lost.ticket)
-    mailbox._on_news(NoSuchGroup("it was shut down"))
+    mailbox._on_poll_response(NoSuchGroup("it was shut down"))
     group.restart()
     until(lost.lost.is_set)
     kept.check()

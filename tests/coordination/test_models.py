@@ -153,7 +153,7 @@ def in_coroutine(method: Waiting) -> Waiting:
 @pytest.fixture(autouse=True)
 def no_prefetching(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whether the end of a task brings the next one goes by the clock, which no model knows: see `test_tasks.py`."""
-    monkeypatch.setattr("rayraft.coordination.tasks.SOON", 0.0)
+    monkeypatch.setattr("rayraft.coordination.tasks.PREFETCH_SECONDS", 0.0)
 
 
 class Programs(RuleBasedStateMachine):

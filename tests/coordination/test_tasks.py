@@ -13,18 +13,18 @@ import pytest
 import rayraft
 from rayraft.client.handle import Handle
 from rayraft.coordination import tasks
-from rayraft.coordination.tasks import Tasks
+from rayraft.coordination.tasks import TaskSource
 from rayraft.errors import CommandTimeout
 from tests.coordination.support import PATIENCE, Processes, Solo, Thread, until
 
-Make = Callable[[Handle], Tasks[Any]]
+Make = Callable[[Handle], TaskSource[Any]]
 
 
-def a_queue(handle: Handle) -> Tasks[Any]:
+def a_queue(handle: Handle) -> TaskSource[Any]:
     return rayraft.Queue(handle, "work", ttl=60)
 
 
-def a_batch(handle: Handle) -> Tasks[Any]:
+def a_batch(handle: Handle) -> TaskSource[Any]:
     return rayraft.Progress(handle, "work", ttl=60)
 
 
@@ -44,11 +44,11 @@ def make(request: pytest.FixtureRequest, group: Solo) -> Make:
 @pytest.fixture
 def no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have every worker taken for one that goes on at once, and keep what was brought along for it."""
-    monkeypatch.setattr(tasks, "SOON", PATIENCE)
-    monkeypatch.setattr(Tasks, "_order_expiry", lambda _: None)
+    monkeypatch.setattr(tasks, "PREFETCH_SECONDS", PATIENCE)
+    monkeypatch.setattr(TaskSource, "_schedule_expiry", lambda _: None)
 
 
-def left(group: Solo, place: Tasks[Any]) -> list[Any]:
+def left(group: Solo, place: TaskSource[Any]) -> list[Any]:
     """Return what the group itself says to be left, in order."""
     found = group.do(lambda: group.object._places.get(place._place))
     if found is None:
@@ -58,7 +58,7 @@ def left(group: Solo, place: Tasks[Any]) -> list[Any]:
     return sorted({*found.away, *(key for todo in found.todo.values() for key in todo)})
 
 
-def one_by_one(work: Tasks[Any]) -> Iterator[Any]:
+def one_by_one(work: TaskSource[Any]) -> Iterator[Any]:
     while True:
         yield work.take()  # type: ignore[attr-defined]
 

@@ -17,14 +17,14 @@ from rayraft.client.waiting import SyncOrAsync, Waitable, Waits, in_thread, wait
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import SCOPE, Branch, Stop, ThisStep
 from rayraft.coordination.outcomes import (
-    LOST_TYPE,
+    LOST_TYPE_ATTRIBUTE,
     Outcome,
-    files_of,
-    fitting,
+    check_size,
     pack,
     pack_error,
     remove_files,
     spill,
+    spilled_files,
     traceback_of,
 )
 from rayraft.coordination.replay.changes import ArgumentWatch, Patch, Unreplayable
@@ -91,14 +91,14 @@ def entry_for(
     if outcome.error is None:
         try:
             data = outcome.data or pack(claim.call, outcome.value, spill_dir, run.classes.dumps)
-            return claim.outcome(True, fitting(run.coordinator, f"the result of {claim.call}", data)), outcome
+            return claim.outcome(True, check_size(run.coordinator, f"the result of {claim.call}", data)), outcome
         except Exception as error:
             outcome = Outcome(error=error)
     assert outcome.error is not None
     with run.classes.active():
         data = outcome.data or pack_error(outcome.error, run.classes.dumps, outer)
     try:
-        return claim.outcome(False, fitting(run.coordinator, "", data)), outcome
+        return claim.outcome(False, check_size(run.coordinator, "", data)), outcome
     except BadCall:
         outcome = Outcome(error=CommandFailed(traceback_of(outcome.error)))
         return entry_for(claim, outcome)
@@ -153,7 +153,7 @@ class InPlace:
         entry, self._outcome = entry_for(self._claim, outcome, self._step.spill_dir, self._outer)
         if watch is None or not patches:
             return entry._replace(flags=self._flags) if self._flags else entry
-        remove_files(files_of([entry.data]))
+        remove_files(spilled_files([entry.data]))
         return self._entry_with(watch, self._outcome, patches)
 
     def _entry_with(self, watch: ArgumentWatch, outcome: Outcome, patches: list[Patch] | str) -> HistoryEntry:
@@ -162,7 +162,7 @@ class InPlace:
         patches = patches if isinstance(patches, str) else watch.storable(run.classes, patches)
         data, is_watched = watch.dumps(run.classes, result, patches)
         data = data if well or is_watched else result
-        data = fitting(run.coordinator, "the outcome", spill(data, self._step.spill_dir))
+        data = check_size(run.coordinator, "the outcome", spill(data, self._step.spill_dir))
         return claim.outcome(well, data, self._flags | (WATCHED if is_watched else 0))
 
     def _deliver(self, branch: Branch, *causes: str) -> Outcome:
@@ -173,10 +173,10 @@ class InPlace:
         outcome = self._outcome or load_outcome(
             run, entry, partial(self._replay, entry) if entry.flags & WATCHED else None
         )
-        if self._outcome is None and (lost := getattr(outcome.error, LOST_TYPE, "")):
+        if self._outcome is None and (lost := getattr(outcome.error, LOST_TYPE_ATTRIBUTE, "")):
             why = f"{claim.call} raised a {lost}, which cannot be pickled, so the run {run.name!r} cannot replay it"
             raise run.halt(f"{why}. Raise a different error in the step, then call run.retry()", [claim.key])
-        branch.is_new |= claim.entry is None
+        branch.has_seen_new_result |= claim.entry is None
         if outcome.error is not None:
             run.failures.note(outcome.error, branch, claim.key, *causes)
         return outcome

@@ -82,11 +82,13 @@ class ChildResult(RecordedResult):
         if flow._coordinator.name == self.run.coordinator.name:
             self.run.awaited_runs[self.key] = flow.name
         if self._claim.entry is None and not (flow._is_started and flow._code):
-            flow._pack(self.run, must=False)
+            flow._pack_code(self.run, required=False)
 
     def _finishing(self) -> Waits[Outcome]:
         try:
-            return (yield from self._flow._finish(Timeouts(None, self._flow._coordinator._timeout_s), self.run))
+            return (
+                yield from self._flow._run_to_completion(Timeouts(None, self._flow._coordinator._timeout_s), self.run)
+            )
         except BadCall as error:
             return Outcome(error=error)
 

@@ -181,11 +181,11 @@ class TakenRun(Holding):
     def let_go(self) -> None:
         """Stop tracking the run after the group has recorded that this process released it."""
         self.ended = True
-        self._mailbox.let_go(self.ticket)
+        self._mailbox.untrack(self.ticket)
 
     def check(self) -> None:
         """Raise `Stop` if the execution is over. Block while the lease is expired and ownership is uncertain."""
-        while self.stop is None and not self.is_over and self._mailbox.lease.is_over():
+        while self.stop is None and not self.is_over and self._mailbox.lease.is_expired():
             continue
         if self.stop is not None or self.is_over:
             raise self.stopped()
@@ -252,7 +252,7 @@ class TakenRun(Holding):
         # There is no record of where a user thread was created, so its branch is named after its first call.
         name = first_call()
         with self.history.lock:
-            count = scope.namesakes[name] = scope.namesakes.get(name, 0) + 1
+            count = scope.first_call_counts[name] = scope.first_call_counts.get(name, 0) + 1
             branch = Branch(self, owner, scope, f"{THREAD}{name.hex()}.{count}")
         SCOPE.set(branch)
         self.threads.add(threading.current_thread())
@@ -296,9 +296,9 @@ class TakenRun(Holding):
         history.unclaimed.pop(key, None)
         if entry is None and branch is not scope and branch.owner is not None and history.unclaimed:
             self._await_other_threads(scope, name, text)
-        branch.claimed(key)
+        branch.record_claim(key)
         self.failures.note_call(key, has_effect=has_effect)
-        claim = Claim(branch, key, text, *hashed, entry, 1 if branch.is_new else self.begun)
+        claim = Claim(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.begun)
         return claim if entry is not None else self._reuse(claim, name)
 
     def _await_other_threads(self, parent: Branch, name: str, call: str) -> None:
@@ -328,7 +328,7 @@ class TakenRun(Holding):
     def decision(self, branch: Branch) -> tuple[str, HistoryEntry | None]:
         """Return the key of a branch's next decision, and its entry if it has one."""
         key = branch.next_decision()
-        branch.claimed(key)
+        branch.record_claim(key)
         self.history.unclaimed.pop(key, None)
         return key, self.history.entries.get(key)
 

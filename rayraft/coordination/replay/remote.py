@@ -34,7 +34,7 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branc
         if asyncio._get_running_loop() is None:
             return asyncio.run(_continue(found))
         # A loop is already running, as in a notebook cell.
-        SCOPE.set(scope if isinstance(scope, ThisStep) else scope.for_another_thread())
+        SCOPE.set(scope if isinstance(scope, ThisStep) else scope.hand_off())
         return in_thread(lambda: asyncio.run(_continue(found))).with_timeout(None).result()
     finally:
         SCOPE.reset(before)

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, unspill
+from rayraft.coordination.primitive import check_timeout
 from rayraft.coordination.replay.history import MESSAGE, HistoryEntry
 from rayraft.coordination.replay.runtime import workshop
-from rayraft.coordination.structure import seconds
 from rayraft.errors import BadCall, Unreadable
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class StepResult:
 
     def result(self, timeout: float | None = None) -> Any:
         """Return the step's result or raise its exception. Raise TimeoutError after ``timeout`` seconds."""
-        if not workshop.block(self.arrival.wait_done, FOREVER if (limit := seconds(timeout)) is None else limit):
+        if not workshop.block(self.arrival.wait_done, FOREVER if (limit := check_timeout(timeout)) is None else limit):
             raise self._timeout(timeout)
         return self.arrival.result().get()
 
@@ -84,7 +84,7 @@ class RecordedResult(StepResult):
 
     def result(self, timeout: float | None = None) -> Any:
         self.note_asked()
-        limit, branch = seconds(timeout), self._branch()
+        limit, branch = check_timeout(timeout), self._branch()
         error = None if limit is None else self._timeout(limit)
         if branch is None:
             has_come = workshop.block(self.run.history.arrival(self.key).wait_done, FOREVER if limit is None else limit)
@@ -124,7 +124,7 @@ class RecordedResult(StepResult):
         entry = self._entry()
         outcome = self.outcome = self.outcome or load_outcome(self.run, entry)
         if branch is not None:
-            branch.is_new |= self._is_new
+            branch.has_seen_new_result |= self._is_new
             if outcome.error is not None:
                 self.run.failures.note(outcome.error, branch, self.key)
         return outcome

@@ -15,11 +15,11 @@ from rayraft.coordination.journal import SCOPE, RunCancelled, Stop
 from rayraft.coordination.mailbox import FREE_SLOT, Mailbox, request, request_many
 from rayraft.coordination.outcomes import (
     Outcome,
-    files_of,
-    fitting,
+    check_size,
     pack,
     pack_error,
     remove_files,
+    spilled_files,
     traceback_of,
 )
 from rayraft.coordination.replay.classes import Classes
@@ -183,17 +183,17 @@ def _report(run: TakenRun, outcome: Outcome) -> Outcome | None:
     group, dumps = run.coordinator, partial(run.classes.dumps, portable=True)
     if outcome.error is None and not run.cancellations:
         try:
-            data = fitting(group, f"the result of {run.name!r}", pack(run.name, outcome.value, None, dumps))
+            data = check_size(group, f"the result of {run.name!r}", pack(run.name, outcome.value, None, dumps))
         except BadCall as error:
             return _report_failure(run, error)
         state = take_steps(run.send(group.end_run, True, data))
         run.let_go()
         if state is True:
-            remove_files(files_of(entry.data for entry in run.history.entries.values()))
+            remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
         return outcome._replace(data=data) if state is True else None
     if outcome.error is not None and not run.cancellations and (continuation := _continuation(outcome.error)):
         if take_steps(run.send(group.continue_run, continuation.arguments, run.inbox.read)):
-            remove_files(files_of(entry.data for entry in run.history.entries.values()))
+            remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
         run.let_go()
         return None
     return _report_failure(run, outcome.error or run.cancellations[0])

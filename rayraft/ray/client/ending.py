@@ -15,7 +15,7 @@ from typing import Any
 import ray
 
 from rayraft.client.client import wait_for_pending_commands
-from rayraft.coordination.mailbox import give_back_all
+from rayraft.coordination.mailbox import release_all_holdings
 from rayraft.ray.client.cancelling import notice_in_a_worker
 from rayraft.ray.context import is_ray_client, ray_goes_down
 
@@ -51,7 +51,7 @@ def _waiting(shutdown: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(shutdown)
     def wait_and_shut_down(*args: Any, **kwargs: Any) -> None:
-        give_back_all()  # the holdings become unusable, and the process may run for a long time
+        release_all_holdings()  # the holdings become unusable, and the process may run for a long time
         wait_for_pending_commands("the shutdown of Ray in this process")
         ray_goes_down()
         try:
@@ -67,7 +67,7 @@ def _at_exit() -> None:
     with contextlib.suppress(KeyboardInterrupt):
         wait_for_pending_commands("the end of this process")
         if _is_outside:
-            give_back_all()
+            release_all_holdings()
             wait_for_pending_commands("the end of this process")
     ray_goes_down()
 

@@ -9,7 +9,7 @@ from rayraft.client.waiting import LazyCall, Timeouts, Waits
 from rayraft.errors import BadCall, BadConfiguration
 
 
-class Structure:
+class Primitive:
     """A named primitive whose state lives in a `rayraft.Coordinator`. You can pass it to Ray tasks and actors."""
 
     kind: ClassVar[str]
@@ -21,7 +21,7 @@ class Structure:
         self.name = name
         self._place = f"{self.kind}/{name}"
 
-    def _settled(self) -> Waits[Handle]:
+    def _flushed_handle(self) -> Waits[Handle]:
         """Wait until this process's posted commands are applied, and return the handle to use for reads."""
         group, limits = self._coordinator, Timeouts(None, self._coordinator._timeout_s)
         if (mailbox := group._access.mailbox) is not None and (yield from mailbox.settled(group)):
@@ -29,24 +29,24 @@ class Structure:
         return group
 
     def _summary(self) -> Waits[dict[str, Any]]:
-        group = yield from self._settled()
-        found: dict[str, Any] | None = yield LazyCall(group.look, self._place)
-        return found or {}
+        group = yield from self._flushed_handle()
+        summary: dict[str, Any] | None = yield LazyCall(group.look, self._place)
+        return summary or {}
 
     def __repr__(self) -> str:
         return f"<rayraft {type(self).__name__} {self.name!r} of {self._coordinator.name!r}>"
 
 
-def earlier(coordinator: Handle, what: str) -> BadConfiguration:
+def unsupported_error(coordinator: Handle, feature: str) -> BadConfiguration:
     """Return the error for a feature that the group's version of the coordinator lacks."""
     name = coordinator.name
     return BadConfiguration(
-        f"the group {name!r} runs an earlier version of rayraft.Coordinator that does not support {what}: call "
+        f"the group {name!r} runs an earlier version of rayraft.Coordinator that does not support {feature}: call "
         f"handle.cluster.upgrade(rayraft.Coordinator), then rayraft.connect({name!r}) to get a new handle"
     )
 
 
-def seconds(timeout: float | None) -> float | None:
+def check_timeout(timeout: float | None) -> float | None:
     """Validate and normalize a timeout. As in `threading`, -1 also means no limit."""
     if timeout is not None and (
         isinstance(timeout, bool) or not isinstance(timeout, (int, float)) or timeout != timeout
