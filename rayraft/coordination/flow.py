@@ -33,15 +33,15 @@ from rayraft.coordination.mailbox import check_handle, not_a_coordinator_message
 from rayraft.coordination.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
 from rayraft.coordination.pauses import seconds_until
 from rayraft.coordination.primitive import Primitive, check_delay, check_timeout, unsupported_error
-from rayraft.coordination.replay.children import ChildResult, child_result, recorded, send_from_run
+from rayraft.coordination.replay.children import ChildResult, child_result, run_recorded, send_from_run
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import CODELESS, Call, PackedCode, pack_code
-from rayraft.coordination.replay.execution import TakenRun
+from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.hosts import host_for
 from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.replay.results import StepResult
-from rayraft.coordination.replay.runtime import workshop
-from rayraft.coordination.replay.worker import ContinueAsNew, has_lifecycle, join, work
+from rayraft.coordination.replay.runtime import workflow_runtime
+from rayraft.coordination.replay.worker import ContinueAsNew, join_run, supports_lifecycle, work
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost
 from rayraft.machine.arguments import pickled
 from rayraft.machine.code.border import loads_result
@@ -181,10 +181,10 @@ class Flow(Primitive):
             return ChildResult(scope, self).start()
         future = StepResult(f"the run {self.name!r}")
         finishing = wait_async(self._run_to_completion(Timeouts(None, self._coordinator._timeout_s), None))
-        workshop.begin(finishing).add_done_callback(lambda done: future.arrival.compute(done.result))
+        workflow_runtime.submit(finishing).add_done_callback(lambda done: future.arrival.compute(done.result))
         return future
 
-    def _run_to_completion(self, limits: Timeouts, parent: TakenRun | None) -> Waits[Outcome]:
+    def _run_to_completion(self, limits: Timeouts, parent: RunExecution | None) -> Waits[Outcome]:
         """Execute the run or wait for it, and return its outcome."""
         if self._is_started and (outcome := (yield from self._outcome(must_exist=False))) is not None:
             return outcome
@@ -196,7 +196,7 @@ class Flow(Primitive):
         def send(data: bytes, *submission: Any) -> Waits[Any]:
             awaits_cleanup = [cleanup is not None or parent is not None] if submission else []
             wait, retry_failed = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
-            return join(self._coordinator, self.name, wait, data, True, retry_failed, *submission, *awaits_cleanup)
+            return join_run(self._coordinator, self.name, wait, data, True, retry_failed, *submission, *awaits_cleanup)
 
         while True:
             try:
@@ -223,7 +223,7 @@ class Flow(Primitive):
                     message = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
                     raise TimeoutError(f"{message} (state: {status['state']})")
 
-    def _execute_here(self, run: TakenRun, code: PackedCode, limits: Timeouts) -> Waits[Outcome | None]:
+    def _execute_here(self, run: RunExecution, code: PackedCode, limits: Timeouts) -> Waits[Outcome | None]:
         """Execute the run in this process. With a timeout, use another thread, which outlives the timeout."""
         working = partial(work, run, self._function, code.classes.copy() if self._function else None)
         try:
@@ -245,7 +245,7 @@ class Flow(Primitive):
 
     def _outcome(self, *, must_exist: bool = True) -> Waits[Outcome | None]:
         group = self._coordinator
-        if has_lifecycle(group):
+        if supports_lifecycle(group):
             record = yield LazyCall(group.run_outcome, self.name)
         else:
             record = (stored := (yield LazyCall(group.run, self.name, sys.maxsize))) and [*stored[1:3], ""]
@@ -282,12 +282,14 @@ class Flow(Primitive):
         check_delay(delay := seconds_until(delay, host_for(self._coordinator)))
         scope = SCOPE.get()
         parent = scope.run if isinstance(scope, Branch) else None
-        yield from recorded(self, "start", lambda: self._start(*self._pack_code(parent, required=True), delay, parent))
+        yield from run_recorded(
+            self, "start", lambda: self._start(*self._pack_code(parent, required=True), delay, parent)
+        )
         self._is_fresh, self._is_started = False, True
         return self
 
-    def _start(self, code: PackedCode, signature: bytes, delay: float, parent: TakenRun | None) -> Waits[None]:
-        group, modules = self._coordinator, code.modules.digest if has_lifecycle(self._coordinator) else ""
+    def _start(self, code: PackedCode, signature: bytes, delay: float, parent: RunExecution | None) -> Waits[None]:
+        group, modules = self._coordinator, code.modules.digest if supports_lifecycle(self._coordinator) else ""
         host = host_for(group)
         ensure_workers = SyncOrAsync(lambda: host.ensure_workers(group, *filter(None, [modules])))
         pools = _pools.setdefault(group, {})
@@ -310,7 +312,7 @@ class Flow(Primitive):
         elif not has_workers:
             yield ensure_workers
 
-    def _pack_code(self, parent: TakenRun | None, *, required: bool) -> tuple[PackedCode, bytes]:
+    def _pack_code(self, parent: RunExecution | None, *, required: bool) -> tuple[PackedCode, bytes]:
         """Return the packed call, including the user modules it needs, and the hash of its arguments."""
         if self._function is None:
             return PackedCode(b"", Classes()), b""
@@ -337,7 +339,7 @@ class Flow(Primitive):
         send: Callable[..., Waits[Any]],
         code: PackedCode,
         signature: bytes,
-        parent: TakenRun | None,
+        parent: RunExecution | None,
         *,
         keep: bool,
     ) -> Waits[Any]:
@@ -346,7 +348,7 @@ class Flow(Primitive):
         is_child = parent is not None and parent.coordinator.name == group.name
         submitter = parent.ticket if parent is not None and is_child else ""
         submission = Submission(signature, False, self._timeout, submitter, self._is_detached, code.modules.digest)
-        response = UNSIGNED if data and not has_lifecycle(group) else None
+        response = UNSIGNED if data and not supports_lifecycle(group) else None
         while True:
             if response == NO_MODULES:
                 submission = submission._replace(sources=code.modules.sources)
@@ -355,7 +357,7 @@ class Flow(Primitive):
             elif response is not None:
                 yield from self._report_conflict()
                 data = b""
-            response = yield from send(data, *([[*submission]] if has_lifecycle(group) else []))
+            response = yield from send(data, *([[*submission]] if supports_lifecycle(group) else []))
             if response == STALE and parent is not None:
                 parent.lose()
                 raise parent.stopped()
@@ -395,10 +397,10 @@ class Flow(Primitive):
                 raise rejection
 
         group = self._coordinator
-        if isinstance(scope, Branch) and scope.run.coordinator.name == group.name and has_lifecycle(group):
+        if isinstance(scope, Branch) and scope.run.coordinator.name == group.name and supports_lifecycle(group):
             yield from send_from_run(scope, self, data, rejection)
         else:
-            yield from recorded(self, "send", sending)
+            yield from run_recorded(self, "send", sending)
             yield from self._restore_workers()
 
     def _restore_workers(self) -> Waits[None]:
@@ -419,7 +421,7 @@ class Flow(Primitive):
         `result`), ``resting`` (suspended), ``done``, ``failed``, ``cancelled`` and ``not begun``. ``cleaning_up``
         indicates that a cancelled run is still executing.
         """
-        return (yield from recorded(self, "status", self._status, has_effect=False))  # type: ignore[no-any-return]
+        return (yield from run_recorded(self, "status", self._status, has_effect=False))  # type: ignore[no-any-return]
 
     def _status(self) -> Waits[dict[str, Any]]:
         statuses = yield LazyCall((yield from self._flushed_handle()).runs, self.name, exact=True)
@@ -432,16 +434,16 @@ class Flow(Primitive):
         `asyncio.CancelledError` is raised in the workflow at its next step or wait. The workflow may then run steps to
         clean up.
         """
-        return (yield from recorded(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
+        return (yield from run_recorded(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
 
     @sync_and_async
     def terminate(self) -> Waits[bool]:
         """Cancel the run and its children without cleanup, or abort their cleanup. No further step starts."""
-        return (yield from recorded(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
+        return (yield from run_recorded(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
 
     def _cancel(self, *, cleanup: bool) -> Waits[bool]:
         group = self._coordinator
-        if not has_lifecycle(group):
+        if not supports_lifecycle(group):
             return bool((yield LazyCall(group.drop, RUNS, [self.name])))
         cancelled: bool = yield LazyCall(group.cancel_run, self.name, cleanup)
         yield from self._restore_workers()
@@ -456,7 +458,7 @@ class Flow(Primitive):
         """
         if step is not None and (type(step) is not int or step < 1):
             raise BadCall(f"step must be a positive integer, as shown by `rayraft flows steps`, not {step!r}")
-        return (yield from recorded(self, "retry", partial(self._retry, step)))  # type: ignore[no-any-return]
+        return (yield from run_recorded(self, "retry", partial(self._retry, step)))  # type: ignore[no-any-return]
 
     def _retry(self, step: int | None) -> Waits[bool]:
         group = self._coordinator
@@ -475,7 +477,7 @@ class Flow(Primitive):
             raise BadCall(
                 f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
             )
-        if has_lifecycle(group):
+        if supports_lifecycle(group):
             rewound: bool = yield LazyCall(group.rewind_run, self.name, keep_count)
         else:
             rewound = (yield LazyCall(group.forget_run, self.name, keep_count)) and (
@@ -488,7 +490,7 @@ class Flow(Primitive):
     @sync_and_async
     def forget(self) -> Waits[bool]:
         """Delete the run so that its name can be reused. Return False if the run is unknown or executing."""
-        forgotten: bool = yield from recorded(self, "forget", self._forget)
+        forgotten: bool = yield from run_recorded(self, "forget", self._forget)
         self._is_started &= not forgotten
         return forgotten
 
@@ -533,7 +535,7 @@ def signature_of(call: Call) -> bytes:
 
 
 def require_lifecycle(coordinator: Handle, what: str) -> None:
-    if not has_lifecycle(coordinator):
+    if not supports_lifecycle(coordinator):
         raise unsupported_error(coordinator, what)
 
 

@@ -14,7 +14,7 @@ from rayraft.coordination.flow import Flow, require_lifecycle
 from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.outcomes import remove_files, spilled_files
 from rayraft.coordination.replay.hosts import host_for
-from rayraft.coordination.replay.worker import has_lifecycle
+from rayraft.coordination.replay.worker import supports_lifecycle
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 
@@ -66,7 +66,7 @@ class Flows:
 
     def _pages(self, prefix: str, states: tuple[str, ...], after: str, size: int) -> Iterator[tuple[str, Any]]:
         group = self._coordinator
-        if not has_lifecycle(group):
+        if not supports_lifecycle(group):
             runs = sorted(group.runs(prefix, 0).items())
             yield from (run for run in runs if run[0] > after and (not states or run[1]["state"] in states))
             return
@@ -78,7 +78,7 @@ class Flows:
 
     def counts(self, prefix: str = "") -> dict[str, int]:
         """Return the number of runs in each state, counting those whose names start with ``prefix``."""
-        if has_lifecycle(self._coordinator):
+        if supports_lifecycle(self._coordinator):
             return self._coordinator.count_runs(prefix)  # type: ignore[no-any-return]
         return dict(Counter(status["state"] for _, status in self.list(prefix)))
 

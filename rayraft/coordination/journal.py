@@ -13,7 +13,7 @@ from rayraft.client.waiting import Waits
 from rayraft.machine.coordination.runs import INTERNAL
 
 if TYPE_CHECKING:
-    from rayraft.coordination.replay.execution import TakenRun
+    from rayraft.coordination.replay.execution import RunExecution
 
 ticks = itertools.count()  # orders events across the branches of a run
 
@@ -45,7 +45,7 @@ class Branch:
     Decisions and child branches are numbered relative to the last step, so adding one does not renumber any step.
     """
 
-    def __init__(self, run: TakenRun, owner: object, parent: Branch | None = None, name: str = "") -> None:
+    def __init__(self, run: RunExecution, owner: object, parent: Branch | None = None, name: str = "") -> None:
         self.run, self.owner, self.parent = run, owner, parent
         self.path: str = "" if parent is None else f"{parent.path}/{name}"
         self.is_task = False  # asyncio propagates cancellation to tasks

@@ -50,7 +50,7 @@ def _deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Bra
     run = scope.run
     claim = run.claim(scope, name, shown, {}, has_effect=False)
     if claim.entry is None:
-        run.record(claim.outcome(True, pickled(run.host.now() + span)))
+        run.record(claim.make_entry(True, pickled(run.host.now() + span)))
     return claim.branch, RecordedResult(claim).deliver(claim.branch).get()
 
 
@@ -102,13 +102,13 @@ def receive(timeout: float | timedelta | datetime | None = None) -> Waits[Any]:
     inbox, result = run.inbox, RecordedResult(claim)
     if claim.entry is None:
         run.start(claim.key, WAIT, _receive(claim, until, timeout))
-    run.pauses[claim.key] = Suspension(until, listens=True)
+    run.pauses[claim.key] = Suspension(until, awaits_message=True)
     try:
         return (yield result)
     except BaseException:
         if result.outcome is None:
             inbox.withdraw(claim.key)
-            if (operation := run.open.get(claim.key)) is not None:
+            if (operation := run.operations.get(claim.key)) is not None:
                 operation.cancel()
         raise
     finally:
@@ -116,7 +116,7 @@ def receive(timeout: float | timedelta | datetime | None = None) -> Waits[Any]:
 
 
 async def _receive(claim: Claim, until: float | None, timeout: object) -> HistoryEntry | None:
-    if await claim.branch.run.inbox.receive(claim.outcome(True, b""), until):
+    if await claim.branch.run.inbox.receive(claim.make_entry(True, b""), until):
         return None
     limit = f"within {timeout:g} s" if isinstance(timeout, (int, float)) else f"in time ({timeout})"
-    return claim.outcome(False, pack_error(TimeoutError(f"no message arrived {limit}")))
+    return claim.make_entry(False, pack_error(TimeoutError(f"no message arrived {limit}")))

@@ -16,11 +16,11 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
 from rayraft.coordination.journal import SCOPE, Branch, ThisStep
 from rayraft.coordination.primitive import check_timeout
-from rayraft.coordination.replay.calls import InPlace, call_remotely, call_unrecorded
+from rayraft.coordination.replay.calls import InlineCall, call_remotely, call_unrecorded
 from rayraft.coordination.replay.execution import Claim
 from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.results import StepResult, completion_order
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall
 
 Arguments = ParamSpec("Arguments")
@@ -90,8 +90,8 @@ class StepFunction(Generic[Arguments, Value]):
         is_async = inspect.iscoroutinefunction(self.function) or (running_loop() and _wraps_coroutine(self.function))
         result: Any
         if isinstance(claim, Claim):
-            call = InPlace(self, claim, args, kwargs)
-            result = call.call_later() if is_async else call.call()
+            call = InlineCall(self, claim, args, kwargs)
+            result = call.call_async() if is_async else call.call()
         elif is_async:
             result = self._call_async(args, kwargs, claim)
         else:
@@ -128,9 +128,9 @@ class StepFunction(Generic[Arguments, Value]):
             return scope
         run, owner = scope.run, self.owner
         if self.is_local:
-            run.classes.learn(self.function)
+            run.classes.register_classes_of(self.function)
         if owner is not None:
-            run.classes.learn(owner)
+            run.classes.register_classes_of(owner)
         receiver = "" if owner is None else run.inputs.receiver(owner, caller)
         return run.claim(scope, self.name, args, kwargs, function=self.is_local and self.function, receiver=receiver)
 
@@ -142,7 +142,7 @@ def _wraps_coroutine(function: Callable[..., Any]) -> bool:
 def scope_of(name: str) -> Branch | ThisStep:
     """Return the scope of a step call: a branch of a run, or the enclosing step that the call is part of."""
     scope = SCOPE.get()
-    if scope is None and workshop.runs:
+    if scope is None and workflow_runtime.runs:
         raise BadCall(
             f"cannot determine which run this thread's call to {name}() belongs to: use {name}.remote(...) to run it "
             "concurrently, or start the thread with asyncio.to_thread or contextvars.copy_context().run. "
@@ -279,7 +279,7 @@ def _as_futures(function: str, given: list[Any]) -> list[StepResult]:
             raise BadCall(f"rayraft.{function} takes futures from step.remote(...) or runs, not {each!r:.100}{advice}")
     futures = [each if isinstance(each, StepResult) else each._future() for each in given]
     for each in futures:
-        each.note_asked()
+        each.mark_awaited()
     return futures
 
 

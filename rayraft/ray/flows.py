@@ -23,9 +23,9 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, wait
 from rayraft.coordination.mailbox import FREE_SLOT
 from rayraft.coordination.replay import code
-from rayraft.coordination.replay.execution import TakenRun
-from rayraft.coordination.replay.runtime import workshop
-from rayraft.coordination.replay.worker import has_lifecycle, serve, serve_pool, take_queued, work
+from rayraft.coordination.replay.execution import RunExecution
+from rayraft.coordination.replay.runtime import workflow_runtime
+from rayraft.coordination.replay.worker import serve, serve_pool, supports_lifecycle, take_queued, work
 from rayraft.errors import BadConfiguration, CommandTimeout, LockLost, Overloaded, RayraftError, SessionExpired
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
@@ -78,7 +78,7 @@ class FlowWorker:
         while True:
             _start_next_run(self, partial(serve, coordinator, ASK_SECONDS))
 
-    def _work(self, run: TakenRun) -> None:
+    def _work(self, run: RunExecution) -> None:
         is_freed = threading.Lock()
 
         def free_slot() -> None:  # thread-safe and idempotent
@@ -88,7 +88,7 @@ class FlowWorker:
         with contextlib.suppress(Exception), contextlib.ExitStack() as slot:  # the group stores the run's error
             slot.callback(free_slot)
             FREE_SLOT.set(free_slot)
-            if run.begun < SUSPECT and _host_modules(run, self._pool.partition(MODULES)[2]):
+            if run.start_count < SUSPECT and _host_modules(run, self._pool.partition(MODULES)[2]):
                 work(run)
                 return
             free_slot()
@@ -96,16 +96,16 @@ class FlowWorker:
                 if self._processes.acquire(timeout=ONE_MORE_SECONDS):
                     slot.callback(self._processes.release)
             try:
-                ray.get(_apart.options(**beside_nodes(self._group, run.begun)).remote(self._group, run.ticket))
+                ray.get(_apart.options(**beside_nodes(self._group, run.start_count)).remote(self._group, run.ticket))
             finally:
                 # A no-op if the isolated process has taken the run over.
                 run._end("fail", "Ray did not start a process for this run")
 
 
-def _host_modules(run: TakenRun, allowed: str | None = None) -> bool:
+def _host_modules(run: RunExecution, allowed: str | None = None) -> bool:
     """Make the run's version of the user's modules importable. Return False if it is not the ``allowed`` one."""
     digest = code.modules_digest(run.load())
-    if not digest or not has_lifecycle(run.coordinator):
+    if not digest or not supports_lifecycle(run.coordinator):
         return True
     if allowed not in (None, digest):
         return False
@@ -117,7 +117,7 @@ def _host_modules(run: TakenRun, allowed: str | None = None) -> bool:
     return True
 
 
-def _start_next_run(worker: FlowWorker, take: Callable[[], TakenRun | None]) -> threading.Thread | None:
+def _start_next_run(worker: FlowWorker, take: Callable[[], RunExecution | None]) -> threading.Thread | None:
     """Wait for a free slot, claim a run, and return the thread that executes it, or None if there is no run."""
     run = None
     with contextlib.suppress(*GROUP_AWAY), worker._slots:
@@ -140,7 +140,7 @@ def _start_queued_runs(worker: PoolWorker, coordinator: Handle) -> list[threadin
     return [_start(worker, run) for run in runs]
 
 
-def _start(worker: FlowWorker, run: TakenRun) -> threading.Thread:
+def _start(worker: FlowWorker, run: RunExecution) -> threading.Thread:
     thread = threading.Thread(target=worker._work, args=(run,), name=f"run {run.name}", daemon=True)
     thread.start()
     return thread
@@ -171,7 +171,7 @@ class PoolWorker(FlowWorker):
             began = time.monotonic()
             if (thread := _start_next_run(self, take)) is not None:
                 self._threads.append(thread)
-                is_busy = time.monotonic() - began < LINGER_SECONDS and has_lifecycle(coordinator)
+                is_busy = time.monotonic() - began < LINGER_SECONDS and supports_lifecycle(coordinator)
                 while is_busy and (threads := _start_queued_runs(self, coordinator)):
                     self._threads = [*filter(threading.Thread.is_alive, self._threads), *threads]
                     time.sleep(LINGER_SECONDS if len(threads) < BATCH else 0)
@@ -357,6 +357,11 @@ class WorkerKeeper:
                 self._seen -= gone
 
 
-workshop.has_cluster, workshop.launch, workshop.externalize, workshop.block = ray_is_up, launch, externalize, block
-workshop.ensure_workers, workshop.restore_workers = ensure_workers, restore_workers
-workshop.references = ray.ObjectRef, ray.actor.ActorHandle
+workflow_runtime.has_cluster, workflow_runtime.launch, workflow_runtime.externalize, workflow_runtime.block = (
+    ray_is_up,
+    launch,
+    externalize,
+    block,
+)
+workflow_runtime.ensure_workers, workflow_runtime.restore_workers = ensure_workers, restore_workers
+workflow_runtime.reference_types = ray.ObjectRef, ray.actor.ActorHandle

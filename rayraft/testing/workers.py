@@ -11,9 +11,9 @@ from math import inf
 
 from rayraft.client.handle import Handle
 from rayraft.coordination.flows import FINISHED_STATES, Flows
-from rayraft.coordination.replay.execution import WAIT, TakenRun
+from rayraft.coordination.replay.execution import WAIT, RunExecution
 from rayraft.coordination.replay.hosts import RunHost
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.replay.worker import serve, work
 from rayraft.errors import CommandTimeout, LockLost, RayraftError
 from rayraft.machine.coordination.pools import SHARED_POOL
@@ -72,9 +72,9 @@ class LocalWorkers(RunHost):
 
     # --- for advancing the clock --------------------------------------------------------------------------------------
 
-    def _runs(self) -> list[TakenRun]:
+    def _runs(self) -> list[RunExecution]:
         """Return the executing runs, whether in a worker thread or in a thread that called `Flow.result`."""
-        return [run for run in [*workshop.runs] if run.host is self]
+        return [run for run in [*workflow_runtime.runs] if run.host is self]
 
     def next_timer(self) -> float:
         """Return the seconds until the next timer of a run that is not suspended."""
@@ -88,14 +88,16 @@ class LocalWorkers(RunHost):
         is_idle = all_here and all(self._is_idle(run, coordinator) for run in runs)
         return is_idle, counts | {run.ticket: run.history.version for run in runs}
 
-    def _is_idle(self, run: TakenRun, coordinator: Handle) -> bool:
-        operations, pauses, timers = {**run.open}, {**run.pauses}, _timers(run)
+    def _is_idle(self, run: RunExecution, coordinator: Handle) -> bool:
+        operations, pauses, timers = {**run.operations}, {**run.pauses}, _timers(run)
         children = [name for key, name in [*run.awaited_runs.items()] if key not in run.history.entries]
-        if run.doing or run.stop is not None or not run.history.is_settled:
+        if run.running_steps or run.stop is not None or not run.history.is_settled:
             return False
         if not run.backoffs and any(operation.kind != WAIT for operation in operations.values()):
             return False  # during a backoff, the other steps may be waiting for the retried step
-        if any(pause.listens and key not in operations for key, pause in pauses.items()):  # its message has arrived
+        if any(
+            pause.awaits_message and key not in operations for key, pause in pauses.items()
+        ):  # its message has arrived
             return False
         states = [coordinator.runs(name, exact=True).get(name, {}).get("state") for name in children]
         if any(state is None or state in FINISHED_STATES for state in states):
@@ -103,12 +105,12 @@ class LocalWorkers(RunHost):
         return bool(timers or pauses or children) and min(timers, default=inf) > self.now()
 
 
-def _timers(run: TakenRun) -> list[float]:
+def _timers(run: RunExecution) -> list[float]:
     pauses = [pause.until for pause in [*run.pauses.values()] if pause.until is not None]
     return [*pauses, *run.deadlines.values(), *run.backoffs.values()]
 
 
-def _work(run: TakenRun) -> None:
+def _work(run: RunExecution) -> None:
     with suppress(Exception):  # the group has recorded the run's error
         work(run)
 

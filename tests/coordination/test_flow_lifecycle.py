@@ -20,7 +20,7 @@ from rayraft import Flow, Flows, Schedule, receive, step
 from rayraft.client.handle import Handle
 from rayraft.coordination.mailbox import FREE_SLOT
 from rayraft.coordination.replay import execution, worker
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.schedules import Scheduler
 from rayraft.errors import BadCall, BadConfiguration
 from tests.coordination.support import PATIENCE, Processes, Solo, Thread, until
@@ -29,8 +29,8 @@ from tests.coordination.test_flows import anew, do, do_async, kept, log, serve  
 
 @pytest.fixture
 def coord(processes: Processes, kept: None, monkeypatch: pytest.MonkeyPatch) -> Handle:  # noqa: F811
-    monkeypatch.setattr(execution, "PATIENCE", 0.0)
-    monkeypatch.setattr(workshop, "restore_workers", lambda _: None)
+    monkeypatch.setattr(execution, "SUSPEND_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(workflow_runtime, "restore_workers", lambda _: None)
     return processes.new()[1]
 
 

@@ -155,7 +155,7 @@ def test_threads_are_told_apart_by_what_their_steps_can_see(processes: Processes
 def test_a_thread_whose_first_call_has_changed_repeats_nothing(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rayraft.coordination.replay.execution.THREAD_SECONDS", 0.01)
+    monkeypatch.setattr("rayraft.coordination.replay.execution.THREAD_WAIT_SECONDS", 0.01)
     cookies = ["later", "first"]
     with pytest.raises(FlowStopped, match="starts a thread"):
         replayed(processes, lambda: in_threads(lambda: do(cookies.pop())))

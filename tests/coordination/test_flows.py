@@ -21,7 +21,7 @@ from rayraft.coordination.flow import Flow
 from rayraft.coordination.mailbox import FREE_SLOT
 from rayraft.coordination.pauses import receive, sleep
 from rayraft.coordination.replay import execution, runtime, worker
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.steps import step, this_step, wait
 from rayraft.errors import BadCall, BadConfiguration, FlowStopped
 from tests.coordination.support import Processes, Solo, Thread, until
@@ -70,13 +70,13 @@ async def do_async(what: Any) -> Any:
 def anew(monkeypatch: pytest.MonkeyPatch) -> None:
     log.clear()
     log.crash = None
-    monkeypatch.setattr(workshop, "has_cluster", lambda: False)  # also if other tests have started Ray
+    monkeypatch.setattr(workflow_runtime, "has_cluster", lambda: False)  # also if other tests have started Ray
 
 
 @pytest.fixture
 def kept(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let `serve` do what the workers do that Ray keeps."""
-    monkeypatch.setattr(workshop, "ensure_workers", lambda coordinator: "")
+    monkeypatch.setattr(workflow_runtime, "ensure_workers", lambda coordinator: "")
 
 
 def serve(coord: Handle) -> None:
@@ -197,7 +197,7 @@ def test_a_step_can_be_a_method(processes: Processes) -> None:
         def sell(self, what: str) -> str:
             return f"{self.name} sells {what}"
 
-        def open(self) -> list[str]:
+        def operations(self) -> list[str]:
             return [self.sell("tea"), self.sell.remote("cups").result()]
 
     _, coord = processes.new()
@@ -269,17 +269,17 @@ def test_a_step_that_begins_while_its_run_is_lost_is_not_launched(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, coord = processes.new()
-    call_soon = workshop.call_soon
+    call_soon = workflow_runtime.call_soon
 
     def terminate_and_begin(begin: Any) -> None:
-        (run,) = workshop.runs
+        (run,) = workflow_runtime.runs
         Thread(Flow(coord, "main").terminate).result()
         until(lambda: run.is_lost)
         call_soon(begin)
-        until(lambda: not run.open)
+        until(lambda: not run.operations)
 
     monkeypatch.setattr(
-        workshop, "call_soon", lambda f: (terminate_and_begin if f.__name__ == "begin" else call_soon)(f)
+        workflow_runtime, "call_soon", lambda f: (terminate_and_begin if f.__name__ == "begin" else call_soon)(f)
     )
     with pytest.raises(CancelledError):
         Thread(Flow(coord, "main", lambda: do.remote(1).result()).result).result()
@@ -667,7 +667,7 @@ def test_a_sleep_ends_in_time_although_the_group_was_down(processes: Processes, 
 def test_a_run_waits_for_a_message(
     processes: Processes, kept: None, patience: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(execution, "PATIENCE", patience)
+    monkeypatch.setattr(execution, "SUSPEND_AFTER_SECONDS", patience)
     _, coord = processes.new()
 
     def main() -> str:
@@ -694,7 +694,7 @@ def test_a_run_waits_for_a_message(
 def test_a_run_is_put_down_when_nothing_else_goes_on_in_it(
     processes: Processes, kept: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(execution, "PATIENCE", 0.001)
+    monkeypatch.setattr(execution, "SUSPEND_AFTER_SECONDS", 0.001)
     _, coord = processes.new()
 
     @step
@@ -790,7 +790,7 @@ def test_modules_beside_the_program_travel_with_it(processes: Processes, kept: N
 
 
 def test_one_sees_which_step_takes_long(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runtime, "LONG_SECONDS", 0.01)
+    monkeypatch.setattr(runtime, "LONG_STEP_SECONDS", 0.01)
     _, coord = processes.new()
     goes_on = threading.Event()
 
@@ -817,7 +817,7 @@ def test_a_run_can_be_cancelled(processes: Processes) -> None:
     works = Thread(Flow(coord, "main", main).result)
     assert begun.wait(30)
     assert Flow(coord, "main").cancel()
-    until(lambda: all(run.cancel_reason for run in workshop.runs))
+    until(lambda: all(run.cancel_reason for run in workflow_runtime.runs))
     goes_on.set()
     with pytest.raises(CancelledError):
         works.result()

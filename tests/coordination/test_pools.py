@@ -11,7 +11,7 @@ import rayraft
 from rayraft.client.handle import Handle
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay import worker
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.coordination.pools import CLOSED, DISPATCHER, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
 from tests.coordination.support import PATIENCE, Processes, Solo
@@ -105,7 +105,7 @@ def test_displaced_runs_are_marked_and_move_back(coord: Handle) -> None:
 
 def test_runs_that_fail_for_lack_of_workers_can_be_retried(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
     restored: list[Handle] = []
-    monkeypatch.setattr(workshop, "restore_workers", restored.append)
+    monkeypatch.setattr(workflow_runtime, "restore_workers", restored.append)
     generation = submit(coord, "run", "a")
     assert coord.fail_pool("a", pack_error(rayraft.FlowStopped("no worker")), "no worker") == 1
     with pytest.raises(rayraft.FlowStopped, match="no worker"):
@@ -124,7 +124,7 @@ def test_start_reopens_a_pool_that_has_closed(coord: Handle, monkeypatch: pytest
             assert coordinator.close_pool("a", generations[0])
         return "a"
 
-    monkeypatch.setattr(workshop, "ensure_workers", ensure_workers)
+    monkeypatch.setattr(workflow_runtime, "ensure_workers", ensure_workers)
     run = rayraft.Flow(coord, "run", len, "four").start()
     taken = worker.serve_pool(coord, PATIENCE, "a", generations[-1])
     assert taken is not None

@@ -44,7 +44,7 @@ class Item:
     place: float
     lists: dict[str, float] = field(default_factory=dict)  # of a part: its places on its lists
     state: str = WAITS
-    begun: int = 0
+    start_count: int = 0
     failures: int = 0
     until: float = 0.0
     turn: int = 0  # of rests that end at the same time, the one that began first ends first
@@ -106,7 +106,7 @@ class Model(RuleBasedStateMachine):
             waiting = [item for item in self.there if item.state == WAITS]
             if fitting := [(rank, item) for item in waiting if (rank := self.rank(item, asking)) is not None]:
                 _, item = min(fitting, key=lambda each: each[0])
-                item.state, item.begun = TAKEN, item.begun + 1
+                item.state, item.start_count = TAKEN, item.start_count + 1
                 self.has[asking.ticket] = item, asking.limit
                 answers[asking.ticket] = self.given(item)
             elif self.hopeless(asking):
@@ -158,7 +158,7 @@ class Model(RuleBasedStateMachine):
             if how == "finish":
                 self.is_done(item)
             else:
-                item.begun -= how == "put_back"
+                item.start_count -= how == "put_back"
                 self.come_back(item)
                 if how == "put_back":
                     self.be_first(item)
@@ -240,7 +240,7 @@ class Queues(Model):
         self.past: set[str] = set()
 
     def given(self, item: Item) -> list[Any]:
-        return [f"value of {item.name}", item.begun, item.name]
+        return [f"value of {item.name}", item.start_count, item.name]
 
     def is_done(self, item: Item) -> None:
         super().is_done(item)
@@ -290,7 +290,7 @@ class Ledgers(Model):
         self.replaced: set[str] = set()
 
     def given(self, item: Item) -> list[Any]:
-        return [item.name, item.begun]
+        return [item.name, item.start_count]
 
     def open_to(self, asking: Asking) -> list[str]:
         return (

@@ -12,7 +12,7 @@ import pytest
 import rayraft
 from rayraft import Flow, Flows
 from rayraft.coordination.replay import execution
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.testing import Sandbox
 from rayraft.testing import sandbox as sandbox_module
 from tests.coordination.support import PATIENCE, Thread, until
@@ -90,7 +90,7 @@ def approval(kv: Any) -> str:
 def test_a_message_arrives_or_times_out(
     sandbox: Sandbox, coord: Any, kv: Any, patience: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(execution, "PATIENCE", patience)
+    monkeypatch.setattr(execution, "SUSPEND_AFTER_SECONDS", patience)
     answered, ignored = (Flow(coord, name, approval, kv).start() for name in "ab")
     sandbox.advance(days=6)
     answered.send("yes")
@@ -146,18 +146,18 @@ def test_a_blocked_step_does_not_block_the_clock(sandbox: Sandbox, coord: Any, m
 
 
 def test_steps_stay_in_this_process_when_ray_is_up(coord: Any, kv: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(workshop, "has_cluster", lambda: True)
-    monkeypatch.setattr(workshop, "launch", None)
+    monkeypatch.setattr(workflow_runtime, "has_cluster", lambda: True)
+    monkeypatch.setattr(workflow_runtime, "launch", None)
     assert Flow(coord, "run", lambda: count.remote(kv).result()).result() == 1
 
 
 def test_closing_ends_the_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(execution, "PATIENCE", 1e9)
-    before = {*workshop.runs}
+    monkeypatch.setattr(execution, "SUSPEND_AFTER_SECONDS", 1e9)
+    before = {*workflow_runtime.runs}
     with Sandbox() as sandbox:
         coord, kv = sandbox.start(rayraft.Coordinator), sandbox.start(rayraft.KeyValue)
         for function in (daily, daily_async, approval):
             Flow(coord, function.__name__, function, kv).start()
         sandbox.advance()
-        assert len(workshop.runs - before) == 3
-    until(lambda: workshop.runs <= before)
+        assert len(workflow_runtime.runs - before) == 3
+    until(lambda: workflow_runtime.runs <= before)

@@ -32,8 +32,8 @@ from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.execution import EFFECT, STEP, Claim
 from rayraft.coordination.replay.history import CONCURRENT, SAW_CANCEL, UNCHECKED, WATCHED, HistoryEntry
 from rayraft.coordination.replay.remote import RemoteCall, attempt_here, launch, timed_out
-from rayraft.coordination.replay.results import RecordedResult, StepResult, load_outcome, turn_of
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.results import RecordedResult, StepResult, entry_future, load_outcome
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, CommandFailed, FlowStopped, NonRetryableError
 from rayraft.machine.arguments import PLAIN
 from rayraft.machine.code.border import OWN_LOADS
@@ -42,39 +42,39 @@ from rayraft.machine.coordination.retries import LONGEST_REST, backoff
 if TYPE_CHECKING:
     from rayraft.coordination.steps import StepFunction
 
-DEATHS: Final = 3  # crashes of a remote step's process that are tolerated before the step fails
+MAX_STEP_CRASHES: Final = 3  # crashes of a remote step's process that are tolerated before the step fails
 NOT_WATCHING: Final = nullcontext()
 
 
-def _attempts(
+def _run_with_retries(
     step: StepFunction[Any, Any], claim: Claim, attempt: Callable[[ThisStep], Waitable], pause: Callable[[float], Any]
 ) -> Waits[Outcome]:
     """Attempt a step until it succeeds or may not be retried."""
-    run, failures, deaths = claim.branch.run, 0, 0
+    run, failures, crashes = claim.branch.run, 0, 0
     while True:
         run.check()
-        run.doing[claim.key] = claim.call, uptime()
+        run.running_steps[claim.key] = claim.call, uptime()
         try:
             outcome: Outcome = yield attempt(
-                ThisStep(run.name, claim.call, claim.attempt + failures + deaths, run.fence)
+                ThisStep(run.name, claim.call, claim.attempt + failures + crashes, run.fence)
             )
         finally:
-            del run.doing[claim.key]
+            del run.running_steps[claim.key]
         if (error := outcome.error) is None:
             return outcome
         if run.is_crash(error) and outcome.data is None:
             raise run.crashed(error)
         if not isinstance(error, Exception) or isinstance(error, (BadCall, NonRetryableError, *step.non_retryable)):
             return outcome
-        deaths += isinstance(error, FlowStopped)
+        crashes += isinstance(error, FlowStopped)
         failures += not isinstance(error, FlowStopped)
-        if failures > step.retries or deaths > max(DEATHS, step.retries):
+        if failures > step.retries or crashes > max(MAX_STEP_CRASHES, step.retries):
             return outcome
         if step.interval_seconds is None:
-            delay = backoff(failures + deaths)
+            delay = backoff(failures + crashes)
         else:
             longest = max(LONGEST_REST, step.interval_seconds)
-            delay = min(longest, step.interval_seconds * step.backoff_rate ** min(failures + deaths - 1, 100))
+            delay = min(longest, step.interval_seconds * step.backoff_rate ** min(failures + crashes - 1, 100))
         if delay:
             until = run.backoffs[claim.key] = run.host.now() + delay
             try:
@@ -91,14 +91,14 @@ def entry_for(
     if outcome.error is None:
         try:
             data = outcome.data or pack(claim.call, outcome.value, spill_dir, run.classes.dumps)
-            return claim.outcome(True, check_size(run.coordinator, f"the result of {claim.call}", data)), outcome
+            return claim.make_entry(True, check_size(run.coordinator, f"the result of {claim.call}", data)), outcome
         except Exception as error:
             outcome = Outcome(error=error)
     assert outcome.error is not None
     with run.classes.active():
         data = outcome.data or pack_error(outcome.error, run.classes.dumps, outer)
     try:
-        return claim.outcome(False, check_size(run.coordinator, "", data)), outcome
+        return claim.make_entry(False, check_size(run.coordinator, "", data)), outcome
     except BadCall:
         outcome = Outcome(error=CommandFailed(traceback_of(outcome.error)))
         return entry_for(claim, outcome)
@@ -107,7 +107,7 @@ def entry_for(
 # --- inline steps -----------------------------------------------------------------------------------------------------
 
 
-class InPlace:
+class InlineCall:
     """One call to a step in the workflow's own thread or event loop."""
 
     def __init__(
@@ -117,7 +117,7 @@ class InPlace:
         self._args, self._kwargs = args, kwargs
         self._watch: ArgumentWatch | None = None
         self._outcome: Outcome | None = None
-        self._outer = sys.exc_info()[1]
+        self._outer_error = sys.exc_info()[1]
         self._flags = 0
 
     def _results(self) -> Iterable[StepResult]:
@@ -150,20 +150,20 @@ class InPlace:
                 patches = str(error)
             except Exception as error:
                 patches = patches and f"the changes cannot be stored ({error})"
-        entry, self._outcome = entry_for(self._claim, outcome, self._step.spill_dir, self._outer)
+        entry, self._outcome = entry_for(self._claim, outcome, self._step.spill_dir, self._outer_error)
         if watch is None or not patches:
             return entry._replace(flags=self._flags) if self._flags else entry
         remove_files(spilled_files([entry.data]))
         return self._entry_with(watch, self._outcome, patches)
 
     def _entry_with(self, watch: ArgumentWatch, outcome: Outcome, patches: list[Patch] | str) -> HistoryEntry:
-        claim, run, well = self._claim, self._run, outcome.error is None
-        result = outcome.value if well else entry_for(claim, outcome, None, self._outer)[0].data
+        claim, run, succeeded = self._claim, self._run, outcome.error is None
+        result = outcome.value if succeeded else entry_for(claim, outcome, None, self._outer_error)[0].data
         patches = patches if isinstance(patches, str) else watch.storable(run.classes, patches)
         data, is_watched = watch.dumps(run.classes, result, patches)
-        data = data if well or is_watched else result
+        data = data if succeeded or is_watched else result
         data = check_size(run.coordinator, "the outcome", spill(data, self._step.spill_dir))
-        return claim.outcome(well, data, self._flags | (WATCHED if is_watched else 0))
+        return claim.make_entry(succeeded, data, self._flags | (WATCHED if is_watched else 0))
 
     def _deliver(self, branch: Branch, *causes: str) -> Outcome:
         run, claim = self._run, self._claim
@@ -178,13 +178,13 @@ class InPlace:
             raise run.halt(f"{why}. Raise a different error in the step, then call run.retry()", [claim.key])
         branch.has_seen_new_result |= claim.entry is None
         if outcome.error is not None:
-            run.failures.note(outcome.error, branch, claim.key, *causes)
+            run.failures.record_failure(outcome.error, branch, claim.key, *causes)
         return outcome
 
     def _replay(self, entry: HistoryEntry, data: bytes) -> Any:
         run = self._run
         try:
-            found = (self._watch or ArgumentWatch([], [], set(), snapshots=False)).replay(
+            value = (self._watch or ArgumentWatch([], [], set(), snapshots=False)).replay(
                 run.classes, data, concurrent=bool(entry.flags & CONCURRENT)
             )
         except Unreplayable as error:
@@ -193,7 +193,7 @@ class InPlace:
                 "step return a new value instead, or leave caches out of __getstate__. run.retry() repeats the step",
                 [entry.key],
             ) from None
-        return found if entry.well else run.classes.loads(found)
+        return value if entry.succeeded else run.classes.loads(value)
 
     # --- in a thread --------------------------------------------------------------------------------------------------
 
@@ -204,7 +204,7 @@ class InPlace:
         run.cancel_at_claim(claim)
         if claim.entry is None:
             with NOT_WATCHING if self._watch is None else run.inputs.watching(self._watch):
-                outcome = take_steps(_attempts(self._step, claim, self._attempt, self._pause))
+                outcome = take_steps(_run_with_retries(self._step, claim, self._attempt, self._back_off))
                 entry = self._entry(outcome)
             run.record(entry)
         return self._deliver(claim.branch).get()
@@ -217,9 +217,9 @@ class InPlace:
                 return in_thread(attempt).with_timeout(self._step.timeout).result()  # type: ignore[no-any-return]
             return Outcome(error=timed_out(this, self._step.timeout))
 
-        return SyncOrAsync(attempt if self._step.timeout is None else with_timeout, partial(self._attempt_later, this))
+        return SyncOrAsync(attempt if self._step.timeout is None else with_timeout, partial(self._attempt_async, this))
 
-    def _pause(self, seconds: float) -> None:
+    def _back_off(self, seconds: float) -> None:
         run, branch = self._run, self._claim.branch
         until = run.host.now() + seconds
         run.wait(branch, lambda: run.awaits_cancellation(branch), until=until)
@@ -227,12 +227,12 @@ class InPlace:
 
     # --- in an event loop ---------------------------------------------------------------------------------------------
 
-    async def call_later(self) -> Any:
+    async def call_async(self) -> Any:
         """Run the step in its own task, and take its outcome from the history, even after a cancellation."""
         run, claim, scope = self._run, self._claim, SCOPE.get()
         branch = run.branch(scope, lambda: claim.hash) if isinstance(scope, Branch) else claim.branch
         self._prepare({each: await each for each in self._results()})
-        loop, body = run.loops.get(asyncio.get_running_loop()), _Body(self)
+        loop, body = run.loops.get(asyncio.get_running_loop()), _AsyncStepTask(self)
         if claim.entry is None:
             self._flags |= CONCURRENT if loop is None or loop.has_other_tasks else 0
             if self._watch is not None:
@@ -240,7 +240,7 @@ class InPlace:
             body.start() if loop is None else loop.when_live(body.start)
         cancelled, cause = None, ""
         awaits_cancel = loop is None and claim.entry is not None and claim.entry.flags & SAW_CANCEL
-        turn = asyncio.wrap_future(turn_of(run, claim.key))
+        turn = asyncio.wrap_future(entry_future(run, claim.key))
         with run.inputs.sharing(self._watch if claim.entry is None else None):
             while not turn.done() or (awaits_cancel and cancelled is None):  # anyio cancels repeatedly
                 try:
@@ -259,17 +259,17 @@ class InPlace:
             return outcome.get()
         if run.history.entries[claim.key].flags & SAW_CANCEL and not isinstance(outcome.error, asyncio.CancelledError):
             return outcome.get()
-        run.failures.note(cancelled, branch, claim.key, *filter(None, [cause]))
+        run.failures.record_failure(cancelled, branch, claim.key, *filter(None, [cause]))
         raise cancelled
 
-    async def _attempt_later(self, this: ThisStep) -> Outcome:
+    async def _attempt_async(self, this: ThisStep) -> Outcome:
         task, timeout, expired = asyncio.current_task(), self._step.timeout, []
         assert task is not None
         timer = timeout and asyncio.get_running_loop().call_later(timeout, lambda: expired.append(task.cancel()))
         before = SCOPE.set(this)
         try:
-            found = self._step.function(*self._args, **self._kwargs)
-            return Outcome(await found if inspect.isawaitable(found) else found)
+            result = self._step.function(*self._args, **self._kwargs)
+            return Outcome(await result if inspect.isawaitable(result) else result)
         except Stop:
             raise
         except BaseException as error:
@@ -283,35 +283,35 @@ class InPlace:
                 timer.cancel()
 
 
-class _Body:
+class _AsyncStepTask:
     """The task that runs an async step inline. It records exactly one outcome, however it is cancelled."""
 
-    def __init__(self, call: InPlace) -> None:
+    def __init__(self, call: InlineCall) -> None:
         self._call, self._run = call, call._run
         self._loop = self._run.loops.get(asyncio.get_running_loop())
         self._context = contextvars.copy_context()
         self._context.run(SCOPE.set, None)
         self._task: asyncio.Task[Outcome] | None = None
-        self._is_over = False
+        self._is_finished = False
 
     def start(self) -> None:
-        if self._is_over:
+        if self._is_finished:
             return
         call = self._call
-        work = wait_async(_attempts(call._step, call._claim, call._attempt, call._pause))
+        work = wait_async(_run_with_retries(call._step, call._claim, call._attempt, call._back_off))
         self._task = self._context.run(asyncio.ensure_future, work)
-        self._task.add_done_callback(self._end, context=self._context)
+        self._task.add_done_callback(self._on_task_done, context=self._context)
         if self._loop is not None:
             self._loop.running_steps += 1
 
     def cancel(self) -> None:
-        if self._task is None and not self._is_over:
+        if self._task is None and not self._is_finished:
             self._call._flags |= SAW_CANCEL
             self._finish(Outcome(error=asyncio.CancelledError()))
         elif self._task is not None and self._task.cancel():
             self._call._flags |= SAW_CANCEL
 
-    def _end(self, task: asyncio.Task[Outcome]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Outcome]) -> None:
         if self._loop is not None:
             self._loop.running_steps -= 1
         if task.cancelled():
@@ -321,7 +321,7 @@ class _Body:
 
     def _finish(self, outcome: Outcome) -> None:
         call, run = self._call, self._run
-        self._is_over = True
+        self._is_finished = True
         if run.is_over or (run.stop is not None and isinstance(outcome.error, asyncio.CancelledError)):
             return
         if self._task is None:  # the step never started
@@ -342,25 +342,25 @@ def call_remotely(step: StepFunction[Any, Any], claim: Claim, args: Any, kwargs:
         call = RemoteCall.capture(step, args, kwargs, run.classes, run.host)
         is_held = run.awaits_cancellation(claim.branch)
         kind = EFFECT if run.cancel_reason and not is_held and not run.root.is_cancelled else STEP
-        cancelled = claim.outcome(False, pack_error(asyncio.CancelledError())) if kind == STEP else None
+        cancelled = claim.make_entry(False, pack_error(asyncio.CancelledError())) if kind == STEP else None
         run.start(claim.key, kind, _remote_entry(call, claim, result, is_held), cancelled)
-    run.unasked[result] = None
+    run.unawaited[result] = None
     return result
 
 
 async def _remote_entry(call: RemoteCall, claim: Claim, result: RecordedResult, is_held: bool) -> HistoryEntry:
     if is_held:  # block until the cancellation ends this task
         await asyncio.Future()
-    ready = await _with_results(call)
+    ready = await _resolve_dependencies(call)
     if isinstance(ready, RemoteCall):
         attempt: Any = partial(launch, ready)
-        ready = await wait_async(_attempts(call.step, claim, attempt, time.sleep))
+        ready = await wait_async(_run_with_retries(call.step, claim, attempt, time.sleep))
     entry, outcome = entry_for(claim, ready)
     result.outcome = None if outcome.error is None else outcome
     return entry
 
 
-async def _with_results(call: RemoteCall) -> RemoteCall | Outcome:
+async def _resolve_dependencies(call: RemoteCall) -> RemoteCall | Outcome:
     """Wait for the futures among the arguments. Return the first error among them, if any."""
     stored = {}
     for each in call.dependencies:
@@ -378,11 +378,11 @@ def call_unrecorded(step: StepFunction[Any, Any], this: ThisStep, args: Any, kwa
 
     async def work() -> Outcome:
         try:
-            ready = await _with_results(call)
+            ready = await _resolve_dependencies(call)
             outcome = await launch(ready, this) if isinstance(ready, RemoteCall) else ready
             return outcome if outcome.error is not None else outcome._replace(value=classes.loads(outcome.data or b""))
         except Exception as error:
             return Outcome(error=error)
 
-    workshop.begin(work()).add_done_callback(lambda done: result.arrival.compute(done.result))
+    workflow_runtime.submit(work()).add_done_callback(lambda done: result.arrival.compute(done.result))
     return result

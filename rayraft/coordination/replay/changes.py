@@ -22,8 +22,8 @@ from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from rayraft.coordination.replay.classes import Classes, ClassPickler
-from rayraft.coordination.replay.identity import attributes_of, has_own_attributes, stable
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.identity import attributes_of, has_own_attributes, stable_value
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.arguments import PLAIN
 from rayraft.machine.digest import digest_of
 
@@ -31,7 +31,7 @@ Path: TypeAlias = tuple[Any, ...]  # the path from the step's inputs to an objec
 Patch: TypeAlias = tuple[Any, str, Any]  # the object, the kind of its content, and the change
 ITEMS, PAIRS, MEMBERS, ATTRIBUTES, CELL, GENERATOR, OPAQUE = "items", "pairs", "set", "vars", "cell", "gen", "opaque"
 EVENT = "event"
-_CONSTANT: Final = (
+_IMMUTABLE_TYPES: Final = (
     *(type, ModuleType, Enum, frozenset, range, complex),
     *(date, time, timedelta, tzinfo, Decimal, UUID, PurePath),
 )
@@ -52,7 +52,7 @@ class ArgumentWatch:
     def __init__(self, covered: list[Any], others: list[Any], outer_cells: set[int], *, snapshots: bool) -> None:
         """Watch the inputs. A replay verifies only the ``covered`` ones, so a result may alias only those."""
         self.nodes: dict[int, tuple[Any, int, Any]] = {}  # object id -> (object, parent id, position in the parent)
-        self.rivals: list[dict[int, Any]] = []  # the nodes of steps that ran concurrently in other threads
+        self.concurrent_nodes: list[dict[int, Any]] = []  # the nodes of steps that ran concurrently in other threads
         self.is_shared = False  # another task's step may be changing the objects, so patches carry their full content
         self._outer_cells = outer_cells  # variables that outlive the run
         self._callbacks: list[tuple[int, Any, Any]] = []  # objects reachable from functions among the inputs
@@ -69,35 +69,37 @@ class ArgumentWatch:
         for parent, place, value in pending:  # the list grows during iteration
             if type(value) in PLAIN or id(value) in self._outer_cells:
                 continue
-            if callable(value) and (reached := _reached_by(value)) is not None:
+            if callable(value) and (reached := _captured_objects(value)) is not None:
                 self._callbacks += [(parent, (place, at), each) for at, each in enumerate(reached)]
                 continue
-            if isinstance(value, _CONSTANT) or _is_handle(value):
+            if isinstance(value, _IMMUTABLE_TYPES) or _is_handle(value):
                 continue
             self._children[parent, place] = value
             if id(value) in self.nodes:
                 continue
             self.nodes[id(value)] = value, parent, place
             if isinstance(value, tuple):
-                pending += _places(id(value), value, enumerate(value))
-            for kind in _kinds(value):
+                pending += _mutable_children(id(value), value, enumerate(value))
+            for kind in _content_kinds(value):
                 content: Any = _content(value, kind) if snapshots or kind != OPAQUE else None
                 self._before.append((value, kind, content))
                 if kind == ITEMS:
-                    pending += _places(id(value), content, enumerate(content))
+                    pending += _mutable_children(id(value), content, enumerate(content))
                 elif kind == PAIRS:
-                    pending += _places(id(value), content.values(), enumerate(content.values()))
-                    pending += _places(id(value), content, zip(range(-1, -1 - len(content), -1), content, strict=True))
+                    pending += _mutable_children(id(value), content.values(), enumerate(content.values()))
+                    pending += _mutable_children(
+                        id(value), content, zip(range(-1, -1 - len(content), -1), content, strict=True)
+                    )
                 elif kind in (ATTRIBUTES, CELL):
-                    pending += _places(id(value), content.values(), content.items())
+                    pending += _mutable_children(id(value), content.values(), content.items())
 
     # --- first execution ----------------------------------------------------------------------------------------------
 
     def changes(self) -> list[Patch]:
-        found = (
+        candidates = (
             (value, kind, _difference(value, kind, before, self.is_shared)) for value, kind, before in self._before
         )
-        return [patch for patch in found if patch[2] is not None]
+        return [patch for patch in candidates if patch[2] is not None]
 
     def dumps(self, classes: Classes, result: Any, patches: list[Patch] | str) -> tuple[bytes, bool]:
         """Pickle a result with its patches, or with the reason why they cannot be stored.
@@ -119,10 +121,10 @@ class ArgumentWatch:
             name = type(value).__name__
             if kind == GENERATOR and change != inspect.GEN_CLOSED:
                 raise Unreplayable("it consumed part of a generator")
-            if kind != OPAQUE and any(id(value) in rival for rival in self.rivals):
+            if kind != OPAQUE and any(id(value) in rival for rival in self.concurrent_nodes):
                 raise Unreplayable(f"a step in another thread used the same {name}")
             for key, new in [*change[1].items()] if kind in (ATTRIBUTES, CELL) else ():
-                if _kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN and id(new) not in self.nodes:
+                if _content_kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN and id(new) not in self.nodes:
                     try:
                         classes.dumps(new)
                     except Exception:
@@ -140,7 +142,7 @@ class ArgumentWatch:
 
     def replay(self, classes: Classes, data: bytes, *, concurrent: bool) -> Any:
         """Apply the patches that `dumps` recorded and return the result. May raise Unreplayable or Unreadable."""
-        result, _, patches, alias = classes.loads(data, persistent_load=self._at)
+        result, _, patches, alias = classes.loads(data, persistent_load=self._resolve_path)
         if isinstance(patches, str):
             raise Unreplayable(patches)
         for value, kind, change in patches:
@@ -149,15 +151,15 @@ class ArgumentWatch:
             except Exception as error:
                 raise Unreplayable(f"a {type(value).__name__} cannot be updated in place ({error})") from error
         with suppress(Exception):
-            if alias is not None and _is_equal(self._at(alias), result):
-                return self._at(alias)
+            if alias is not None and _is_equal(self._resolve_path(alias), result):
+                return self._resolve_path(alias)
         return result
 
-    def _at(self, path: Path) -> Any:
-        found = None
+    def _resolve_path(self, path: Path) -> Any:
+        value = None
         for place in path:
-            found = self._children[0 if found is None else id(found), place]
-        return found
+            value = self._children[0 if value is None else id(value), place]
+        return value
 
 
 class _AliasPickler(ClassPickler):
@@ -178,12 +180,14 @@ class _AliasPickler(ClassPickler):
         return self._watch._path(id(obj))
 
 
-def _places(parent: int, values: Iterable[Any], pairs: Iterable[tuple[Any, Any]]) -> Iterator[tuple[int, Any, Any]]:
+def _mutable_children(
+    parent: int, values: Iterable[Any], pairs: Iterable[tuple[Any, Any]]
+) -> Iterator[tuple[int, Any, Any]]:
     if not PLAIN.issuperset(map(type, values)):
         yield from ((parent, place, value) for place, value in pairs if type(value) not in PLAIN)
 
 
-def _reached_by(callback: Any) -> list[Any] | None:
+def _captured_objects(callback: Any) -> list[Any] | None:
     """Return the objects that a function captures and can therefore mutate, or None for other callables."""
     if isinstance(callback, (MethodType, BuiltinFunctionType)):
         return [callback.__self__]
@@ -195,10 +199,10 @@ def _reached_by(callback: Any) -> list[Any] | None:
 
 
 def _is_handle(value: Any) -> bool:
-    return isinstance(value, workshop.references) or type(value).__module__.startswith("rayraft.")
+    return isinstance(value, workflow_runtime.reference_types) or type(value).__module__.startswith("rayraft.")
 
 
-def _kinds(value: Any) -> list[str]:
+def _content_kinds(value: Any) -> list[str]:
     """Return the kinds of mutable content that an object has."""
     cls = type(value)
     if cls is list or cls is dict:
@@ -241,7 +245,7 @@ def _content(value: Any, kind: str) -> Any:
             return {"cell_contents": value.cell_contents}
         if type(value).__name__ == "ndarray" and value.flags.c_contiguous and value.dtype.kind in "biufc":
             return value.shape, zlib.crc32(value.data)
-        return digest_of(value, stable)
+        return digest_of(value, stable_value)
     except Exception:
         return {} if kind == CELL else None
 
@@ -284,7 +288,7 @@ class _Copy:
 
 def _is_equal(one: Any, other: Any) -> bool:
     with suppress(Exception):
-        return digest_of(one, stable) == digest_of(other, stable)
+        return digest_of(one, stable_value) == digest_of(other, stable_value)
     return False
 
 

@@ -30,7 +30,9 @@ def _claim(scope: Branch, flow: Flow, method: str, *, has_effect: bool = True) -
     return claim
 
 
-def recorded(flow: Flow, method: str, operation: Callable[[], Waits[Any]], *, has_effect: bool = True) -> Waits[Any]:
+def run_recorded(
+    flow: Flow, method: str, operation: Callable[[], Waits[Any]], *, has_effect: bool = True
+) -> Waits[Any]:
     """Perform an operation on a run. Inside a workflow, the operation is recorded as a step."""
     scope = SCOPE.get()
     if not isinstance(scope, Branch):
@@ -49,23 +51,23 @@ def recorded(flow: Flow, method: str, operation: Callable[[], Waits[Any]], *, ha
     return (yield RecordedResult(claim))
 
 
-def send_from_run(scope: Branch, flow: Flow, message: bytes, refusal: BadCall) -> Waits[None]:
+def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall) -> Waits[None]:
     """Send a message exactly once, by delivering and recording it in the same command."""
     run, claim = scope.run, _claim(scope, flow, "send")
 
     def write(entry: HistoryEntry) -> Waits[HistoryEntry | None]:
-        about = flow.name, message, entry.key, entry.call, entry.mark, entry.data
-        sent = yield from run.send(run.coordinator.send_from_run, *about)
+        args = flow.name, message, entry.key, entry.call, entry.header, entry.data
+        sent = yield from run.send(run.coordinator.send_from_run, *args)
         if sent is None:
-            return (yield from run.write(entry._replace(well=False, data=pack_error(refusal))))
+            return (yield from run.write(entry._replace(succeeded=False, data=pack_error(rejection))))
         return entry if sent else None
 
     if claim.entry is None:
-        run.record_soon(claim.outcome(True, pickled(None)), write)
-    yield _Uninterrupted(claim)
+        run.record_soon(claim.make_entry(True, pickled(None)), write)
+    yield _UninterruptibleResult(claim)
 
 
-class _Uninterrupted(RecordedResult):
+class _UninterruptibleResult(RecordedResult):
     def result(self, timeout: float | None = None) -> Any:
         branch = self._branch()
         assert branch is not None
@@ -84,7 +86,7 @@ class ChildResult(RecordedResult):
         if self._claim.entry is None and not (flow._is_started and flow._code):
             flow._pack_code(self.run, required=False)
 
-    def _finishing(self) -> Waits[Outcome]:
+    def _run_child(self) -> Waits[Outcome]:
         try:
             return (
                 yield from self._flow._run_to_completion(Timeouts(None, self._flow._coordinator._timeout_s), self.run)
@@ -109,7 +111,7 @@ class ChildResult(RecordedResult):
         """Wait for the child in the background."""
 
         async def finish() -> HistoryEntry:
-            if self._is_cascade(outcome := await wait_async(self._finishing())):
+            if self._is_cascade(outcome := await wait_async(self._run_child())):
                 await self.run.root_cancelled
             return self._entry_for(outcome)
 
@@ -117,25 +119,27 @@ class ChildResult(RecordedResult):
             self.run.start(self.key, WAIT, finish())
         return self
 
-    def here(self, timeout: float | None) -> Outcome:
+    def wait_blocking(self, timeout: float | None) -> Outcome:
         """Wait for the child in this thread, executing it here if it was not started on Ray's workers."""
         run, claim, flow = self.run, self._claim, self._flow
         if claim.entry is None and timeout is None and flow._function is not None and not flow._is_started:
             context = contextvars.copy_context()
             context.run(SCOPE.set, None)
-            if self._is_cascade(outcome := context.run(take_steps, self._finishing())):
+            if self._is_cascade(outcome := context.run(take_steps, self._run_child())):
                 run.cancel_at(claim.branch, claim.key)
             run.record(self._entry_for(outcome))
         else:
             self.start()
         try:
-            if run.decide(claim.branch, self.is_recorded, timeout, error := self._expired(timeout)):
+            if run.wait_with_recorded_timeout(
+                claim.branch, self.is_recorded, timeout, error := self._timeout_error(timeout)
+            ):
                 return Outcome(error=error)
         finally:
-            self._give_up()
+            self._stop_waiting()
         return self.deliver(claim.branch)
 
-    async def later(self, timeout: float | None) -> Outcome:
+    async def wait_in_task(self, timeout: float | None) -> Outcome:
         """Wait for the child in an asyncio task."""
 
         async def outcome() -> Outcome:
@@ -147,21 +151,21 @@ class ChildResult(RecordedResult):
         try:
             return await (outcome() if timeout is None else asyncio.wait_for(outcome(), timeout))
         except asyncio.TimeoutError as error:
-            expired = self._expired(timeout)
+            expired = self._timeout_error(timeout)
             expired.__context__ = error
             return Outcome(error=expired)
         finally:
-            self._give_up()
+            self._stop_waiting()
 
-    def _expired(self, timeout: float | None) -> TimeoutError:
+    def _timeout_error(self, timeout: float | None) -> TimeoutError:
         return TimeoutError(f"the run {self._flow.name!r} is not done within {timeout} s")
 
-    def _give_up(self) -> None:
-        if (operation := self.run.open.get(self.key)) is not None:
+    def _stop_waiting(self) -> None:
+        if (operation := self.run.operations.get(self.key)) is not None:
             operation.cancel()
 
 
 def child_result(scope: Branch, flow: Flow, timeout: float | None) -> Waits[Outcome]:
     result = ChildResult(scope, flow)
-    outcome: Outcome = yield SyncOrAsync(lambda: result.here(timeout), lambda: result.later(timeout))
+    outcome: Outcome = yield SyncOrAsync(lambda: result.wait_blocking(timeout), lambda: result.wait_in_task(timeout))
     return outcome

@@ -62,7 +62,7 @@ class Classes:
         self.names[cls] = name = cls.__module__, cls.__qualname__, ordinal
         self._by_name[name] = cls
 
-    def learn(self, value: Any, seen: set[int] | None = None) -> None:
+    def register_classes_of(self, value: Any, seen: set[int] | None = None) -> None:
         """Register the classes in a value or a function's closure that the workflow defined at run time."""
         if type(value) is not FunctionType:
             cls = value if isinstance(value, type) else type(value)
@@ -74,15 +74,15 @@ class Classes:
                 content = cloudpickle._get_cell_contents(cell)
                 content = content.function if type(content).__name__ == "StepFunction" else content
                 if isinstance(content, (type, FunctionType)):
-                    self.learn(content, seen)
+                    self.register_classes_of(content, seen)
 
     def find(self, module: str, qualname: str, ordinal: int = 0) -> Any:
-        found = self._by_name.get((module, qualname, ordinal))
-        if found is None:  # pickles from earlier versions have no qualified names
-            found = self._by_name.get((module, qualname.rpartition(".")[2], 0))
-        if found is None and self.namespace.get("__name__") == module:
-            found = self.namespace.get(qualname)
-        return found if isinstance(found, type) else None
+        cls = self._by_name.get((module, qualname, ordinal))
+        if cls is None:  # pickles from earlier versions have no qualified names
+            cls = self._by_name.get((module, qualname.rpartition(".")[2], 0))
+        if cls is None and self.namespace.get("__name__") == module:
+            cls = self.namespace.get(qualname)
+        return cls if isinstance(cls, type) else None
 
     def dumps(self, value: Any, *, portable: bool = False) -> bytes:
         """Pickle a value. Only a ``portable`` pickle can be read without the run's code."""
@@ -171,8 +171,8 @@ class _CodeUnpickler(BorderUnpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == (__name__, "external"):
             return self._externals
-        found = super().find_class(module, name)
-        return self._module if found is cloudpickle.dynamic_subimport else found
+        resolved = super().find_class(module, name)
+        return self._module if resolved is cloudpickle.dynamic_subimport else resolved
 
     def _module(self, name: str, state: dict[str, Any]) -> ModuleType:
         module: ModuleType = cloudpickle.dynamic_subimport(name, state)

@@ -19,7 +19,7 @@ from rayraft.machine.code.travelling import by_value
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 CODELESS: Final = b"-"  # placeholder for a function that only its own process can run
 _TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores trailing bytes
-_DIGEST: Final = 12  # hexadecimal digits
+_DIGEST_LENGTH: Final = 12  # hexadecimal digits
 _IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
 
 
@@ -49,7 +49,7 @@ def _overlay(sources: bytes) -> Overlay:
 
 def modules_digest(data: bytes) -> str:
     """Return the hash of the `Modules` that stored code needs, or an empty string if it needs none."""
-    return data[-len(_TRAILER) - _DIGEST : -len(_TRAILER)].decode() if data.endswith(_TRAILER) else ""
+    return data[-len(_TRAILER) - _DIGEST_LENGTH : -len(_TRAILER)].decode() if data.endswith(_TRAILER) else ""
 
 
 def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
@@ -58,7 +58,7 @@ def pack_code(call: Call, parent: Classes | None = None) -> PackedCode:
     Other machines may lack the user's modules or have different versions. ``parent`` holds the classes of the calling
     run.
     """
-    own = _own_modules()
+    own = _user_modules()
     try:
         return _pack(call, own, parent)
     except Exception:  # A module holds a lock or a connection, so the worker imports all but the function's package.
@@ -101,21 +101,21 @@ class _CodePickler(ClassPickler):
 
 
 def _is_importable(cls: type) -> bool:
-    found: Any = sys.modules.get(cls.__module__)
+    resolved: Any = sys.modules.get(cls.__module__)
     for part in cls.__qualname__.split("."):
-        found = getattr(found, part, None)
-    return found is cls
+        resolved = getattr(resolved, part, None)
+    return resolved is cls
 
 
 @lru_cache(maxsize=4096)
 def _imports(code: CodeType, package: str) -> frozenset[str]:
     """Return the modules that a function may import when it runs. Some of these names may not be modules."""
-    found = {name for inner in code.co_consts if type(inner) is CodeType for name in _imports(inner, package)}
+    names = {name for inner in code.co_consts if type(inner) is CodeType for name in _imports(inner, package)}
     if "import_module" in code.co_names or "__import__" in code.co_names:
-        found |= {text for text in code.co_consts if type(text) is str and text.replace(".", "_").isidentifier()}
+        names |= {text for text in code.co_consts if type(text) is str and text.replace(".", "_").isidentifier()}
     if _IMPORT_NAME in code.co_code[::2]:
-        found.update(_import_statements(code, package))
-    return frozenset(found - {""})
+        names.update(_import_statements(code, package))
+    return frozenset(names - {""})
 
 
 def _import_statements(code: CodeType, package: str) -> Iterator[str]:
@@ -126,24 +126,24 @@ def _import_statements(code: CodeType, package: str) -> Iterator[str]:
             yield from from_import(package, level, instruction.argval, names or ())
 
 
-_found_modules: dict[frozenset[str], tuple[Modules, list[str], list[tuple[int, int]]]] = {}
+_modules_cache: dict[frozenset[str], tuple[Modules, list[str], list[tuple[int, int]]]] = {}
 
 
 def _modules_for(imports: frozenset[str]) -> Modules:
     """Return the sources of the user modules among ``imports`` and their transitive imports."""
     if hosted.digest and not imports.isdisjoint(hosted.overlay().sources):  # a child run gets its parent's version
         return hosted
-    if (known := _found_modules.get(imports)) is not None and _versions(known[1]) == known[2]:
+    if (known := _modules_cache.get(imports)) is not None and _file_versions(known[1]) == known[2]:
         return known[0]
     sources = sources_of(sorted(name for name in imports if name and name != MAIN and is_own(name)))
     sources = {name: source for name, source in sources.items() if name.partition(".")[0] != "rayraft"}
     packed, files = pack_sources(sources), [source.file for source in sources.values()]
-    modules = Modules(hashlib.sha256(packed).hexdigest()[:_DIGEST], packed) if sources else Modules()
-    _found_modules[imports] = modules, files, _versions(files)
+    modules = Modules(hashlib.sha256(packed).hexdigest()[:_DIGEST_LENGTH], packed) if sources else Modules()
+    _modules_cache[imports] = modules, files, _file_versions(files)
     return modules
 
 
-def _versions(files: list[str]) -> list[tuple[int, int]]:
+def _file_versions(files: list[str]) -> list[tuple[int, int]]:
     versions = []
     for file in files:
         with suppress(OSError):
@@ -152,19 +152,19 @@ def _versions(files: list[str]) -> list[tuple[int, int]]:
     return versions
 
 
-_own: tuple[tuple[int, str], list[str]] = (0, ""), []
+_user_modules_cache: tuple[tuple[int, str], list[str]] = (0, ""), []
 
 
-def _own_modules() -> list[str]:
+def _user_modules() -> list[str]:
     """Return the user modules that this process has imported. The list is refreshed after each import."""
-    global _own
-    if _own[0] != (state := (len(sys.modules), next(reversed(sys.modules)))):
-        _own = state, [name for name in [*sys.modules] if _travels(name)]
-    return _own[1]
+    global _user_modules_cache
+    if _user_modules_cache[0] != (state := (len(sys.modules), next(reversed(sys.modules)))):
+        _user_modules_cache = state, [name for name in [*sys.modules] if _is_shipped(name)]
+    return _user_modules_cache[1]
 
 
 @cache
-def _travels(name: str) -> bool:
+def _is_shipped(name: str) -> bool:
     module = sys.modules.get(name)
     return (
         type(module) is ModuleType and module.__name__ == name != MAIN and "__file__" in vars(module) and is_own(name)

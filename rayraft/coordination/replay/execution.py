@@ -24,23 +24,23 @@ from rayraft.coordination.journal import SCOPE, Branch, RunCancelled, Stop
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.failures import DEADLINE, Failures, is_cleaning_up
+from rayraft.coordination.replay.failures import DEADLINE_SUFFIX, FailureTracker, is_cleaning_up
 from rayraft.coordination.replay.history import REUSED, UNCHECKED, History, HistoryEntry
 from rayraft.coordination.replay.hosts import host_for
 from rayraft.coordination.replay.identity import CallHash, FirstCallKeys, Inputs, call_hash, call_text, thread_hash
 from rayraft.coordination.replay.inbox import Inbox
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import ClientClosed, CommandTimeout, FlowStopped, Overloaded, SessionExpired
 from rayraft.machine.coordination.runs import CANCELLATION, TIMED_OUT
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.loop import ReplayLoop
 
-PATIENCE = 1.0  # how long a run waits in its thread before it is suspended
-STEPS_A_SECOND: Final = 100  # A long history extends that wait, because all of it is replayed on resumption.
+SUSPEND_AFTER_SECONDS = 1.0  # how long a run waits in its thread before it is suspended
+REPLAY_STEPS_PER_SECOND: Final = 100  # A long history extends that wait, because all of it is replayed on resumption.
 POLL_SECONDS: Final = 60.0  # interval between clock readings, in case the clock is adjusted
-THREAD: Final = "thread-"  # name prefix of a branch that is named after its first call
-THREAD_SECONDS = 5.0  # how long a replay waits for the next recorded thread to make its first call
+THREAD_PREFIX: Final = "thread-"  # name prefix of a branch that is named after its first call
+THREAD_WAIT_SECONDS = 5.0  # how long a replay waits for the next recorded thread to make its first call
 # The kinds of background operations. A run ends after its steps and effects; cancellation interrupts only its steps.
 STEP, EFFECT, WAIT = "step", "effect", "wait"
 
@@ -57,8 +57,8 @@ class Claim(NamedTuple):
     # How many times the call may have started, including this one. Nothing is stored before a step starts.
     attempt: int
 
-    def outcome(self, well: bool, data: bytes, flags: int = 0) -> HistoryEntry:
-        return HistoryEntry(self.key, self.call, self.hash, well, data, flags)
+    def make_entry(self, succeeded: bool, data: bytes, flags: int = 0) -> HistoryEntry:
+        return HistoryEntry(self.key, self.call, self.hash, succeeded, data, flags)
 
 
 @dataclass(slots=True)
@@ -69,17 +69,17 @@ class Operation:
     task: asyncio.Task[HistoryEntry | None] | None = None
 
     def cancel(self) -> None:
-        workshop.call_soon(lambda: self.task is not None and self.task.cancel())
+        workflow_runtime.call_soon(lambda: self.task is not None and self.task.cancel())
 
 
 class Suspension(NamedTuple):
     """A wait that needs no process: for a wall-clock time, for a message, or for whichever comes first."""
 
     until: float | None
-    listens: bool = False
+    awaits_message: bool = False
 
 
-class TakenRun(Holding):
+class RunExecution(Holding):
     """A run that this process is executing.
 
     1. An outcome is committed before the workflow sees it.
@@ -88,34 +88,34 @@ class TakenRun(Holding):
     """
 
     def __init__(
-        self, mailbox: Mailbox, ticket: str, name: str, token: int, begun: int, cancel: str = "", code: Any = None
+        self, mailbox: Mailbox, ticket: str, name: str, token: int, start_count: int, cancel: str = "", code: Any = None
     ) -> None:
-        self.name, self.begun, self.cancel_reason = name, begun, cancel
+        self.name, self.start_count, self.cancel_reason = name, start_count, cancel
         self.code: bytes | None = code
         self.history, self.classes = History(), Classes()
-        self.failures = Failures(self.history)
+        self.failures = FailureTracker(self.history)
         self.inputs = Inputs()
         self.root = Branch(self, None)
-        self.is_kept = False  # a Ray-managed worker executes the run, so it may be suspended
+        self.is_on_worker = False  # a Ray-managed worker executes the run, so it may be suspended
         self.stop: Stop | None = None
         self.outer_error: BaseException | None = None  # the exception that the caller is handling
         self.free_slot: Callable[[], None] = lambda: None
         self.await_children: Callable[[], None] = lambda: None  # waits until cancelled children have cleaned up
-        self.open: dict[str, Operation] = {}
+        self.operations: dict[str, Operation] = {}
         self.pauses: dict[str, Suspension] = {}
         self.deadlines: dict[str, float] = {}  # wall-clock deadlines of asyncio timers
         self.backoffs: dict[str, float] = {}  # wall-clock time of each failed step's next attempt, by key
         self.host = host_for(mailbox.coordinator)
-        self.unasked: dict[Any, None] = {}  # the `StepResult` futures that have not been awaited
+        self.unawaited: dict[Any, None] = {}  # the `StepResult` futures that have not been awaited
         self._inbox: Inbox | None = None
         self.root_cancelled = WaitableFuture()
         self.cancellations: list[BaseException] = []
         self.awaited_runs: dict[str, str] = {}  # run names, by the key of the entry that holds their outcome
         self.loops: dict[Any, ReplayLoop] = {}
-        self.jobs: dict[int, Branch] = {}  # the branches running in the loops' executors, by thread
+        self.executor_branches: dict[int, Branch] = {}  # the branches running in the loops' executors, by thread
         self.threads: set[threading.Thread] = set()  # user threads in which branches have started
-        self.doing: dict[str, tuple[str, float]] = {}  # the running steps and their start times, by key
-        self.reported: list[str] = []  # the running steps that have been reported to the group
+        self.running_steps: dict[str, tuple[str, float]] = {}  # the running steps and their start times, by key
+        self.reported_steps: list[str] = []  # the running steps that have been reported to the group
         super().__init__(mailbox, ticket, None, uptime())
         self.fence = f"{self.coordinator.name}/flow/{name}:{token}"
 
@@ -137,7 +137,7 @@ class TakenRun(Holding):
             stored += [HistoryEntry.load(*each) for each in steps]
             if len(stored) >= count:
                 self.history, self.code = History(stored), code
-                self.failures = Failures(self.history)
+                self.failures = FailureTracker(self.history)
         return self.code
 
     # --- ownership ----------------------------------------------------------------------------------------------------
@@ -153,9 +153,9 @@ class TakenRun(Holding):
 
     def update(self, answer: Any) -> None:
         if len(answer) > 3 and answer[3]:
-            self._note_cancellation(answer[3])
+            self._set_cancelled(answer[3])
 
-    def _note_cancellation(self, reason: str) -> None:
+    def _set_cancelled(self, reason: str) -> None:
         self.cancel_reason = reason
         self.free_slot()  # the run's current step may hang
         self.history.notify()
@@ -169,16 +169,16 @@ class TakenRun(Holding):
         self._end("leave")
         self.stopped()
         self.free_slot()
-        self.cancel_open(STEP, EFFECT, WAIT)
+        self.cancel_operations(STEP, EFFECT, WAIT)
 
-    def cancel_open(self, *kinds: str) -> list[str]:
+    def cancel_operations(self, *kinds: str) -> list[str]:
         with self.history.lock:
-            operations = {key: each for key, each in self.open.items() if each.kind in kinds}
+            operations = {key: each for key, each in self.operations.items() if each.kind in kinds}
         for each in operations.values():
             each.cancel()
         return [*operations]
 
-    def let_go(self) -> None:
+    def mark_released(self) -> None:
         """Stop tracking the run after the group has recorded that this process released it."""
         self.ended = True
         self._mailbox.untrack(self.ticket)
@@ -199,7 +199,7 @@ class TakenRun(Holding):
 
     def is_crash(self, error: BaseException | None) -> bool:
         """Return whether an error comes from a signal. It is not recorded, and the run resumes as after a kill."""
-        if self.is_kept or error is self.outer_error or not isinstance(error, (KeyboardInterrupt, SystemExit)):
+        if self.is_on_worker or error is self.outer_error or not isinstance(error, (KeyboardInterrupt, SystemExit)):
             return False
         handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
         frames = traceback.walk_tb(error.__traceback__)
@@ -211,7 +211,7 @@ class TakenRun(Holding):
         self.abandon()
         return error
 
-    def halt(self, why: str, again: list[str]) -> Stop:
+    def halt(self, why: str, retry_keys: list[str]) -> Stop:
         """Fail the run with FlowStopped and return the exception to raise.
 
         The entries in ``retry_keys`` are dropped only by `Flow.retry`.
@@ -219,12 +219,12 @@ class TakenRun(Holding):
 
         def then() -> Waits[None]:
             error = FlowStopped(why)
-            yield from self.send(self.coordinator.end_run, False, pack_error(error), why, again, False)
+            yield from self.send(self.coordinator.end_run, False, pack_error(error), why, retry_keys, False)
             raise error
 
         return self.stopped(then())
 
-    def misfit(self, entry: HistoryEntry, problem: str) -> Stop:
+    def halt_on_mismatch(self, entry: HistoryEntry, problem: str) -> Stop:
         """Halt because the workflow does not match an entry in its history."""
         number = [key for key, each in self.history.entries.items() if each.is_step].index(entry.key) + 1
         return self.halt(
@@ -247,13 +247,13 @@ class TakenRun(Holding):
             return scope
         if (loop := self.loops.get(running_loop())) is not None:
             return loop.branch_of(owner)
-        if (job := self.jobs.get(threading.get_ident())) is not None and running_loop() is None:
+        if (job := self.executor_branches.get(threading.get_ident())) is not None and running_loop() is None:
             return job
         # There is no record of where a user thread was created, so its branch is named after its first call.
         name = first_call()
         with self.history.lock:
             count = scope.first_call_counts[name] = scope.first_call_counts.get(name, 0) + 1
-            branch = Branch(self, owner, scope, f"{THREAD}{name.hex()}.{count}")
+            branch = Branch(self, owner, scope, f"{THREAD_PREFIX}{name.hex()}.{count}")
         SCOPE.set(branch)
         self.threads.add(threading.current_thread())
         return branch
@@ -279,7 +279,7 @@ class TakenRun(Holding):
         if (handled := sys.exc_info()[1]) is not None and self.is_crash(handled):
             raise self.crashed(handled)
         history, text = self.history, call_text(name, args, kwargs)
-        hashed = call_hash(name + receiver, args, kwargs, self.classes.learn)
+        hashed = call_hash(name + receiver, args, kwargs, self.classes.register_classes_of)
         branch = self.branch(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
         if not history.has_first_call_keys:
             key = branch.next_step()
@@ -292,32 +292,34 @@ class TakenRun(Holding):
         is_unchecked = entry is not None and entry.flags & UNCHECKED and entry.call.startswith(f"{name}(")
         if entry is not None and entry.hash != hashed.hash and not is_unchecked:
             where = " on an object with different attributes" if receiver and entry.call == text else ""
-            raise self.misfit(entry, f"calls {text}{where} there")
+            raise self.halt_on_mismatch(entry, f"calls {text}{where} there")
         history.unclaimed.pop(key, None)
         if entry is None and branch is not scope and branch.owner is not None and history.unclaimed:
             self._await_other_threads(scope, name, text)
         branch.record_claim(key)
-        self.failures.note_call(key, has_effect=has_effect)
-        claim = Claim(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.begun)
+        self.failures.record_call(key, has_effect=has_effect)
+        claim = Claim(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.start_count)
         return claim if entry is not None else self._reuse(claim, name)
 
     def _await_other_threads(self, parent: Branch, name: str, call: str) -> None:
         """Halt if a seemingly new thread may be a recorded thread whose first call has changed."""
-        entries, first_steps = self.history.entries, re.compile(rf"{re.escape(parent.path)}/{THREAD}[^/]*:1")
+        entries, first_steps = self.history.entries, re.compile(rf"{re.escape(parent.path)}/{THREAD_PREFIX}[^/]*:1")
         keys = [key for key in [*self.history.unclaimed] if first_steps.fullmatch(key)]
         keys, left, deadline = [key for key in keys if entries[key].call.startswith(f"{name}(")], 0, 0.0
         while keys := [key for key in keys if key in self.history.unclaimed]:
             if len(keys) != left:
-                left, deadline = len(keys), time.monotonic() + THREAD_SECONDS
+                left, deadline = len(keys), time.monotonic() + THREAD_WAIT_SECONDS
             if time.monotonic() > deadline:
-                raise self.misfit(entries[keys[0]], f"starts a thread with {call}, or with arguments that have changed")
+                raise self.halt_on_mismatch(
+                    entries[keys[0]], f"starts a thread with {call}, or with arguments that have changed"
+                )
             time.sleep(0.002)
             self.check()
 
     def _reuse(self, claim: Claim, name: str) -> Claim:
         """Give a new call the outcome that the same call had before the run was retried."""
         if (spare := self.failures.take_spare(claim.hash)) is not None:
-            return claim._replace(entry=self.record(claim.outcome(True, spare.data, spare.flags | REUSED)))
+            return claim._replace(entry=self.record(claim.make_entry(True, spare.data, spare.flags | REUSED)))
         if (spare := self.failures.repeated_compensation(claim.key, name)) is not None:
             why = (
                 f"the run {self.name!r} has already handled this failure with {spare.call}, and now calls {claim.call}"
@@ -346,14 +348,14 @@ class TakenRun(Holding):
 
     def send(self, method: Any, *args: Any) -> Waits[Any]:
         """Send a command for this run. The response is False if this process has lost the run."""
-        answer = yield from self.call(method, self.ticket, *args)
-        if answer is False:
+        response = yield from self.call(method, self.ticket, *args)
+        if response is False:
             self.lose()
-        return answer
+        return response
 
     def record(self, entry: HistoryEntry) -> HistoryEntry:
         """Commit an entry, however long that takes, and return it with its sequence number. May raise `Stop`."""
-        take_steps(self._commit(entry := self.history.number(entry), None))
+        take_steps(self._commit(entry := self.history.assign_seq(entry), None))
         self.check()
         return entry
 
@@ -361,14 +363,14 @@ class TakenRun(Holding):
         self, entry: HistoryEntry, write: Callable[[HistoryEntry], Waits[HistoryEntry | None]] | None = None
     ) -> None:
         """Commit an entry in the background. If given, ``write`` commits the entry or a replacement."""
-        workshop.begin(wait_async(self._commit(self.history.number(entry), write)))
+        workflow_runtime.submit(wait_async(self._commit(self.history.assign_seq(entry), write)))
 
     def write(self, entry: HistoryEntry) -> Waits[HistoryEntry | None]:
-        about = entry.key, entry.call, entry.mark, entry.well, entry.data
-        answer = yield from self.send(self.coordinator.record_step, *about)
-        if isinstance(answer, str):  # the notification may arrive later, and no step may start before then
-            self._note_cancellation(answer)
-        return entry if answer else None
+        args = entry.key, entry.call, entry.header, entry.succeeded, entry.data
+        response = yield from self.send(self.coordinator.record_step, *args)
+        if isinstance(response, str):  # the notification may arrive later, and no step may start before then
+            self._set_cancelled(response)
+        return entry if response else None
 
     def _commit(
         self, entry: HistoryEntry, write: Callable[[HistoryEntry], Waits[HistoryEntry | None]] | None
@@ -388,7 +390,7 @@ class TakenRun(Holding):
     ) -> None:
         """Run a coroutine in the background and record its entry, or ``cancelled`` if the run is cancelled."""
         with self.history.lock:
-            operation = self.open[key] = Operation(kind)
+            operation = self.operations[key] = Operation(kind)
 
         def begin() -> None:
             operation.task = asyncio.ensure_future(work)
@@ -403,10 +405,10 @@ class TakenRun(Holding):
             elif error is None and not self.is_over and (entry := cancelled if task.cancelled() else task.result()):
                 self.record_soon(entry)
             with self.history.lock:
-                del self.open[key]
+                del self.operations[key]
                 self.history.notify()
 
-        workshop.call_soon(begin)
+        workflow_runtime.call_soon(begin)
 
     # --- waiting ------------------------------------------------------------------------------------------------------
 
@@ -426,14 +428,14 @@ class TakenRun(Holding):
             self.cancel_at(branch, position)
             if (left := POLL_SECONDS if until is None else self.host.wait_for(until)) <= 0:
                 return False
-            patience = self.time_to_suspend(began)
-            if patience <= 0 and (running_loop() is None or len(asyncio.all_tasks()) == 1):
+            suspend_in = self.time_to_suspend(began)
+            if suspend_in <= 0 and (running_loop() is None or len(asyncio.all_tasks()) == 1):
                 raise self.suspend()
             self.free_slot()
-            seconds = min(left, patience if patience > 0 else POLL_SECONDS)
-            workshop.block(partial(self.history.changes_within, version), seconds)
+            seconds = min(left, suspend_in if suspend_in > 0 else POLL_SECONDS)
+            workflow_runtime.block(partial(self.history.wait_for_change, version), seconds)
 
-    def decide(
+    def wait_with_recorded_timeout(
         self, branch: Branch, is_ready: Callable[[], Any], timeout: float | None, error: Any = None, awaited: str = ""
     ) -> bool:
         """Like `wait`, but record a timeout so that a replay repeats it. Return whether the timeout expired.
@@ -442,64 +444,73 @@ class TakenRun(Holding):
         """
         key, entry = self.decision(branch)
         if entry is None:
-            operation = self.open.get(awaited)
+            operation = self.operations.get(awaited)
             self.cancel_at(branch, key, is_live=False)
             position = "" if operation is not None and operation.kind == EFFECT else key
             if self.wait(branch, is_ready, position, None if timeout is None else self.host.now() + timeout):
                 return False
             self.record(HistoryEntry(key, f"timeout({timeout:g})"))
-        self.failures.note(error, branch, key)
+        self.failures.record_failure(error, branch, key)
         return True
 
     @property
-    def has_open_steps(self) -> bool:
+    def has_pending_steps(self) -> bool:
         with self.history.lock:
-            return any(operation.kind != WAIT for operation in self.open.values())
+            return any(operation.kind != WAIT for operation in self.operations.values())
 
     def drain(self) -> None:
         """Block until the background work has ended and all entries are settled."""
-        self.cancel_open(WAIT)
+        self.cancel_operations(WAIT)
         while True:
             version = self.history.version
-            if self.is_over or (not self.open and self.history.is_settled):
+            if self.is_over or (not self.operations and self.history.is_settled):
                 return
             if self.cancel_reason and self.stop is not None:
-                self.cancel_open(STEP)
+                self.cancel_operations(STEP)
             self.free_slot()
-            workshop.block(partial(self.history.changes_within, version), POLL_SECONDS)
+            workflow_runtime.block(partial(self.history.wait_for_change, version), POLL_SECONDS)
 
     # --- suspension ---------------------------------------------------------------------------------------------------
 
     def time_to_suspend(self, idle_since: float) -> float:
         """Return the seconds until a workflow idle since ``idle_since`` may be suspended or should check again."""
-        if not self.is_kept or not self.pauses:
+        if not self.is_on_worker or not self.pauses:
             return POLL_SECONDS
-        patience, pause = PATIENCE + len(self.history.entries) / STEPS_A_SECOND, self._pause()
-        is_busy = self.jobs or any(thread.is_alive() for thread in [*self.threads]) or not self.history.is_settled
-        if is_busy or len(self.open) > len(self.pauses) or {*self.open} - {*self.pauses}:
-            return max(patience, 0.01)
-        if pause.until is not None and pause.until - self.host.now() <= patience:
-            return max(patience, 0.01)
-        return idle_since + patience - time.monotonic() if pause.listens else 0.0
+        grace_period, pause = (
+            SUSPEND_AFTER_SECONDS + len(self.history.entries) / REPLAY_STEPS_PER_SECOND,
+            self._next_suspension(),
+        )
+        is_busy = (
+            self.executor_branches
+            or any(thread.is_alive() for thread in [*self.threads])
+            or not self.history.is_settled
+        )
+        if is_busy or len(self.operations) > len(self.pauses) or {*self.operations} - {*self.pauses}:
+            return max(grace_period, 0.01)
+        if pause.until is not None and pause.until - self.host.now() <= grace_period:
+            return max(grace_period, 0.01)
+        return idle_since + grace_period - time.monotonic() if pause.awaits_message else 0.0
 
-    def _pause(self) -> Suspension:
+    def _next_suspension(self) -> Suspension:
         pauses = [*self.pauses.values()]
         times = [*self.deadlines.values(), *(each.until for each in pauses if each.until is not None)]
-        return Suspension(min(times, default=None), any(each.listens for each in pauses))
+        return Suspension(min(times, default=None), any(each.awaits_message for each in pauses))
 
     def suspend(self) -> Stop:
         """Return the exception that suspends the run, freeing its process until its next pause ends."""
-        pause, deadlines, last_seq = self._pause(), {**self.deadlines}, self.history.last_seq
+        pause, deadlines, last_seq = self._next_suspension(), {**self.deadlines}, self.history.last_seq
         extra = (bool(self.cancel_reason),) if "cancel_run" in self.coordinator._group.commands else ()
 
         def then() -> Waits[None]:
-            is_due = self.history.last_seq != last_seq or (pause.listens and (yield from self.inbox.has_unread()))
+            is_due = self.history.last_seq != last_seq or (
+                pause.awaits_message and (yield from self.inbox.has_unread())
+            )
             for key, due in deadlines.items():
-                if key + DEADLINE not in self.history.entries:
-                    entry = HistoryEntry(key + DEADLINE, "deadline", data=repr(due).encode())
-                    yield from self._commit(self.history.number(entry), None)
+                if key + DEADLINE_SUFFIX not in self.history.entries:
+                    entry = HistoryEntry(key + DEADLINE_SUFFIX, "deadline", data=repr(due).encode())
+                    yield from self._commit(self.history.assign_seq(entry), None)
             until = 0.0 if is_due else pause.until
-            yield from self.send(self.coordinator.pause_run, until, pause.listens, self.host.now(), *extra)
+            yield from self.send(self.coordinator.pause_run, until, pause.awaits_message, self.host.now(), *extra)
 
         return self.stopped(then())
 
@@ -536,9 +547,9 @@ class TakenRun(Holding):
         self.history.unclaimed.pop(CANCELLATION + branch.path, None)
         if branch is self.root:
             self.root_cancelled.resolve(None)
-            steps = self.cancel_open(STEP)
+            steps = self.cancel_operations(STEP)
             self.await_children()
-            self.wait(branch, lambda: self.open.keys().isdisjoint(steps) and self.history.is_settled)
+            self.wait(branch, lambda: self.operations.keys().isdisjoint(steps) and self.history.is_settled)
         verb = "has timed out" if self.cancel_reason == TIMED_OUT else "was cancelled"
         self.cancellations.append(error := RunCancelled(f"the run {self.name!r} {verb}"))
         return error

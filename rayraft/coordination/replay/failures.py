@@ -11,14 +11,14 @@ from types import CodeType, FrameType
 from typing import Final, NamedTuple
 
 from rayraft.coordination.journal import Branch, ticks
-from rayraft.coordination.replay.history import MESSAGE, REUSED, SPARE, History, HistoryEntry
+from rayraft.coordination.replay.history import MESSAGE, REUSED, SPARE_PREFIX, History, HistoryEntry
 from rayraft.machine.coordination.runs import CANCELLATION
 
-DEADLINE: Final = "@"  # suffix on the key of a timer or timeout, for the entry that stores its deadline
-_EXITS: Final = ("__exit__", "__aexit__")
+DEADLINE_SUFFIX: Final = "@"  # suffix on the key of a timer or timeout, for the entry that stores its deadline
+_EXIT_METHODS: Final = ("__exit__", "__aexit__")
 
 
-class Setback(NamedTuple):
+class ObservedFailure(NamedTuple):
     """An error or a timeout that a branch observed."""
 
     error: BaseException | None
@@ -33,7 +33,7 @@ class RetryPlan(NamedTuple):
     compensation: str  # the first completed step that the failure triggered; if set, only an operator may retry
 
 
-class Failures:
+class FailureTracker:
     """The errors that one execution has observed.
 
     1. A completed step that a retry drops from its position stays in the history as a spare. The next identical call
@@ -42,38 +42,44 @@ class Failures:
 
     def __init__(self, history: History) -> None:
         self._history = history
-        self._setbacks: dict[object, Setback] = {}
-        self._harmless: set[str] = set()  # steps that would also have run without the error, and read-only calls
+        self._observed: dict[object, ObservedFailure] = {}
+        self._non_compensating: set[str] = (
+            set()
+        )  # steps that would also have run without the error, and read-only calls
         self._spares: dict[bytes, list[HistoryEntry]] = {}  # unused spares, by call hash
         entries = history.entries
         used = Counter(entry.hash for entry in entries.values() if entry.flags & REUSED and entry.is_step)
-        for spare in [entry for key, entry in entries.items() if key.startswith(SPARE)]:
-            seq, key = _origin(spare)
+        for spare in [entry for key, entry in entries.items() if key.startswith(SPARE_PREFIX)]:
+            seq, key = _spare_origin(spare)
             if key not in entries or entries[key].seq != seq:
                 used[spare.hash] -= 1
                 if used[spare.hash] < 0:
                     self._spares.setdefault(spare.hash, []).append(spare)
 
-    def note(self, error: BaseException | None, branch: Branch, *keys: str) -> None:
+    def record_failure(self, error: BaseException | None, branch: Branch, *keys: str) -> None:
         """Record that a branch has just observed the error or timeout of these entries."""
-        self._setbacks.setdefault(keys if error is None else id(error), Setback(error, keys, branch, next(ticks)))
+        self._observed.setdefault(
+            keys if error is None else id(error), ObservedFailure(error, keys, branch, next(ticks))
+        )
 
-    def note_call(self, key: str, *, has_effect: bool) -> None:
+    def record_call(self, key: str, *, has_effect: bool) -> None:
         """Record whether the current call could be compensating for an error."""
-        if self._setbacks and (not has_effect or _handles_in_finally()):
-            self._harmless.add(key)
+        if self._observed and (not has_effect or _handles_in_finally()):
+            self._non_compensating.add(key)
 
     def take_spare(self, digest: bytes) -> HistoryEntry | None:
         return spares.pop(0) if (spares := self._spares.get(digest)) else None
 
     def repeated_compensation(self, key: str, name: str) -> HistoryEntry | None:
         """Return the spare for this position in an ``except`` block, if it was called with different arguments."""
-        if not self._spares or sys.exc_info()[1] is None or key in self._harmless:
+        if not self._spares or sys.exc_info()[1] is None or key in self._non_compensating:
             return None
         unused = (spare for spares in self._spares.values() for spare in spares)
-        return next((each for each in unused if _origin(each)[1] == key and each.call.startswith(f"{name}(")), None)
+        return next(
+            (each for each in unused if _spare_origin(each)[1] == key and each.call.startswith(f"{name}(")), None
+        )
 
-    def plan(self, error: BaseException, *, is_cancelled: bool) -> RetryPlan:
+    def plan_retry(self, error: BaseException, *, is_cancelled: bool) -> RetryPlan:
         """Return the entries to drop when the run is retried after ``error``.
 
         These are the failures that caused the error and everything that followed from them, plus any other failure that
@@ -81,37 +87,39 @@ class Failures:
         """
         causes, entries = {id(each) for each in causes_of(error)}, self._history.entries
         failed, followed = dict[str, None](), dict[str, None]()
-        for setback in sorted(self._setbacks.values(), key=lambda each: id(each.error) not in causes):
-            later = (key for key in setback.branch.keys_after(setback.tick) if key in entries)
-            if id(setback.error) in causes:
+        for failure in sorted(self._observed.values(), key=lambda each: id(each.error) not in causes):
+            later = (key for key in failure.branch.keys_after(failure.tick) if key in entries)
+            if id(failure.error) in causes:
                 followed |= dict.fromkeys(later)
             elif any(entries[key].is_step for key in later):
                 continue
-            failed |= dict.fromkeys(setback.keys)
+            failed |= dict.fromkeys(failure.keys)
         if is_cancelled:
             first = min(entry.seq for key, entry in entries.items() if key.startswith(CANCELLATION))
             followed |= {
-                key: None for key, entry in entries.items() if entry.seq >= first and not key.startswith(SPARE)
+                key: None for key, entry in entries.items() if entry.seq >= first and not key.startswith(SPARE_PREFIX)
             }
-        seen = {key for setback in self._setbacks.values() for key in setback.keys}
-        unseen = [key for key, entry in entries.items() if not (entry.well or key in seen)]
+        seen = {key for failure in self._observed.values() for key in failure.keys}
+        unseen = [key for key, entry in entries.items() if not (entry.succeeded or key in seen)]
         # A cancelled await of a step that succeeds anyway leaves nothing to repeat.
-        dropped = [key for key in failed if key not in entries or not (entries[key].well and entries[key].is_step)]
+        dropped = [key for key in failed if key not in entries or not (entries[key].succeeded and entries[key].is_step)]
         dropped += [*followed, *(key for key in unseen if key not in self._history.unclaimed)]
-        dropped += [deadline for key in dropped if (deadline := key + DEADLINE) in entries]
+        dropped += [deadline for key in dropped if (deadline := key + DEADLINE_SUFFIX) in entries]
         completed = [entries[key] for key in followed if _has_effect(entries[key])]
-        spares = [each._replace(key=f"{SPARE}{each.seq}:{each.key}") for each in completed if not each.flags & REUSED]
-        compensation = next((each.call for each in completed if each.key not in self._harmless), "")
+        spares = [
+            each._replace(key=f"{SPARE_PREFIX}{each.seq}:{each.key}") for each in completed if not each.flags & REUSED
+        ]
+        compensation = next((each.call for each in completed if each.key not in self._non_compensating), "")
         return RetryPlan(dict.fromkeys(dropped), [each for each in spares if each.key not in entries], compensation)
 
 
 def _has_effect(entry: HistoryEntry) -> bool:
     is_deadline = entry.call.startswith(("sleep(", "receive(")) and entry.call != "receive()"
-    return entry.well and entry.is_step and not entry.flags & MESSAGE and not is_deadline
+    return entry.succeeded and entry.is_step and not entry.flags & MESSAGE and not is_deadline
 
 
-def _origin(spare: HistoryEntry) -> tuple[int, str]:
-    seq, _, key = spare.key.removeprefix(SPARE).partition(":")
+def _spare_origin(spare: HistoryEntry) -> tuple[int, str]:
+    seq, _, key = spare.key.removeprefix(SPARE_PREFIX).partition(":")
     return int(seq), key
 
 
@@ -138,7 +146,7 @@ def is_cleaning_up(outer: BaseException | None) -> bool:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code.co_name != "call_here":
         is_ours = frame.f_globals.get("__name__", "").startswith(("rayraft.", "asyncio.", "threading", "concurrent."))
-        if not is_ours and (frame.f_code.co_name in _EXITS or _is_finally(frame.f_code, frame.f_lasti)):
+        if not is_ours and (frame.f_code.co_name in _EXIT_METHODS or _is_finally(frame.f_code, frame.f_lasti)):
             return True
         frame = frame.f_back
     return sys.exc_info()[1] not in (None, outer)
@@ -153,7 +161,7 @@ def _handles_in_finally() -> bool:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_back is not handler:
         frame = frame.f_back
-    return (frame is not None and frame.f_code.co_name in _EXITS) or _is_finally(handler.f_code, handler.f_lasti)
+    return (frame is not None and frame.f_code.co_name in _EXIT_METHODS) or _is_finally(handler.f_code, handler.f_lasti)
 
 
 @lru_cache(maxsize=1024)

@@ -20,9 +20,9 @@ CONCURRENT: Final = 32  # the changes may include those of other tasks
 UNCHECKED: Final = 64  # other tasks may have changed the arguments, so a replay ignores their hash
 
 # Key prefix, followed by the sequence number and key of a completed step that a retry drops.
-SPARE: Final = f"{INTERNAL}spare:"
+SPARE_PREFIX: Final = f"{INTERNAL}spare:"
 NO_HASH: Final = bytes(8)
-_MARK: Final = struct.Struct(">8sBQ")  # the hash of the call, the flags and the sequence number
+_HEADER: Final = struct.Struct(">8sBQ")  # the hash of the call, the flags and the sequence number
 
 
 class HistoryEntry(NamedTuple):
@@ -31,22 +31,22 @@ class HistoryEntry(NamedTuple):
     key: str
     call: str
     hash: bytes = NO_HASH
-    well: bool = True
+    succeeded: bool = True
     data: bytes = b""
     flags: int = 0
     seq: int = 0  # the order in which the workflow sees entries, or 0 if the entry is unordered
 
     @classmethod
     def load(cls, key: str, step: Step) -> HistoryEntry:
-        call, mark, well, data, _ = step
-        if len(mark) != _MARK.size:  # a message or arguments, or a step with a bare hash
-            return cls(key, call, mark, well, data, FIRST_CALL_KEYS if mark else 0)
-        digest, flags, seq = _MARK.unpack(mark)
-        return cls(key, call, digest, well, data, flags, seq)
+        call, header, succeeded, data, _ = step
+        if len(header) != _HEADER.size:  # a message or arguments, or a step with a bare hash
+            return cls(key, call, header, succeeded, data, FIRST_CALL_KEYS if header else 0)
+        digest, flags, seq = _HEADER.unpack(header)
+        return cls(key, call, digest, succeeded, data, flags, seq)
 
     @property
-    def mark(self) -> bytes:
-        return _MARK.pack(self.hash, self.flags, self.seq)
+    def header(self) -> bytes:
+        return _HEADER.pack(self.hash, self.flags, self.seq)
 
     @property
     def is_step(self) -> bool:
@@ -65,13 +65,15 @@ class History:
         self.has_first_call_keys = any(entry.flags & FIRST_CALL_KEYS for entry in self.entries.values())
         self.last_seq = self.last_loaded = max((entry.seq for entry in self.entries.values()), default=0)
         # The loaded entries that the function has not reached yet, in order.
-        self.unclaimed = dict.fromkeys(key for key in self.entries if not key.startswith((MAIL, ARGUMENTS, SPARE)))
+        self.unclaimed = dict.fromkeys(
+            key for key in self.entries if not key.startswith((MAIL, ARGUMENTS, SPARE_PREFIX))
+        )
         self._order = sorted(((self.entries[key].seq, key) for key in self.unclaimed), reverse=True)
         self.version = 0  # incremented on every event that a waiter may care about
         self.lock = threading.Condition()
         self.listeners: list[Callable[[HistoryEntry | None], None]] = []  # called with the lock held
         self._in_flight: dict[int, None] = {}
-        self._arrivals: dict[str, WaitableFuture] = {}
+        self._commit_futures: dict[str, WaitableFuture] = {}
 
     def first_unclaimed(self) -> int:
         """Return the lowest sequence number that the workflow has not reached, or 0 if there is none."""
@@ -80,7 +82,7 @@ class History:
                 self._order.pop()
             return self._order[-1][0] if self._order else 0
 
-    def number(self, entry: HistoryEntry) -> HistoryEntry:
+    def assign_seq(self, entry: HistoryEntry) -> HistoryEntry:
         """Return the entry with the next sequence number assigned. The caller must then call `settle`."""
         with self.lock:
             self.last_seq += 1
@@ -93,7 +95,7 @@ class History:
             del self._in_flight[entry.seq]
             if committed:
                 self.entries.setdefault(entry.key, entry)
-                if (arrival := self._arrivals.pop(entry.key, None)) is not None:
+                if (arrival := self._commit_futures.pop(entry.key, None)) is not None:
                     arrival.resolve(None)
             self.notify(entry if committed else None)
 
@@ -113,23 +115,23 @@ class History:
             for listener in self.listeners:
                 listener(entry)
 
-    def changes_within(self, version: int, seconds: float) -> bool:
+    def wait_for_change(self, version: int, seconds: float) -> bool:
         with self.lock:
             return self.lock.wait_for(lambda: self.version != version, seconds)
 
-    def arrival(self, key: str) -> WaitableFuture:
+    def commit_future(self, key: str) -> WaitableFuture:
         """Return a future that is done when the entry is committed, or after `abandon`."""
         with self.lock:
             if key not in self.entries:
-                return self._arrivals.setdefault(key, WaitableFuture())
+                return self._commit_futures.setdefault(key, WaitableFuture())
         (done := WaitableFuture()).resolve(None)
         return done
 
     def abandon(self) -> None:
         """Wake all waiters because the execution is stopping."""
         with self.lock:
-            while self._arrivals:
-                self._arrivals.popitem()[1].resolve(None)
+            while self._commit_futures:
+                self._commit_futures.popitem()[1].resolve(None)
             self.notify()
 
     def check(self) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import time
 
 from rayraft.client.handle import Handle
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 
 
 class RunHost:
@@ -23,13 +23,13 @@ class RunHost:
         await asyncio.sleep(until - self.now())
 
     def has_cluster(self) -> bool:
-        return workshop.has_cluster()
+        return workflow_runtime.has_cluster()
 
     def ensure_workers(self, coordinator: Handle, *modules: str) -> str:
-        return workshop.ensure_workers(coordinator, *modules)
+        return workflow_runtime.ensure_workers(coordinator, *modules)
 
     def restore_workers(self, coordinator: Handle) -> None:
-        workshop.restore_workers(coordinator)
+        workflow_runtime.restore_workers(coordinator)
 
 
 DEFAULT_HOST = RunHost()

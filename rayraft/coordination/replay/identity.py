@@ -20,16 +20,16 @@ from typing import Any, Final, NamedTuple
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import task_or_thread
 from rayraft.coordination.replay.results import StepResult
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.arguments import PLAIN
 from rayraft.machine.code.modules import MAIN, is_own
 from rayraft.machine.digest import digest_of
 from rayraft.machine.state import cached_names
 
 HASH_BYTES: Final = 8
-_PICKLING: Final = frozenset({"__getstate__", "__reduce__", "__reduce_ex__"})
-_text = Repr()
-_text.maxother = _text.maxstring = 40
+_PICKLE_METHODS: Final = frozenset({"__getstate__", "__reduce__", "__reduce_ex__"})
+_repr = Repr()
+_repr.maxother = _repr.maxstring = 40
 
 
 class CallHash(NamedTuple):
@@ -38,14 +38,14 @@ class CallHash(NamedTuple):
 
 
 def call_text(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-    shown = [*map(_short, args), *[f"{key}={_short(value)}" for key, value in kwargs.items()]]
+    shown = [*map(_short_repr, args), *[f"{key}={_short_repr(value)}" for key, value in kwargs.items()]]
     return f"{name}({', '.join(shown)})"
 
 
-def _short(value: Any) -> str:
+def _short_repr(value: Any) -> str:
     if type(value) is int:
         return repr(value) if value.bit_length() < 128 else f"<{value.bit_length()} bits>"
-    return repr(value) if type(value) is str and len(value) < 30 else _text.repr(_shown(value))
+    return repr(value) if type(value) is str and len(value) < 30 else _repr.repr(_display_value(value))
 
 
 def call_hash(
@@ -61,8 +61,8 @@ def call_hash(
     def stand_in(value: Any) -> Any:
         visit(value)
         if isinstance(value, StepResult):
-            value.note_asked()
-        return stable(value)
+            value.mark_awaited()
+        return stable_value(value)
 
     parts, covered = list[Any](), list[Any]()
     for value in (*args, *kwargs.values()):
@@ -85,13 +85,13 @@ def thread_hash(arguments: list[Any], function: Any) -> bytes:
     return digest_of(digests)[:HASH_BYTES]
 
 
-def stable(value: Any) -> Any:
+def stable_value(value: Any) -> Any:
     """Return the value that represents an object in hashes. It is the same in every execution."""
     if isinstance(value, StepResult):
         return "step", value.key
     if type(value) is Handle:
         return "handle", value.name
-    if isinstance(value, workshop.references):
+    if isinstance(value, workflow_runtime.reference_types):
         return type(value).__name__
     masked = sys.modules.get("numpy.ma")
     if masked is not None and isinstance(value, masked.MaskedArray):  # masked data is garbage; reading sets fill_value
@@ -101,19 +101,19 @@ def stable(value: Any) -> Any:
 
 def receiver_state(value: Any) -> Any:
     """Like `stable_value`, but for a step's ``self``, which is hashed by its data without connections and locks."""
-    if (other := stable(value)) is not value:
+    if (other := stable_value(value)) is not value:
         return other
     if has_own_attributes(type(value)) and not isinstance(value, (dict, list, tuple, int, float, str, bytes)):
-        fields = [(name, _or_none(each)) for name, each in attributes_of(value).items()]
+        fields = [(name, _digest_or_none(each)) for name, each in attributes_of(value).items()]
         return type(value).__qualname__, sorted(field for field in fields if field[1] is not None)
-    return _or_none(value)
+    return _digest_or_none(value)
 
 
-def _or_none(value: Any) -> Any:
+def _digest_or_none(value: Any) -> Any:
     if type(value) in PLAIN or type(value) in (list, tuple, dict, set) or has_own_attributes(type(value)):
         return value
     with suppress(Exception):
-        return digest_of(value, stable)
+        return digest_of(value, stable_value)
     return None
 
 
@@ -127,7 +127,7 @@ class Inputs:
         self._in_flight: Counter[int] = Counter()  # the number of async steps using each object, by id
         self._watches: dict[Any, None] = {}  # the watches of inline steps that are running in any thread
 
-    def note_roots(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def register_roots(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self.outer_cells = {*map(id, getattr(function, "__closure__", None) or ())}
         for name, root in (("self", getattr(function, "__self__", None)), *enumerate(args), *kwargs.items()):
             if type(root) not in PLAIN:
@@ -143,12 +143,12 @@ class Inputs:
             return known[1]
         name = next((name for name in caller.f_code.co_names if caller.f_globals.get(name) is owner), "")
         try:
-            found = f"@{name or digest_of(owner, receiver_state).hex()}"
+            identity = f"@{name or digest_of(owner, receiver_state).hex()}"
         except Exception:
-            found = f"@{type(owner).__qualname__}"
+            identity = f"@{type(owner).__qualname__}"
         with suppress(TypeError):
-            self._receivers[id(owner)] = weakref.ref(owner), found
-        return found
+            self._receivers[id(owner)] = weakref.ref(owner), identity
+        return identity
 
     def captured_by(self, step: Any) -> list[Any]:
         """Return a step's ``self`` and the workflow variables that the step captures."""
@@ -191,11 +191,11 @@ class Inputs:
 
 def is_library(cls: type) -> bool:
     """Return whether a class comes from the standard library or an installed package."""
-    return cls.__module__ != MAIN and cls.__module__ in sys.modules and not _is_own(cls.__module__)
+    return cls.__module__ != MAIN and cls.__module__ in sys.modules and not _is_user_module(cls.__module__)
 
 
 @cache
-def _is_own(module: str) -> bool:
+def _is_user_module(module: str) -> bool:
     return is_own(module)
 
 
@@ -205,21 +205,23 @@ def has_own_attributes(cls: type) -> bool:
         return True
     if issubclass(cls, (Enum, type)) or (is_library(cls) and not dataclasses.is_dataclass(cls)):
         return False
-    return dataclasses.is_dataclass(cls) or all(_PICKLING.isdisjoint(vars(b)) for b in cls.__mro__ if not is_library(b))
+    return dataclasses.is_dataclass(cls) or all(
+        _PICKLE_METHODS.isdisjoint(vars(b)) for b in cls.__mro__ if not is_library(b)
+    )
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
     """Return an object's attributes and slots, without cached properties."""
     cls: type = type(value)
-    found = dict(getattr(value, "__dict__", ()))
+    attributes = dict(getattr(value, "__dict__", ()))
     for base in cls.__mro__:
         for name, slot in vars(base).items() if "__slots__" in vars(base) else ():
             if type(slot) is MemberDescriptorType and name != "__dict__":
                 with suppress(AttributeError):
-                    found[name] = slot.__get__(value)
+                    attributes[name] = slot.__get__(value)
     for name in cached_names(cls):
-        found.pop(name, None)
-    return found
+        attributes.pop(name, None)
+    return attributes
 
 
 # --- histories from earlier versions ----------------------------------------------------------------------------------
@@ -243,7 +245,7 @@ class FirstCallKeys:
             self._current.reset(before)
 
     @classmethod
-    def move_here(cls) -> None:
+    def adopt_current_task(cls) -> None:
         """Let the current task continue the numbering of the thread that runs its event loop."""
         if (keys := cls._current.get(None)) is not None:
             keys._owner = task_or_thread()
@@ -251,17 +253,17 @@ class FirstCallKeys:
     @classmethod
     def next(cls, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
         """Return the key and the hash of a call."""
-        args, kwargs = tuple(map(_shown, args)), {key: _shown(value) for key, value in kwargs.items()}
+        args, kwargs = tuple(map(_display_value, args)), {key: _display_value(value) for key, value in kwargs.items()}
         try:
-            mark = digest_of((name, args, kwargs))[:HASH_BYTES]
+            digest = digest_of((name, args, kwargs))[:HASH_BYTES]
         except Exception:
-            mark = digest_of([name, *map(_digest_or_empty, (*args, *kwargs.items()))])[:HASH_BYTES]
+            digest = digest_of([name, *map(_digest_or_empty, (*args, *kwargs.items()))])[:HASH_BYTES]
         keys = cls._current.get()
         if keys._owner != task_or_thread():
-            count = keys._children[mark] = keys._children.get(mark, 0) + 1
-            cls._current.set(keys := cls(f"{keys._path}/{mark.hex()}.{count}"))
+            count = keys._children[digest] = keys._children.get(digest, 0) + 1
+            cls._current.set(keys := cls(f"{keys._path}/{digest.hex()}.{count}"))
         keys._count += 1
-        return f"{keys._path}:{keys._count}", mark
+        return f"{keys._path}:{keys._count}", digest
 
 
 def _digest_or_empty(argument: Any) -> bytes:
@@ -270,14 +272,14 @@ def _digest_or_empty(argument: Any) -> bytes:
     return b""
 
 
-def _shown(argument: Any) -> Any:
+def _display_value(argument: Any) -> Any:
     if type(argument) in PLAIN:
         return argument
     if isinstance(argument, StepResult):
         return _Earlier(argument)
-    if type(argument) in (list, tuple) and argument and isinstance(argument[0], workshop.references):
-        return [_shown(each) for each in argument]
-    return type(argument).__name__ if isinstance(argument, workshop.references) else argument
+    if type(argument) in (list, tuple) and argument and isinstance(argument[0], workflow_runtime.reference_types):
+        return [_display_value(each) for each in argument]
+    return type(argument).__name__ if isinstance(argument, workflow_runtime.reference_types) else argument
 
 
 class _Earlier:

@@ -15,7 +15,7 @@ from rayraft.errors import CommandTimeout, LockLost
 from rayraft.machine.coordination.runs import MAIL, RUNS
 
 if TYPE_CHECKING:
-    from rayraft.coordination.replay.execution import TakenRun
+    from rayraft.coordination.replay.execution import RunExecution
 
 
 class Inbox:
@@ -25,47 +25,47 @@ class Inbox:
     2. A message is unread unless it is assigned to a receiver that has not been withdrawn.
     """
 
-    def __init__(self, run: TakenRun) -> None:
+    def __init__(self, run: RunExecution) -> None:
         self._run = run
         entries = run.history.entries
         self.messages = {key: entry.data for key, entry in entries.items() if key.startswith(MAIL)}
-        self._next = max(map(_number, self.messages), default=-1) + 1
-        self._given = {key: entry.data.decode() for key, entry in entries.items() if entry.flags & MESSAGE}
-        self._holders = Counter(self._given.values())
-        self._unread = [_number(key) for key in self.messages if not self._holders[key]]
+        self._next = max(map(_message_number, self.messages), default=-1) + 1
+        self._assigned = {key: entry.data.decode() for key, entry in entries.items() if entry.flags & MESSAGE}
+        self._holders = Counter(self._assigned.values())
+        self._unread = [_message_number(key) for key in self.messages if not self._holders[key]]
         self._withdrawn: set[str] = set()
-        self._lock, self._turn = threading.Lock(), asyncio.Lock()
+        self._lock, self._receive_lock = threading.Lock(), asyncio.Lock()
 
     async def receive(self, receiver: HistoryEntry, until: float | None) -> bool:
         """Record the next message for a receiver. Return False if none arrives by the wall-clock time ``until``."""
-        if not await self._take_turn(until):
+        if not await self._acquire_receive_lock(until):
             return False
         host = self._run.host
         try:
-            while not self._give(receiver):
+            while not self._assign_message(receiver):
                 limit = None if until is None else host.wait_for(until)
                 if not await wait_async(self._fetch(limit)) and until is not None and host.now() >= until:
                     return False
             return True
         finally:
-            self._turn.release()
+            self._receive_lock.release()
 
-    async def _take_turn(self, until: float | None) -> bool:
-        if until is None or not self._turn.locked():
-            return await self._turn.acquire()
+    async def _acquire_receive_lock(self, until: float | None) -> bool:
+        if until is None or not self._receive_lock.locked():
+            return await self._receive_lock.acquire()
         while left := self._run.host.wait_for(until):
             with suppress(asyncio.TimeoutError):
-                return await asyncio.wait_for(self._turn.acquire(), left)
+                return await asyncio.wait_for(self._receive_lock.acquire(), left)
         return False
 
-    def _give(self, receiver: HistoryEntry) -> bool:
+    def _assign_message(self, receiver: HistoryEntry) -> bool:
         with self._lock:
             if receiver.key in self._withdrawn:
                 return True
             if not self._unread:
                 return False
             self._unread.remove(number := min(self._unread))
-            key = self._given[receiver.key] = f"{MAIL}{number}"
+            key = self._assigned[receiver.key] = f"{MAIL}{number}"
             self._holders[key] += 1
         self._run.record_soon(receiver._replace(data=key.encode(), flags=MESSAGE))
         return True
@@ -73,45 +73,45 @@ class Inbox:
     def _fetch(self, limit: float | None) -> Waits[bool]:
         """Move the next message into the history. Requesting the same number twice is harmless."""
         run, key = self._run, f"{MAIL}{self._next}"
-        about = run.ticket, key, "message", b""
+        args = run.ticket, key, "message", b""
         while True:
             if run.is_over:
                 raise run.stopped()
             with suppress(LockLost, CommandTimeout):  # the response was missed
-                found = yield from request(run.coordinator, "read_in_run", RUNS, limit, *about, is_final=True)
+                response = yield from request(run.coordinator, "read_in_run", RUNS, limit, *args, is_final=True)
                 break
             limit = 0.0
-        if found is False:
+        if response is False:
             run.lose()
-        elif found is not None:
+        elif response is not None:
             with self._lock:
-                self.messages[key], self._next = found[0], self._next + 1
-                self._unread.append(_number(key))
-        return bool(found)
+                self.messages[key], self._next = response[0], self._next + 1
+                self._unread.append(_message_number(key))
+        return bool(response)
 
     def withdraw(self, receiver: str) -> None:
         """Withdraw a cancelled receiver, so that the next receiver gets its message."""
         with self._lock:
             self._withdrawn.add(receiver)
-            if (key := self._given.pop(receiver, None)) is not None:
+            if (key := self._assigned.pop(receiver, None)) is not None:
                 self._holders[key] -= 1
                 if not self._holders[key]:
-                    self._unread.append(_number(key))
+                    self._unread.append(_message_number(key))
 
     def has_unread(self) -> Waits[bool]:
         """Return whether a message is waiting. One may have entered the history as its receiver was cancelled."""
         return bool(self._unread) or (yield from self._fetch(0.0))
 
     @property
-    def read(self) -> list[str]:
+    def read_keys(self) -> list[str]:
         return [key for key, holders in self._holders.items() if holders]
 
     def check(self) -> None:
-        assert all(_number(key) < self._next for key in self.messages), "1: numbers grow"
-        assert {f"{MAIL}{number}" for number in self._unread} == self.messages.keys() - {*self._given.values()}, (
+        assert all(_message_number(key) < self._next for key in self.messages), "1: numbers grow"
+        assert {f"{MAIL}{number}" for number in self._unread} == self.messages.keys() - {*self._assigned.values()}, (
             "2: unread"
         )
 
 
-def _number(key: str) -> int:
+def _message_number(key: str) -> int:
     return int(key.removeprefix(MAIL))

@@ -25,13 +25,13 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.coordination.journal import SCOPE, Branch, Stop
-from rayraft.coordination.replay.failures import DEADLINE
+from rayraft.coordination.replay.failures import DEADLINE_SUFFIX
 from rayraft.coordination.replay.history import HistoryEntry
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.coordination.runs import CANCELLATION
 
 if TYPE_CHECKING:
-    from rayraft.coordination.replay.execution import TakenRun
+    from rayraft.coordination.replay.execution import RunExecution
 
 MAX_SPINS: Final = 200  # iterations after which a function that polls with sleep(0) counts as idle
 GAP_SECONDS = 2.0  # how long a workflow that awaits something other than steps may take to reach its next history entry
@@ -40,7 +40,7 @@ _WAITS_FOR_TASKS: Final = frozenset({"_wait", "wait_for", "_cancel_and_wait", "_
 
 class _Waiter(NamedTuple):
     deliver: Callable[[], Any]
-    is_void: Callable[[], bool]
+    is_obsolete: Callable[[], bool]
     is_ready: Callable[[], bool] = lambda: True
 
 
@@ -74,17 +74,17 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def __init__(self, branch: Branch) -> None:
         self._branch, self._run = branch, branch.run
-        self._own = contextvars.Context()  # for callbacks that do not belong to the workflow
+        self._internal_context = contextvars.Context()  # for callbacks that do not belong to the workflow
         self._branches: dict[Any, Branch] = {}  # the branches of unfinished tasks
         self._main: asyncio.Task[Any] | None = None
-        self._early: dict[Any, asyncio.Task[Any]] = {}  # tasks created ahead of their create_task call
-        self._numbers, self._arrivals = itertools.count(), itertools.count()
+        self._precreated_tasks: dict[Any, asyncio.Task[Any]] = {}  # tasks created ahead of their create_task call
+        self._numbers, self._tiebreakers = itertools.count(), itertools.count()
         self._waiting: dict[str, list[_Waiter]] = {}
         self._futures: dict[asyncio.Future[Any], str] = {}
         self._due: list[tuple[int, int, _Waiter]] = []
         self._arrived: deque[HistoryEntry] = deque()
-        self._gated: deque[Callable[[], None]] = deque()
-        self._settling: deque[Callable[[], None]] = deque()
+        self._when_live_callbacks: deque[Callable[[], None]] = deque()
+        self._when_settled_callbacks: deque[Callable[[], None]] = deque()
         self._busy = self._is_pumping = self._is_aborted = self._skips_gaps = False
         self._spins, self._idle_since, self._gap = 0, 0.0, (0, 0.0)
         self._recheck: asyncio.TimerHandle | None = None
@@ -126,7 +126,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
     def has_other_tasks(self) -> bool:
         return len(self._branches) > 1
 
-    def _caller(self) -> Branch | None:
+    def _calling_branch(self) -> Branch | None:
         """Return the branch that is calling the loop, or None for a step."""
         scope = SCOPE.get()
         if not isinstance(scope, Branch) or scope.run is not self._run or self._is_aborted:
@@ -135,13 +135,15 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         if getattr(coro, "__qualname__", "").startswith("BaseEventLoop.shutdown"):
-            return self._own.copy().run(super().create_task, coro)
-        if (parent := self._caller()) is None:
+            return self._internal_context.copy().run(super().create_task, coro)
+        if (parent := self._calling_branch()) is None:
             return super().create_task(coro, **options)
-        if not self._early:
+        if not self._precreated_tasks:
             for each in _arguments_of_as_completed(sys._getframe(1), coro):
-                self._early[each] = self._spawn(parent, each, {})
-        return self._early.pop(coro) if coro in self._early else self._spawn(parent, coro, options)
+                self._precreated_tasks[each] = self._spawn(parent, each, {})
+        return (
+            self._precreated_tasks.pop(coro) if coro in self._precreated_tasks else self._spawn(parent, coro, options)
+        )
 
     def _spawn(self, parent: Branch, coro: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
         is_main = not self.is_running() and self._branch not in self._branches.values()
@@ -154,22 +156,22 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             task = super().create_task(coro, **options)
         self._branches[task] = branch
         self._main = task if is_main else self._main
-        task.add_done_callback(self._branches.pop, context=self._own)
+        task.add_done_callback(self._branches.pop, context=self._internal_context)
         return task
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        parent, run = self._caller(), self._run
+        parent, run = self._calling_branch(), self._run
         if parent is None or func is socket.getaddrinfo or not isinstance(executor, ThreadPoolExecutor | None):
             return super().run_in_executor(executor, func, *args)
         branch, (key, entry) = parent.spawn(is_task=False), run.decision(parent)
         future = self.create_future()
 
         def in_thread() -> Any:
-            run.jobs[threading.get_ident()] = branch
+            run.executor_branches[threading.get_ident()] = branch
             try:
                 return func(*args)
             finally:
-                del run.jobs[threading.get_ident()]
+                del run.executor_branches[threading.get_ident()]
 
         def finished(_: Any) -> None:
             if not job.cancelled():
@@ -187,8 +189,10 @@ class ReplayLoop(asyncio.SelectorEventLoop):
                 future.set_exception(error)
 
         job = super().run_in_executor(executor, contextvars.copy_context().run, in_thread)
-        job.add_done_callback(finished, context=self._own)
-        future.add_done_callback(lambda _: self.when_live(job.cancel), context=self._own)  # a replay may need it
+        job.add_done_callback(finished, context=self._internal_context)
+        future.add_done_callback(
+            lambda _: self.when_live(job.cancel), context=self._internal_context
+        )  # a replay may need it
         self._watch(future, key, _Waiter(deliver, future.done, job.done))
         return future
 
@@ -201,13 +205,13 @@ class ReplayLoop(asyncio.SelectorEventLoop):
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
         frame = sys._getframe(1)
         caller = (frame.f_back or frame) if frame.f_code.co_name == "call_later" else frame
-        branch, run = self._caller(), self._run
+        branch, run = self._calling_branch(), self._run
         if branch is None or caller.f_globals.get("__name__", "").startswith("rayraft."):
             return super().call_at(when, callback, *args, context=context)
         context = context or contextvars.copy_context()
         key, _ = run.decision(branch)
-        run.history.unclaimed.pop(key + DEADLINE, None)
-        stored = run.history.entries.get(key + DEADLINE)  # the timer kept running while the run was suspended
+        run.history.unclaimed.pop(key + DEADLINE_SUFFIX, None)
+        stored = run.history.entries.get(key + DEADLINE_SUFFIX)  # the timer kept running while the run was suspended
         run.deadlines[key] = until = run.host.now() + when - self.time() if stored is None else float(stored.data)
         timer = _Timer(when, callback, args, self, context)
 
@@ -216,7 +220,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             self._skew += max(0.0, when - self.time() + 1e-6)
             if caller_name != "sleep":
                 self.cause = key
-                run.failures.note(None, branch, key)
+                run.failures.record_failure(None, branch, key)
             context.run(callback, *args)
 
         def cancel() -> None:
@@ -232,7 +236,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         future = self.create_future()
         self._futures[future] = key
         disarm = self._alarm(key, until, _Waiter(partial(future.set_result, None), future.done))
-        future.add_done_callback(lambda _: (disarm(), self._futures.pop(future)), context=self._own)
+        future.add_done_callback(lambda _: (disarm(), self._futures.pop(future)), context=self._internal_context)
         return future
 
     def _alarm(self, key: str, until: float, waiter: _Waiter) -> Callable[[], None]:
@@ -241,7 +245,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
         def arm() -> None:
             nonlocal handle
-            if waiter.is_void() or self._run.stop is not None:
+            if waiter.is_obsolete() or self._run.stop is not None:
                 return
             if (left := self._run.host.wait_for(until)) > 0:  # wait in slices, in case the clock is adjusted
                 handle = self._real_timer(min(left, 60.0), arm)
@@ -259,7 +263,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return disarm
 
     def _real_timer(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
-        return super().call_at(self.time() + seconds, callback, context=self._own)
+        return super().call_at(self.time() + seconds, callback, context=self._internal_context)
 
     # --- interface for steps ------------------------------------------------------------------------------------------
 
@@ -271,24 +275,24 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def _watch(self, future: asyncio.Future[Any], key: str, waiter: _Waiter) -> None:
         self._futures[future] = key
-        future.add_done_callback(self._futures.pop, context=self._own)
+        future.add_done_callback(self._futures.pop, context=self._internal_context)
         self._expect(key, waiter)
 
     def _expect(self, key: str, waiter: _Waiter) -> None:
         if (entry := self._run.history.entries.get(key)) is None:
             self._waiting.setdefault(key, []).append(waiter)
         else:
-            heapq.heappush(self._due, (entry.seq, next(self._arrivals), waiter))
+            heapq.heappush(self._due, (entry.seq, next(self._tiebreakers), waiter))
         self._wake()
 
     def when_live(self, start: Callable[[], Any]) -> None:
         """Call a function once the history has been replayed."""
-        self._gated.append(start)
+        self._when_live_callbacks.append(start)
         self._wake()
 
     def when_settled(self, record: Callable[[], None]) -> None:
         """Call a function once all entries so far are delivered, so that the entry it records comes next."""
-        self._settling.append(record)
+        self._when_settled_callbacks.append(record)
         self._wake()
 
     # --- delivery -----------------------------------------------------------------------------------------------------
@@ -303,13 +307,13 @@ class ReplayLoop(asyncio.SelectorEventLoop):
     def _wake(self) -> None:
         if not self._is_pumping and not self.is_closed():
             self._is_pumping = True
-            super().call_soon(self._pump, context=self._own)
+            super().call_soon(self._pump, context=self._internal_context)
 
     def _on_change(self, entry: HistoryEntry | None) -> None:
         """Handle a change to the history. May be called from any thread."""
         if entry is not None:
             self._arrived.append(entry)
-        self.call_soon_threadsafe(self._wake, context=self._own)
+        self.call_soon_threadsafe(self._wake, context=self._internal_context)
 
     def _pump(self) -> None:
         self._is_pumping = False
@@ -335,24 +339,24 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             arrived, self._arrived, horizon = self._arrived, deque(), history.horizon
         for entry in arrived:
             for waiter in self._waiting.pop(entry.key, ()):
-                heapq.heappush(self._due, (entry.seq, next(self._arrivals), waiter))
-        while self._due and self._due[0][2].is_void():
+                heapq.heappush(self._due, (entry.seq, next(self._tiebreakers), waiter))
+        while self._due and self._due[0][2].is_obsolete():
             heapq.heappop(self._due)
         seq = self._due[0][0] if self._due else sys.maxsize
         is_live = seq > history.last_loaded
-        if run.cancel_reason and self._cancels(seq, is_live=False):
+        if run.cancel_reason and self._deliver_cancellation(seq, is_live=False):
             return
         if self._has_gap(seq):
-            self._check_in(0.005)
+            self._recheck_after(0.005)
             return
-        if is_live and run.cancel_reason and self._cancels(seq, is_live=True):
+        if is_live and run.cancel_reason and self._deliver_cancellation(seq, is_live=True):
             return
-        if self._settling and not self._due and history.is_settled:
-            self._settling.popleft()()
+        if self._when_settled_callbacks and not self._due and history.is_settled:
+            self._when_settled_callbacks.popleft()()
             self._wake()
             return
-        while is_live and self._gated and not self._settling:
-            self._gated.popleft()()
+        while is_live and self._when_live_callbacks and not self._when_settled_callbacks:
+            self._when_live_callbacks.popleft()()
         if self._due and seq < horizon and self._due[0][2].is_ready():
             self.cause = ""
             self._wake()
@@ -360,7 +364,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         elif not self._due and not self.running_steps:
             self._idle()
 
-    def _cancels(self, seq: int, *, is_live: bool) -> bool:
+    def _deliver_cancellation(self, seq: int, *, is_live: bool) -> bool:
         """Cancel the main task if the run's cancellation is next in order. Return whether it was cancelled."""
         run, branch = self._run, self._branch
         entry = run.history.entries.get(CANCELLATION + branch.path)
@@ -384,7 +388,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self._skips_gaps = time.monotonic() - self._gap[1] > GAP_SECONDS
         return not self._skips_gaps
 
-    def _check_in(self, seconds: float) -> None:
+    def _recheck_after(self, seconds: float) -> None:
         if self._recheck is not None:
             self._recheck.cancel()
         self._recheck = self._real_timer(seconds, self._wake)
@@ -392,14 +396,14 @@ class ReplayLoop(asyncio.SelectorEventLoop):
     def _idle(self) -> None:
         run = self._run
         run.free_slot()
-        if run.is_kept and run.pauses:
+        if run.is_on_worker and run.pauses:
             self._idle_since = self._idle_since or time.monotonic()
             if (left := run.time_to_suspend(self._idle_since)) > 0:
-                self._check_in(left)
-            elif len(run.loops) == 1 and all(map(self._only_waits, asyncio.all_tasks(self))):
+                self._recheck_after(left)
+            elif len(run.loops) == 1 and all(map(self._is_suspendable, asyncio.all_tasks(self))):
                 run.suspend()
 
-    def _only_waits(self, task: asyncio.Task[Any]) -> bool:
+    def _is_suspendable(self, task: asyncio.Task[Any]) -> bool:
         """Return whether a task waits for `rayraft.sleep`, `rayraft.receive` or other tasks."""
         awaited = getattr(task, "_fut_waiter", None)  # without this attribute, the run keeps its thread
         if awaited in self._futures:
@@ -458,8 +462,8 @@ class _LoopFactory:
 
     def __call__(self) -> asyncio.AbstractEventLoop:
         scope = SCOPE.get()
-        if isinstance(scope, Branch) and scope.run in workshop.runs:
-            run: TakenRun = scope.run
+        if isinstance(scope, Branch) and scope.run in workflow_runtime.runs:
+            run: RunExecution = scope.run
             return ReplayLoop(run.branch(scope))
         return self._original()
 

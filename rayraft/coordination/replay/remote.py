@@ -17,7 +17,7 @@ from rayraft.coordination.replay.classes import Classes, ClassPickler, external
 from rayraft.coordination.replay.hosts import DEFAULT_HOST, RunHost
 from rayraft.coordination.replay.identity import FirstCallKeys
 from rayraft.coordination.replay.results import StepResult
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, StepTimeout
 
 if TYPE_CHECKING:
@@ -28,22 +28,22 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branc
     """Call a function or a coroutine function in this thread, as a run or as a step. Return its result."""
     before = SCOPE.set(scope)
     try:
-        found = function(*args, **kwargs)
-        if not inspect.isawaitable(found):
-            return found
+        result = function(*args, **kwargs)
+        if not inspect.isawaitable(result):
+            return result
         if asyncio._get_running_loop() is None:
-            return asyncio.run(_continue(found))
+            return asyncio.run(_await_result(result))
         # A loop is already running, as in a notebook cell.
         SCOPE.set(scope if isinstance(scope, ThisStep) else scope.hand_off())
-        return in_thread(lambda: asyncio.run(_continue(found))).with_timeout(None).result()
+        return in_thread(lambda: asyncio.run(_await_result(result))).with_timeout(None).result()
     finally:
         SCOPE.reset(before)
 
 
-async def _continue(found: Awaitable[Any]) -> Any:
+async def _await_result(awaitable: Awaitable[Any]) -> Any:
     if isinstance(SCOPE.get(), Branch):
-        FirstCallKeys.move_here()
-    return await found
+        FirstCallKeys.adopt_current_task()
+    return await awaitable
 
 
 def attempt_here(function: Callable[..., Any], args: Any, kwargs: Any, this: ThisStep) -> Outcome:
@@ -96,7 +96,7 @@ class RemoteCall(NamedTuple):
                 ) from error
             function, arguments = b"", (args, kwargs)
             externals = [each for each in (*args, *kwargs.values()) if isinstance(each, StepResult)]
-        return cls(step, classes, _shared(function), arguments, externals)
+        return cls(step, classes, _intern_function(function), arguments, externals)
 
     @property
     def dependencies(self) -> list[StepResult]:
@@ -123,11 +123,15 @@ class RemoteCall(NamedTuple):
 
 
 def _box(argument: Any) -> Any:
-    return Boxed(argument) if workshop.references and isinstance(argument, workshop.references[0]) else argument
+    return (
+        Boxed(argument)
+        if workflow_runtime.reference_types and isinstance(argument, workflow_runtime.reference_types[0])
+        else argument
+    )
 
 
 @lru_cache(maxsize=8)
-def _shared(function: bytes) -> bytes:
+def _intern_function(function: bytes) -> bytes:
     """Intern a pickled function, so that all pending calls to an unchanged step share one copy."""
     return function
 
@@ -139,7 +143,7 @@ class _CallPickler(ClassPickler):
 
     def reducer_override(self, obj: Any) -> Any:
         is_external = isinstance(obj, (StepResult, Boxed))
-        passed = obj if is_external else workshop.externalize(obj, self._is_argument)
+        passed = obj if is_external else workflow_runtime.externalize(obj, self._is_argument)
         if passed is None:
             return super().reducer_override(obj)
         self._externals.append(passed)
@@ -204,10 +208,10 @@ def perform(
 async def launch(call: RemoteCall, this: ThisStep) -> Outcome:
     """Run a step in the cluster, or in a thread if there is no cluster."""
     if call.function:
-        return await workshop.launch(call, this)
+        return await workflow_runtime.launch(call, this)
     step = call.step
-    about = this, step.function, call.arguments, call.externals, step.spill_dir
-    done = in_thread(lambda: perform(*about, classes=call.classes))
+    args = this, step.function, call.arguments, call.externals, step.spill_dir
+    done = in_thread(lambda: perform(*args, classes=call.classes))
     try:
         return call.outcome(*await done.with_timeout(step.timeout))
     except TimeoutError:

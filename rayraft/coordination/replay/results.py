@@ -15,11 +15,11 @@ from rayraft.coordination.journal import SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, unspill
 from rayraft.coordination.primitive import check_timeout
 from rayraft.coordination.replay.history import MESSAGE, HistoryEntry
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, Unreadable
 
 if TYPE_CHECKING:
-    from rayraft.coordination.replay.execution import Claim, TakenRun
+    from rayraft.coordination.replay.execution import Claim, RunExecution
 
 FOREVER = 1e9  # seconds
 
@@ -35,7 +35,9 @@ class StepResult:
 
     def result(self, timeout: float | None = None) -> Any:
         """Return the step's result or raise its exception. Raise TimeoutError after ``timeout`` seconds."""
-        if not workshop.block(self.arrival.wait_done, FOREVER if (limit := check_timeout(timeout)) is None else limit):
+        if not workflow_runtime.block(
+            self.arrival.wait_done, FOREVER if (limit := check_timeout(timeout)) is None else limit
+        ):
             raise self._timeout(timeout)
         return self.arrival.result().get()
 
@@ -51,7 +53,7 @@ class StepResult:
         outcome: Outcome = await self.arrival
         return outcome
 
-    def note_asked(self) -> None:
+    def mark_awaited(self) -> None:
         """Record that the workflow uses the outcome. An error that is never retrieved fails the run."""
 
     def _timeout(self, timeout: float | None) -> TimeoutError:
@@ -75,44 +77,50 @@ class RecordedResult(StepResult):
     def is_recorded(self) -> bool:
         return self.key in self.run.history.entries
 
-    def note_asked(self) -> None:
-        self.run.unasked.pop(self, None)
+    def mark_awaited(self) -> None:
+        self.run.unawaited.pop(self, None)
 
     def _branch(self) -> Branch | None:
         scope = SCOPE.get()
         return self.run.branch(scope, self.key.encode) if isinstance(scope, Branch) and scope.run is self.run else None
 
     def result(self, timeout: float | None = None) -> Any:
-        self.note_asked()
+        self.mark_awaited()
         limit, branch = check_timeout(timeout), self._branch()
         error = None if limit is None else self._timeout(limit)
         if branch is None:
-            has_come = workshop.block(self.run.history.arrival(self.key).wait_done, FOREVER if limit is None else limit)
+            is_done = workflow_runtime.block(
+                self.run.history.commit_future(self.key).wait_done, FOREVER if limit is None else limit
+            )
         else:
-            has_come = not self.run.decide(branch, self.is_recorded, limit, error, self.key)
-        if not has_come and error is not None:
+            is_done = not self.run.wait_with_recorded_timeout(branch, self.is_recorded, limit, error, self.key)
+        if not is_done and error is not None:
             raise error
         return self.deliver(branch).get()
 
     def __await__(self) -> Generator[Any, None, Any]:
-        self.note_asked()
+        self.mark_awaited()
         branch, loop = self._branch(), self.run.loops.get(running_loop())
         try:
-            yield from turn_of(self.run, self.key, ordered=branch is not None).__await__()
+            yield from entry_future(self.run, self.key, ordered=branch is not None).__await__()
         except asyncio.CancelledError as error:
             if branch is not None and loop is not None and loop.cause:
-                self.run.failures.note(error, branch, loop.cause)
+                self.run.failures.record_failure(error, branch, loop.cause)
             raise
         return self.deliver(branch).get()
 
     def done(self) -> bool:
         branch = self._branch()
-        return self.is_recorded() if branch is None else not self.run.decide(branch, self.is_recorded, 0.0)
+        return (
+            self.is_recorded()
+            if branch is None
+            else not self.run.wait_with_recorded_timeout(branch, self.is_recorded, 0.0)
+        )
 
     async def stored(self) -> Outcome:
-        await self.run.history.arrival(self.key)
+        await self.run.history.commit_future(self.key)
         entry = self._entry()
-        return Outcome(None, None if entry.well else load_outcome(self.run, entry).error, entry.data)
+        return Outcome(None, None if entry.succeeded else load_outcome(self.run, entry).error, entry.data)
 
     def _entry(self) -> HistoryEntry:
         if not self.is_recorded():
@@ -126,29 +134,29 @@ class RecordedResult(StepResult):
         if branch is not None:
             branch.has_seen_new_result |= self._is_new
             if outcome.error is not None:
-                self.run.failures.note(outcome.error, branch, self.key)
+                self.run.failures.record_failure(outcome.error, branch, self.key)
         return outcome
 
 
-def turn_of(run: TakenRun, key: str, *, ordered: bool = True) -> Any:
+def entry_future(run: RunExecution, key: str, *, ordered: bool = True) -> Any:
     """Return an awaitable for an entry. Only the run's own event loop can deliver entries in order."""
     if run.stop is not None and key not in run.history.entries:
         raise run.stopped()
     loop = run.loops.get(running_loop())
-    return loop.expect(key) if loop is not None and ordered else run.history.arrival(key)
+    return loop.expect(key) if loop is not None and ordered else run.history.commit_future(key)
 
 
-def load_outcome(run: TakenRun, entry: HistoryEntry, loads: Callable[[bytes], Any] | None = None) -> Outcome:
+def load_outcome(run: RunExecution, entry: HistoryEntry, loads: Callable[[bytes], Any] | None = None) -> Outcome:
     """Return a recorded outcome. If it is unreadable, raise `Stop`, which the workflow cannot mistake for an error."""
     data = run.inbox.messages[entry.data.decode()] if entry.flags & MESSAGE else entry.data
     try:
         with run.classes.active():
-            found = (loads or run.classes.loads)(unspill(data))
+            value = (loads or run.classes.loads)(unspill(data))
     except Unreadable as error:
         advice = "Fix that and start the run again, or repeat the step with run.retry()"
         why = f"the outcome of {entry.call} in the run {run.name!r} cannot be read: {error}. {advice}"
         raise run.halt(why, [entry.key, *([entry.data.decode()] if entry.flags & MESSAGE else [])]) from error
-    return Outcome(found) if entry.well else Outcome(error=found)
+    return Outcome(value) if entry.succeeded else Outcome(error=value)
 
 
 def completion_order(results: Sequence[StepResult], timeout: float | None) -> Iterator[int]:
@@ -156,45 +164,47 @@ def completion_order(results: Sequence[StepResult], timeout: float | None) -> It
     deadline = None if timeout is None else time.monotonic() + timeout
     recorded = [each for each in results if isinstance(each, RecordedResult)]
     branch = recorded[0]._branch() if recorded and len(recorded) == len(results) else None
-    order = _as_they_arrive(results) if branch is None else _as_recorded(branch, recorded)
-    next(order)
+    positions = _in_arrival_order(results) if branch is None else _in_recorded_order(branch, recorded)
+    next(positions)
     try:
         for left in range(len(results), 0, -1):
             error = TimeoutError(f"{left} of {len(results)} steps did not finish within {timeout} s")
-            found = order.send((None if deadline is None else max(0.0, deadline - time.monotonic()), error))
-            if found is None:
+            position = positions.send((None if deadline is None else max(0.0, deadline - time.monotonic()), error))
+            if position is None:
                 raise error
-            yield found
+            yield position
     finally:
-        order.close()
+        positions.close()
 
 
-def _as_they_arrive(results: Sequence[StepResult]) -> Generator[int | None, Any, None]:
+def _in_arrival_order(results: Sequence[StepResult]) -> Generator[int | None, Any, None]:
     finished: list[int] = []
-    news = [WaitableFuture()]
+    wakeup = [WaitableFuture()]
 
-    def note(at: int, _: futures.Future[Any]) -> None:
+    def on_done(at: int, _: futures.Future[Any]) -> None:
         finished.append(at)
-        news[0].resolve(None)
+        wakeup[0].resolve(None)
 
     for at, each in enumerate(results):
-        arrival = each.run.history.arrival(each.key) if isinstance(each, RecordedResult) else each.arrival
-        arrival.add_done_callback(lambda future, at=at: note(at, future))  # type: ignore[misc]
+        arrival = each.run.history.commit_future(each.key) if isinstance(each, RecordedResult) else each.arrival
+        arrival.add_done_callback(lambda future, at=at: on_done(at, future))  # type: ignore[misc]
     limit, _ = yield None
     for count in range(len(results)):
-        news[0] = WaitableFuture()
-        has_come = len(finished) > count or workshop.block(news[0].wait_done, FOREVER if limit is None else limit)
-        limit, _ = yield finished[count] if has_come else None
+        wakeup[0] = WaitableFuture()
+        is_done = len(finished) > count or workflow_runtime.block(
+            wakeup[0].wait_done, FOREVER if limit is None else limit
+        )
+        limit, _ = yield finished[count] if is_done else None
 
 
-def _as_recorded(branch: Branch, results: Sequence[RecordedResult]) -> Generator[int | None, Any, None]:
+def _in_recorded_order(branch: Branch, results: Sequence[RecordedResult]) -> Generator[int | None, Any, None]:
     """Yield positions in sequence-number order, which needs no additional history entries."""
     history, finished = branch.run.history, list[tuple[int, int]]()
     positions: dict[str, list[int]] = {}
     for at, each in enumerate(results):
         positions.setdefault(each.key, []).append(at)
 
-    def note(entry: HistoryEntry | None) -> None:
+    def on_entry(entry: HistoryEntry | None) -> None:
         if entry is not None:
             for at in positions.pop(entry.key, ()):
                 heapq.heappush(finished, (entry.seq, at))
@@ -205,15 +215,15 @@ def _as_recorded(branch: Branch, results: Sequence[RecordedResult]) -> Generator
 
     with history.lock:
         for each in results:
-            note(history.entries.get(each.key))
-        history.listeners.append(note)
+            on_entry(history.entries.get(each.key))
+        history.listeners.append(on_entry)
     try:
         limit, error = yield None
-        while not branch.run.decide(branch, is_ready, limit, error):
+        while not branch.run.wait_with_recorded_timeout(branch, is_ready, limit, error):
             with history.lock:
                 at = heapq.heappop(finished)[1]
             limit, error = yield at
         yield None
     finally:
         with history.lock:
-            history.listeners.remove(note)
+            history.listeners.remove(on_entry)

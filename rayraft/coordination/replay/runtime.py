@@ -19,25 +19,25 @@ from rayraft.errors import BadCall
 
 if TYPE_CHECKING:
     from rayraft.coordination.outcomes import Outcome
-    from rayraft.coordination.replay.execution import TakenRun
+    from rayraft.coordination.replay.execution import RunExecution
     from rayraft.coordination.replay.remote import RemoteCall
 
 # A step appears in its run's status after running this long. At most this many steps are listed.
-LONG_SECONDS, MAX_REPORTED = 1.0, 10
+LONG_STEP_SECONDS, MAX_REPORTED_STEPS = 1.0, 10
 
 
 def _no_workers(coordinator: Handle, modules: str = "") -> str:
     raise BadCall("start() requires Ray workers: call result() to execute the run in this process instead")
 
 
-class Workshop:
+class WorkflowRuntime:
     """The runs executing in this process, and a thread for their background work."""
 
     def __init__(self) -> None:
-        self.runs: set[TakenRun] = set()
+        self.runs: set[RunExecution] = set()
         self.has_cluster: Callable[[], bool] = lambda: False  # without a cluster, remote steps run in threads
         self.launch: Callable[[RemoteCall, ThisStep], Awaitable[Outcome]]  # runs a remote step in the cluster
-        self.references: tuple[type, ...] = ()  # types that refer to remote values and differ between executions
+        self.reference_types: tuple[type, ...] = ()  # types that refer to remote values and differ between executions
         # Returns a handle that resolves to ``[value]`` in a task, if the cluster must serialize the value; else None.
         self.externalize: Callable[[Any, bool], Any] = lambda value, is_argument: None
         self.block: Callable[[Callable[[float], bool], float], bool] = wait_for  # waits for remote steps
@@ -46,17 +46,17 @@ class Workshop:
         self.restore_workers: Callable[[Handle], None] = lambda coordinator: None  # for runs that were started earlier
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._process = 0
-        self._reports = False
+        self._pid = 0
+        self._is_reporting = False
 
     @contextmanager
-    def running(self, run: TakenRun) -> Generator[None]:
+    def running(self, run: RunExecution) -> Generator[None]:
         """Register a run while its function executes."""
         with self._lock:
             self.runs.add(run)
-            begins, self._reports = not self._reports, True
+            begins, self._is_reporting = not self._is_reporting, True
         if begins:
-            self.begin(self._report_long_steps())
+            self.submit(self._report_long_steps())
         try:
             yield
         finally:
@@ -64,33 +64,37 @@ class Workshop:
 
     async def _report_long_steps(self) -> None:
         while True:
-            await asyncio.sleep(LONG_SECONDS)
+            await asyncio.sleep(LONG_STEP_SECONDS)
             with self._lock:
-                self._reports = bool(self.runs)
+                self._is_reporting = bool(self.runs)
                 runs = [*self.runs]
             if not runs:
                 return
             for run in runs:
-                doing = {key: call for key, (call, since) in [*run.doing.items()] if uptime() - since >= LONG_SECONDS}
-                if (long := [*doing][:MAX_REPORTED]) != run.reported:
-                    run.reported = long
+                long_steps = {
+                    key: call
+                    for key, (call, since) in [*run.running_steps.items()]
+                    if uptime() - since >= LONG_STEP_SECONDS
+                }
+                if (long := [*long_steps][:MAX_REPORTED_STEPS]) != run.reported_steps:
+                    run.reported_steps = long
                     with suppress(Exception):  # the group is unavailable
-                        await run.coordinator.note_steps.remote(run.ticket, [doing[key] for key in long])
+                        await run.coordinator.note_steps.remote(run.ticket, [long_steps[key] for key in long])
 
     def call_soon(self, callback: Callable[[], Any]) -> None:
         """Call a function in the background loop, outside the scope of any run."""
-        self._background().call_soon_threadsafe(callback, context=contextvars.Context())
+        self._background_loop().call_soon_threadsafe(callback, context=contextvars.Context())
 
-    def begin(self, work: Coroutine[Any, Any, Any]) -> Future[Any]:
+    def submit(self, work: Coroutine[Any, Any, Any]) -> Future[Any]:
         """Run a coroutine in the background loop, outside the scope of any run."""
-        return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._background())
+        return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._background_loop())
 
-    def _background(self) -> asyncio.AbstractEventLoop:
+    def _background_loop(self) -> asyncio.AbstractEventLoop:
         with self._lock:
-            if self._loop is None or self._process != os.getpid():
-                self._loop, self._process = asyncio.SelectorEventLoop(), os.getpid()
+            if self._loop is None or self._pid != os.getpid():
+                self._loop, self._pid = asyncio.SelectorEventLoop(), os.getpid()
                 threading.Thread(target=self._loop.run_forever, name="rayraft-steps", daemon=True).start()
             return self._loop
 
 
-workshop = Workshop()
+workflow_runtime = WorkflowRuntime()

@@ -24,13 +24,13 @@ from rayraft.coordination.outcomes import (
 )
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import CODELESS, Call
-from rayraft.coordination.replay.execution import TakenRun
+from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.failures import causes_of
 from rayraft.coordination.replay.hosts import host_for
 from rayraft.coordination.replay.identity import FirstCallKeys
 from rayraft.coordination.replay.loop import replay_loops
 from rayraft.coordination.replay.remote import call_here
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.coordination.runs import ARGUMENTS, NOTIFIED, RUNS
@@ -46,53 +46,53 @@ class ContinueAsNew(BaseException):
         self.arguments = arguments
 
 
-def has_lifecycle(group: Handle) -> bool:
+def supports_lifecycle(group: Handle) -> bool:
     """Return whether the group's version of the coordinator supports children, cleanup, timeouts and retention."""
     return "cancel_run" in group._group.commands
 
 
-def join(group: Handle, name: str, limit: float | None, *more: Any, command: str = "join_run") -> Waits[Any]:
+def join_run(group: Handle, name: str, limit: float | None, *extra_args: Any, command: str = "join_run") -> Waits[Any]:
     """Acquire a run and return it. Return False if it is over, a rejection, or None after ``limit`` seconds."""
 
     def make(ticket: str, answer: Any) -> Any:
-        return TakenRun(Mailbox.of(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
+        return RunExecution(Mailbox.of(group), ticket, *answer) if isinstance(answer, (list, tuple)) else answer
 
     now = host_for(group).now()
-    return (yield from request(group, command, RUNS, limit, name, now, *more, make=make, suffix=NOTIFIED))
+    return (yield from request(group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=NOTIFIED))
 
 
-def serve(group: Handle, limit: float | None, ticket: str = "") -> TakenRun | None:
+def serve(group: Handle, limit: float | None, ticket: str = "") -> RunExecution | None:
     """Return the next run from the shared pool, or None if there is none within ``limit`` seconds.
 
     Given another worker's ``ticket``, take over that worker's run.
     """
-    return _taken_by_worker(join(group, ticket, limit, command="adopt_run" if ticket else "join_run"))
+    return _taken_by_worker(join_run(group, ticket, limit, command="adopt_run" if ticket else "join_run"))
 
 
-def serve_pool(group: Handle, limit: float, pool: str, generation: int) -> TakenRun | None:
+def serve_pool(group: Handle, limit: float, pool: str, generation: int) -> RunExecution | None:
     """Return a worker pool's next run, or None if the pool is closed or has none within ``limit`` seconds."""
-    return _taken_by_worker(join(group, pool, limit, generation, command="serve_pool"))
+    return _taken_by_worker(join_run(group, pool, limit, generation, command="serve_pool"))
 
 
-def take_queued(group: Handle, count: int, pool: str, generation: int) -> list[TakenRun]:
+def take_queued(group: Handle, count: int, pool: str, generation: int) -> list[RunExecution]:
     """Take up to ``count`` queued runs from a worker pool with a single command."""
 
-    def make(ticket: str, answer: Any) -> TakenRun:
-        run = TakenRun(Mailbox.of(group), ticket, *answer)
-        run.is_kept = True
+    def make(ticket: str, answer: Any) -> RunExecution:
+        run = RunExecution(Mailbox.of(group), ticket, *answer)
+        run.is_on_worker = True
         return run
 
     return request_many(group, "take_runs", count, pool, generation, make=make, suffix=NOTIFIED)
 
 
-def _taken_by_worker(joining: Waits[Any]) -> TakenRun | None:
-    run: TakenRun | None = take_steps(joining) or None
+def _taken_by_worker(joining: Waits[Any]) -> RunExecution | None:
+    run: RunExecution | None = take_steps(joining) or None
     if run is not None:
-        run.is_kept = True
+        run.is_on_worker = True
     return run
 
 
-def work(run: TakenRun, call: Call | None = None, classes: Classes | None = None) -> Outcome | None:
+def work(run: RunExecution, call: Call | None = None, classes: Classes | None = None) -> Outcome | None:
     """Execute a run, using its stored code if ``call`` is None. Return None unless it succeeds or fails here.
 
     Raise FlowStopped if the workflow does not match its history. Exceptions from signal handlers propagate.
@@ -101,12 +101,12 @@ def work(run: TakenRun, call: Call | None = None, classes: Classes | None = None
     run.await_children = partial(_await_children, run)
     run.classes = classes or run.classes
     try:
-        with workshop.running(run), run.classes.active():
+        with workflow_runtime.running(run), run.classes.active():
             outcome = _execute(run, call)
             run.drain()
             if run.stop is None:
                 with suppress(Stop):
-                    return _report(run, outcome)
+                    return _report_outcome(run, outcome)
             assert run.stop is not None
             with suppress(Stop):
                 take_steps(run.stop.then or (_ for _ in ()))
@@ -115,11 +115,11 @@ def work(run: TakenRun, call: Call | None = None, classes: Classes | None = None
         run.abandon()
 
 
-def _execute(run: TakenRun, call: Call | None) -> Outcome:
+def _execute(run: RunExecution, call: Call | None) -> Outcome:
     try:
         function, args, kwargs = _load(run, call)
         run.root.owner = task_or_thread()
-        run.inputs.note_roots(function, args, kwargs)
+        run.inputs.register_roots(function, args, kwargs)
         run.classes.namespace = getattr(function, "__globals__", {})
         with replay_loops, FirstCallKeys().as_root() if run.history.has_first_call_keys else nullcontext():
             outcome = Outcome(call_here(function, args, kwargs, run.root))
@@ -136,7 +136,7 @@ def _execute(run: TakenRun, call: Call | None) -> Outcome:
         SCOPE.reset(before)
 
 
-def _load(run: TakenRun, call: Call | None) -> Call:
+def _load(run: RunExecution, call: Call | None) -> Call:
     code = run.load()
     if call is None and code == CODELESS:
         raise BadCall(
@@ -155,7 +155,7 @@ def _load(run: TakenRun, call: Call | None) -> Call:
     return function, args, kwargs
 
 
-def _join_steps(run: TakenRun, outcome: Outcome) -> Outcome:
+def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
     """Wait for the remote steps of a finished workflow. Raise the first error that it never retrieved."""
     if outcome.error is not None and run.is_crash(outcome.error):
         run.crashed(outcome.error)
@@ -163,23 +163,25 @@ def _join_steps(run: TakenRun, outcome: Outcome) -> Outcome:
         return outcome
     run.root.owner = task_or_thread()
     if outcome.error is None or _continuation(outcome.error):
-        for step in [] if run.root.is_cancelled else [*run.unasked]:
+        for step in [] if run.root.is_cancelled else [*run.unawaited]:
             step.result()
-        skipped = (entry for key in run.history.unclaimed if (entry := run.history.entries[key]).is_step and entry.well)
+        skipped = (
+            entry for key in run.history.unclaimed if (entry := run.history.entries[key]).is_step and entry.succeeded
+        )
         if not (run.cancel_reason or run.history.has_first_call_keys) and (first := next(skipped, None)):
-            raise run.misfit(first, "returns without calling it")
+            raise run.halt_on_mismatch(first, "returns without calling it")
     with suppress(RunCancelled):
         run.cancel_at(run.root, "end")
-        run.wait(run.root, lambda: not run.has_open_steps, "end")
+        run.wait(run.root, lambda: not run.has_pending_steps, "end")
     return outcome
 
 
 def _continuation(error: BaseException) -> ContinueAsNew | None:
-    found = [each for each in causes_of(error, chains=False) if not hasattr(each, "exceptions")]
-    return found[0] if len(found) == 1 and isinstance(found[0], ContinueAsNew) else None
+    leaves = [each for each in causes_of(error, chains=False) if not hasattr(each, "exceptions")]
+    return leaves[0] if len(leaves) == 1 and isinstance(leaves[0], ContinueAsNew) else None
 
 
-def _report(run: TakenRun, outcome: Outcome) -> Outcome | None:
+def _report_outcome(run: RunExecution, outcome: Outcome) -> Outcome | None:
     group, dumps = run.coordinator, partial(run.classes.dumps, portable=True)
     if outcome.error is None and not run.cancellations:
         try:
@@ -187,20 +189,20 @@ def _report(run: TakenRun, outcome: Outcome) -> Outcome | None:
         except BadCall as error:
             return _report_failure(run, error)
         state = take_steps(run.send(group.end_run, True, data))
-        run.let_go()
+        run.mark_released()
         if state is True:
             remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
         return outcome._replace(data=data) if state is True else None
     if outcome.error is not None and not run.cancellations and (continuation := _continuation(outcome.error)):
-        if take_steps(run.send(group.continue_run, continuation.arguments, run.inbox.read)):
+        if take_steps(run.send(group.continue_run, continuation.arguments, run.inbox.read_keys)):
             remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
-        run.let_go()
+        run.mark_released()
         return None
     return _report_failure(run, outcome.error or run.cancellations[0])
 
 
-def _report_failure(run: TakenRun, error: BaseException) -> Outcome | None:
-    plan, stored = run.failures.plan(error, is_cancelled=bool(run.cancellations)), error
+def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
+    plan, stored = run.failures.plan_retry(error, is_cancelled=bool(run.cancellations)), error
     for spare in plan.spares:
         run.record_soon(spare)
     run.drain()
@@ -217,13 +219,19 @@ def _report_failure(run: TakenRun, error: BaseException) -> Outcome | None:
         text = f"{note[: MAX_ERROR // 4]}\n{text[-MAX_ERROR * 3 // 4 + 1 :]}"
     children = [name for key, name in run.awaited_runs.items() if key in plan.dropped]
     data = pack_error(stored, partial(run.classes.dumps, portable=True), run.outer_error)
-    about = data, text, [*plan.dropped], not plan.compensation, *([children] if has_lifecycle(run.coordinator) else [])
-    state = take_steps(run.send(run.coordinator.end_run, False, *about))
-    run.let_go()
+    args = (
+        data,
+        text,
+        [*plan.dropped],
+        not plan.compensation,
+        *([children] if supports_lifecycle(run.coordinator) else []),
+    )
+    state = take_steps(run.send(run.coordinator.end_run, False, *args))
+    run.mark_released()
     return Outcome(error=error, data=data) if state is True else None
 
 
-def _await_children(run: TakenRun) -> None:
+def _await_children(run: RunExecution) -> None:
     """Wait for a cancelled run's children to clean up, and execute the cleanup of those that have no worker."""
     group = run.coordinator
     for child in take_steps(run.call(group.cancelled_children, run.name)):
@@ -231,5 +239,5 @@ def _await_children(run: TakenRun) -> None:
         while joined is not False:
             run.check()
             with suppress(LockLost, FlowStopped):
-                if isinstance(joined := take_steps(join(group, child, 5.0)), TakenRun):
+                if isinstance(joined := take_steps(join_run(group, child, 5.0)), RunExecution):
                     work(joined)

@@ -22,7 +22,7 @@ import pytest
 import rayraft
 from rayraft.client.waiting import in_thread
 from rayraft.coordination.replay import execution, remote, worker
-from rayraft.coordination.replay.runtime import workshop
+from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.coordination.runs import RUNS
 from tests.coordination.differential import plain
 from tests.coordination.differential.programs import Generator
@@ -87,7 +87,7 @@ class Faults:
         self.completed: dict[str, str] = {}  # by execution: the calls that were recorded as completed when it began
         self.crashes = 0
         self._chance, self._random, self._calls, self._struck = 0.0, random.Random(), list[str](), set[Any]()
-        write, init = execution.TakenRun.write, execution.TakenRun.__init__
+        write, init = execution.RunExecution.write, execution.RunExecution.__init__
 
         def crashing_write(run: Any, entry: Any) -> Any:
             place = run.name, entry.key, entry.call
@@ -106,8 +106,8 @@ class Faults:
             init(run, *args)
             self.completed[run.fence] = " ".join(self._calls)
 
-        patch.setattr(execution.TakenRun, "write", crashing_write)
-        patch.setattr(execution.TakenRun, "__init__", noting_init)
+        patch.setattr(execution.RunExecution, "write", crashing_write)
+        patch.setattr(execution.RunExecution, "__init__", noting_init)
 
     def reset(self, seed: int, chance: float) -> None:
         self._chance, self._random, self._calls, self._struck = chance, random.Random(seed), [], set()
@@ -127,12 +127,12 @@ async def launch(call: remote.RemoteCall, this: Any) -> Any:
 @contextlib.contextmanager
 def harness() -> Iterator[Harness]:
     with pytest.MonkeyPatch.context() as patch, solo() as group:
-        patch.setattr(workshop, "has_cluster", lambda: True)
-        patch.setattr(workshop, "launch", launch, raising=False)
-        patch.setattr(workshop, "ensure_workers", lambda *_: "")
-        patch.setattr(workshop, "restore_workers", lambda _: None)
-        patch.setattr(execution, "PATIENCE", 0.0)
-        patch.setattr(execution, "STEPS_A_SECOND", 1e9)
+        patch.setattr(workflow_runtime, "has_cluster", lambda: True)
+        patch.setattr(workflow_runtime, "launch", launch, raising=False)
+        patch.setattr(workflow_runtime, "ensure_workers", lambda *_: "")
+        patch.setattr(workflow_runtime, "restore_workers", lambda _: None)
+        patch.setattr(execution, "SUSPEND_AFTER_SECONDS", 0.0)
+        patch.setattr(execution, "REPLAY_STEPS_PER_SECOND", 1e9)
         try:
             yield Harness(group, Faults(patch))
         finally:

@@ -17,8 +17,8 @@ from rayraft.coordination.journal import Branch
 from rayraft.coordination.replay import calls, children, loop, remote
 from rayraft.coordination.replay.changes import ArgumentWatch
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.execution import TakenRun
-from rayraft.coordination.replay.failures import Failures
+from rayraft.coordination.replay.execution import RunExecution
+from rayraft.coordination.replay.failures import FailureTracker
 from tests.coordination.differential.programs import Generator
 from tests.coordination.differential.runner import MODES, harness
 
@@ -86,8 +86,8 @@ def causes_are_lost(patch: pytest.MonkeyPatch) -> str:
 
 
 def completed_steps_are_repeated_on_retry(patch: pytest.MonkeyPatch) -> str:
-    patch.setattr(Failures, "take_spare", lambda *_: None)
-    patch.setattr(Failures, "repeated_compensation", lambda *_: None)
+    patch.setattr(FailureTracker, "take_spare", lambda *_: None)
+    patch.setattr(FailureTracker, "repeated_compensation", lambda *_: None)
     return "refund"
 
 
@@ -101,9 +101,9 @@ def tasks_are_known_by_their_first_step(patch: pytest.MonkeyPatch) -> str:
 
 
 def timeouts_are_not_recorded(patch: pytest.MonkeyPatch) -> str:
-    record = TakenRun.record
+    record = RunExecution.record
     patch.setattr(
-        TakenRun, "record", lambda run, entry: entry if entry.call.startswith("timeout") else record(run, entry)
+        RunExecution, "record", lambda run, entry: entry if entry.call.startswith("timeout") else record(run, entry)
     )
     return "slow.result(timeout"
 
@@ -127,7 +127,7 @@ def failed_children_are_retried(patch: pytest.MonkeyPatch) -> str:
     def here(self: Any, timeout: Any) -> Any:
         return take_steps(self._flow._finish(children.Timeouts(None, 30), None))
 
-    patch.setattr(children.ChildResult, "here", here)
+    patch.setattr(children.ChildResult, "wait_blocking", here)
     return "0).result()\n    except Declined"
 
 
