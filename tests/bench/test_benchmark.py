@@ -15,7 +15,7 @@ import pytest
 import rayraft
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench import notebook
-from rayraft.lab.bench.loops import in_coroutines, on_schedule
+from rayraft.lab.bench.loops import in_coroutines, open_loop
 from rayraft.lab.bench.progress import Phase
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import Plan
@@ -107,7 +107,7 @@ def test_time_counts_from_when_a_call_was_due(monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setattr("rayraft.lab.bench.loops.threading", SimpleNamespace(Thread=collector))
     answers: list[None] = []
-    calls = on_schedule(lambda dice: lambda: answers.append(None), 100.0, 1.0, 1, Phase(lambda *_: None, 1.0))
+    calls = open_loop(lambda dice: lambda: answers.append(None), 100.0, 1.0, 1, Phase(lambda *_: None, 1.0))
     assert not calls.errors
     assert calls.latency.count == len(answers) > 50
     assert calls.latency.max > 4.9
@@ -128,9 +128,9 @@ def test_a_notebook_shows_progress_in_one_place(monkeypatch: pytest.MonkeyPatch)
     shown: list[str] = []
     place = SimpleNamespace(update=lambda html: shown.append(html.data))
     monkeypatch.setattr(display, "display", lambda *_, display_id: place)
-    monkeypatch.setattr(notebook, "SHOW_SECONDS", 0.0)
-    stage = notebook.NotebookStage()
-    stage.say("[dim][1/2] single[/]")
+    monkeypatch.setattr(notebook, "REFRESH_SECONDS", 0.0)
+    stage = notebook.NotebookProgress()
+    stage.print_line("[dim][1/2] single[/]")
     with stage.phase("Puts <fast>", 10) as phase:
         phase.advance(5)
     assert shown == [

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from rayraft.cli import app
 from rayraft.cli.lab import bench
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.compare import LEVEL, compare, least_repeats, p_value
+from rayraft.lab.bench.compare import SIGNIFICANCE_LEVEL, compare, min_repeats, p_value
 from rayraft.lab.bench.report import Report, settings_of
 from rayraft.lab.bench.sections import Plan
 from rayraft.ray.session import NoRayCluster
@@ -42,7 +42,7 @@ def test_exact_values(some: list[float], others: list[float], p: float) -> None:
 def test_equal_distributions_seldom_differ() -> None:
     dice = Random(1)
     p_values = [p_value([dice.gauss(0, 1) for _ in range(5)], [dice.gauss(0, 1) for _ in range(5)]) for _ in range(400)]
-    assert sum(p < LEVEL for p in p_values) / len(p_values) <= LEVEL + 0.02
+    assert sum(p < SIGNIFICANCE_LEVEL for p in p_values) / len(p_values) <= SIGNIFICANCE_LEVEL + 0.02
 
 
 def test_many_repeats_are_drawn_from() -> None:
@@ -65,16 +65,16 @@ def test_better_worse_noise_and_too_few(tmp_path: Path) -> None:
 
 
 def test_the_least_number_of_repeats_is_enough_and_one_fewer_is_not(tmp_path: Path) -> None:
-    repeats = least_repeats()
+    repeats = min_repeats()
     low, high = [float(step) for step in range(repeats)], [100.0 + step for step in range(repeats)]
-    assert p_value(low, high) < LEVEL <= p_value(low[1:], high[1:])
+    assert p_value(low, high) < SIGNIFICANCE_LEVEL <= p_value(low[1:], high[1:])
     few = run_of(tmp_path / "few.json", low[1:])
-    assert f"--repeats {repeats} or more" in compare(few, few).closing()
+    assert f"--repeats {repeats} or more" in compare(few, few).footnote()
     enough = run_of(tmp_path / "enough.json", low)
-    assert "by chance" in compare(enough, enough).closing()
+    assert "by chance" in compare(enough, enough).footnote()
 
 
-@pytest.mark.parametrize(("repeats", "told"), [(1, True), (least_repeats(), False)])
+@pytest.mark.parametrize(("repeats", "told"), [(1, True), (min_repeats(), False)])
 def test_what_a_comparison_needs_is_said_before_anything_runs(
     monkeypatch: pytest.MonkeyPatch, repeats: int, told: bool
 ) -> None:
@@ -84,7 +84,7 @@ def test_what_a_comparison_needs_is_said_before_anything_runs(
     monkeypatch.setattr(bench, "bench_session", refuse)
     result = CliRunner().invoke(app, ["bench", "--repeats", str(repeats)])
     assert result.exit_code == 1
-    assert (f"needs {least_repeats()} repeats in each" in result.output) is told
+    assert (f"needs {min_repeats()} repeats in each" in result.output) is told
 
 
 def test_other_machines_are_named(tmp_path: Path) -> None:
@@ -117,4 +117,4 @@ def test_only_what_changed_is_shown_and_all_that_was_tested_is_counted(tmp_path:
     assert [change.verdict for change in found.changes] == ["worse", "worse", "within the noise"]
     assert found.table(only_changed=True).row_count == 2
     assert found.table().row_count == 3
-    assert "Of these 3 metrics" in found.closing()
+    assert "Of these 3 metrics" in found.footnote()

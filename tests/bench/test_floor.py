@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from rocksdict import Rdict
 
-from rayraft.lab.bench.floor import Store, pipe
+from rayraft.lab.bench.baselines import Store, pipe
 from rayraft.storage.rocks_open import options
 
 

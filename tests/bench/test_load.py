@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from rayraft.errors import BadConfiguration, ClientClosed, CommandTimeout, Overloaded
-from rayraft.lab.bench.load import Load, LoadResult, Style
-from rayraft.lab.bench.run import CLOSED_SET, Run, Writer, run_beside, run_load
+from rayraft.lab.bench.load import ClientStyle, Load, LoadResult
+from rayraft.lab.bench.run import CLOSED_LOOP_SET_SIZE, LoadRun, Writer, run_load, run_with_action
 from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.witness import ABSENT, VERSION, Witness, version_of
+from rayraft.lab.bench.verifier import ABSENT, VERSION, WriteVerifier, version_of
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT, WORKLOADS, Operation, key_name
 from rayraft.lab.history import Verdict
 
@@ -107,21 +107,25 @@ def store() -> Iterator[Store]:
 
 
 @pytest.fixture
-def witness() -> Witness:
-    return Witness(SIZE)
+def witness() -> WriteVerifier:
+    return WriteVerifier(SIZE)
 
 
 def run(
-    store: Store, witness: Witness, workload: str = "A", style: Style = Style.PIPELINED, **options: Any
+    store: Store,
+    witness: WriteVerifier,
+    workload: str = "A",
+    style: ClientStyle = ClientStyle.PIPELINED,
+    **options: Any,
 ) -> LoadResult:
     options = {"width": 4, "batch": 10, "operations": 400, **options}
     witness.load(store, RECORDS)
     return run_load(store, Load(ALL_WORKLOADS[workload], RECORDS, style, **options), witness)
 
 
-@pytest.mark.parametrize("style", [Style.CLOSED, Style.AWAITED, Style.PIPELINED])
+@pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
 @pytest.mark.parametrize("workload", ALL_WORKLOADS)
-def test_every_workload_in_every_style(store: Store, witness: Witness, workload: str, style: Style) -> None:
+def test_every_workload_in_every_style(store: Store, witness: WriteVerifier, workload: str, style: ClientStyle) -> None:
     result = run(store, witness, workload, style)
     found = result.recorder
     assert result.operations == len(result.latencies()) == 400
@@ -136,19 +140,19 @@ def test_every_workload_in_every_style(store: Store, witness: Witness, workload:
 
 
 @pytest.mark.parametrize("batch", [10, RECORDS])
-def test_batches(store: Store, witness: Witness, batch: int) -> None:
+def test_batches(store: Store, witness: WriteVerifier, batch: int) -> None:
     """A batch may have more puts than a writer has keys. Then it puts some keys twice."""
-    result = run(store, witness, "put", Style.PACKED, operations=403, batch=batch)
+    result = run(store, witness, "put", ClientStyle.PACKED, operations=403, batch=batch)
     assert result.operations == result.commands == 403
     assert witness.verify(store).intact
 
 
 @pytest.mark.parametrize(("width", "batch"), [(4, 10), (1, RECORDS), (7, 7)])
-def test_many_puts_in_one_command(store: Store, witness: Witness, width: int, batch: int) -> None:
+def test_many_puts_in_one_command(store: Store, witness: WriteVerifier, width: int, batch: int) -> None:
     """Each command puts as many keys as asked for, all different and of one writer, even if that needs all its keys."""
     witness.load(store, RECORDS)
     store.commands.clear()
-    load = Load(PUT, RECORDS, Style.MANY, width, batch, operations=403)
+    load = Load(PUT, RECORDS, ClientStyle.MANY, width, batch, operations=403)
     result = run_load(store, load, witness)
     assert result.operations == result.commands == sum(map(len, store.commands)) == 403
     assert {len(keys) for keys in store.commands} <= {
@@ -163,13 +167,13 @@ def test_many_puts_in_one_command(store: Store, witness: Witness, width: int, ba
     assert witness.verify(store).intact
 
 
-@pytest.mark.parametrize("style", [Style.PIPELINED, Style.PACKED, Style.MANY])
+@pytest.mark.parametrize("style", [ClientStyle.PIPELINED, ClientStyle.PACKED, ClientStyle.MANY])
 def test_plain_puts_are_made_before_the_clock_runs(
-    store: Store, witness: Witness, style: Style, monkeypatch: pytest.MonkeyPatch
+    store: Store, witness: WriteVerifier, style: ClientStyle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events: list[str] = []
-    start, value = Run.start, witness.value
-    monkeypatch.setattr(Run, "start", lambda self: (events.append("clock"), start(self)))
+    start, value = LoadRun.start, witness.value
+    monkeypatch.setattr(LoadRun, "start", lambda self: (events.append("clock"), start(self)))
     monkeypatch.setattr(witness, "value", lambda key, version: (events.append("value"), value(key, version))[1])
     run(store, witness, "put", style)
     assert "value" in events
@@ -177,7 +181,7 @@ def test_plain_puts_are_made_before_the_clock_runs(
 
 
 @pytest.mark.parametrize("workload", ["A", "F", "put"])
-def test_a_pipeline_keeps_its_calls_under_way(witness: Witness, workload: str) -> None:
+def test_a_pipeline_keeps_its_calls_under_way(witness: WriteVerifier, workload: str) -> None:
     under_way = [0]
 
     def remote(*_: Any) -> Any:
@@ -185,12 +189,12 @@ def test_a_pipeline_keeps_its_calls_under_way(witness: Witness, workload: str) -
         return SimpleNamespace(done=lambda: False, result=lambda: under_way.append(under_way[-1] - 1))
 
     handle = SimpleNamespace(get=SimpleNamespace(remote=remote), put=SimpleNamespace(remote=remote))
-    run_load(handle, Load(ALL_WORKLOADS[workload], RECORDS, Style.PIPELINED, 8, operations=100), witness)
+    run_load(handle, Load(ALL_WORKLOADS[workload], RECORDS, ClientStyle.PIPELINED, 8, operations=100), witness)
     assert set(under_way[8:180]) == {7, 8}  # until the last operations are sent
     assert under_way[-1] == 0
 
 
-def test_every_key_has_one_writer(store: Store, witness: Witness) -> None:
+def test_every_key_has_one_writer(store: Store, witness: WriteVerifier) -> None:
     """Only then are the versions of a key applied in order, whatever the threads do."""
     writers: dict[int, set[int]] = {}
     real = witness.next_value
@@ -203,14 +207,14 @@ def test_every_key_has_one_writer(store: Store, witness: Witness) -> None:
 
     witness.load(store, RECORDS)
     witness.next_value = next_value  # type: ignore[method-assign]
-    run_load(store, Load(WORKLOADS["W"], RECORDS, Style.CLOSED, 4, operations=1000), witness)
+    run_load(store, Load(WORKLOADS["W"], RECORDS, ClientStyle.CLOSED, 4, operations=1000), witness)
     assert len(writers) > 10
     assert all(len(threads) == 1 for threads in writers.values())
 
 
-def test_a_load_ends_with_its_time(store: Store, witness: Witness) -> None:
+def test_a_load_ends_with_its_time(store: Store, witness: WriteVerifier) -> None:
     ticks: list[tuple[float, int]] = []
-    load = Load(WORKLOADS["A"], RECORDS, Style.CLOSED, 2, seconds=0.3)
+    load = Load(WORKLOADS["A"], RECORDS, ClientStyle.CLOSED, 2, seconds=0.3)
     witness.load(store, RECORDS)
     result = run_load(store, load, witness, lambda seconds, done: ticks.append((seconds, done)))
     assert result.seconds >= 0.3
@@ -219,29 +223,29 @@ def test_a_load_ends_with_its_time(store: Store, witness: Witness) -> None:
     assert ticks[-1][1] == result.operations
 
 
-def test_what_is_done_beside_a_load_begins_once_it_runs_and_ends_it(store: Store, witness: Witness) -> None:
+def test_what_is_done_beside_a_load_begins_once_it_runs_and_ends_it(store: Store, witness: WriteVerifier) -> None:
     """To prepare the puts of a million keys takes seconds, in which there is no load."""
     witness.load(store, RECORDS)
-    load, begun = Load(PUT, RECORDS, Style.CLOSED, 2, seconds=60), list[int]()
+    load, begun = Load(PUT, RECORDS, ClientStyle.CLOSED, 2, seconds=60), list[int]()
 
     def act() -> str:
         begun.append(max(map(version_of, store.data.values())))
         return "done"
 
-    result, found = run_beside(store, load, witness, act, after=0.1)
+    result, found = run_with_action(store, load, witness, act, after=0.1)
     assert (found, len(begun)) == ("done", 1)
     assert begun[0] > 0
     assert result.seconds < 30
-    result, _ = run_beside(store, replace(load, seconds=0.5), witness, act, to_the_end=True)
+    result, _ = run_with_action(store, replace(load, seconds=0.5), witness, act, to_the_end=True)
     assert result.seconds >= 0.5
     with pytest.raises(ZeroDivisionError):
-        run_beside(store, load, witness, lambda: 1 / 0)
+        run_with_action(store, load, witness, lambda: 1 / 0)
 
 
 # --- planted faults ---------------------------------------------------------------------------------------------------
 
 
-def test_a_write_that_vanished_is_found(store: Store, witness: Witness) -> None:
+def test_a_write_that_vanished_is_found(store: Store, witness: WriteVerifier) -> None:
     run(store, witness)
     key, acknowledged = next(
         (key, witness.acknowledged(key)) for key in range(RECORDS) if witness.acknowledged(key) >= 2
@@ -255,15 +259,17 @@ def test_a_write_that_vanished_is_found(store: Store, witness: Witness) -> None:
     ]
 
 
-def test_a_key_that_vanished_is_found(store: Store, witness: Witness) -> None:
+def test_a_key_that_vanished_is_found(store: Store, witness: WriteVerifier) -> None:
     run(store, witness, "C")
     del store.data[key_name(7)]
     assert witness.verify(store).lost == 1
 
 
-@pytest.mark.parametrize(("workload", "style"), [*(("put", style) for style in Style), ("W", Style.PIPELINED)])
+@pytest.mark.parametrize(
+    ("workload", "style"), [*(("put", style) for style in ClientStyle), ("W", ClientStyle.PIPELINED)]
+)
 def test_an_acknowledged_write_that_was_not_applied_is_found(
-    store: Store, witness: Witness, workload: str, style: Style
+    store: Store, witness: WriteVerifier, workload: str, style: ClientStyle
 ) -> None:
     hot: set[str] = set()
 
@@ -280,7 +286,7 @@ def test_an_acknowledged_write_that_was_not_applied_is_found(
     assert verification.lost == sum(witness.acknowledged(int(key.removeprefix("user"))) - 1 for key in hot)
 
 
-def test_damage_is_no_loss_but_is_found(store: Store, witness: Witness) -> None:
+def test_damage_is_no_loss_but_is_found(store: Store, witness: WriteVerifier) -> None:
     run(store, witness)
     value = store.data[key_name(3)]
     store.data[key_name(3)] = value[:-1] + bytes([value[-1] ^ 1])
@@ -291,10 +297,10 @@ def test_damage_is_no_loss_but_is_found(store: Store, witness: Witness) -> None:
     assert not verification.intact
 
 
-@pytest.mark.parametrize("style", [Style.CLOSED, Style.AWAITED, Style.PIPELINED])
+@pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
 @pytest.mark.parametrize("workload", ALL_WORKLOADS)
 def test_the_history_of_a_load_is_whole_and_linearizable(
-    store: Store, witness: Witness, workload: str, style: Style
+    store: Store, witness: WriteVerifier, workload: str, style: ClientStyle
 ) -> None:
     result = run(store, witness, workload, style)
     history = witness.verify(store).history
@@ -304,67 +310,71 @@ def test_the_history_of_a_load_is_whole_and_linearizable(
     assert history.keys >= RECORDS
 
 
-@pytest.mark.parametrize("style", [Style.PIPELINED, Style.PACKED, Style.MANY])
-def test_puts_whose_turn_did_not_come_are_not_looked_for(store: Store, witness: Witness, style: Style) -> None:
+@pytest.mark.parametrize("style", [ClientStyle.PIPELINED, ClientStyle.PACKED, ClientStyle.MANY])
+def test_puts_whose_turn_did_not_come_are_not_looked_for(
+    store: Store, witness: WriteVerifier, style: ClientStyle
+) -> None:
     """The keys have values of an earlier load, which must not be taken for damage."""
-    Witness(SIZE + 1).load(store, RECORDS)
+    WriteVerifier(SIZE + 1).load(store, RECORDS)
     result = run_load(store, Load(PUT, RECORDS, style, 4, 10, seconds=1e-9), witness)
     verification = witness.verify(store)
     assert result.operations == verification.keys == 0
     assert verification.intact
 
 
-@pytest.mark.parametrize(("style", "batch"), [(Style.PACKED, 100), (Style.MANY, 12)])
-def test_the_history_of_batches_is_linearizable(store: Store, witness: Witness, style: Style, batch: int) -> None:
+@pytest.mark.parametrize(("style", "batch"), [(ClientStyle.PACKED, 100), (ClientStyle.MANY, 12)])
+def test_the_history_of_batches_is_linearizable(
+    store: Store, witness: WriteVerifier, style: ClientStyle, batch: int
+) -> None:
     run(store, witness, "put", style, batch=batch)  # of a packed one, more than one write of a key at the same time
     history = witness.verify(store).history
     assert (history.verdict, history.operations) == (Verdict.LINEARIZABLE, RECORDS + 400 + RECORDS)
 
 
-def test_a_journal_of_some_keys_has_all_of_their_operations(store: Store, witness: Witness) -> None:
-    some = Witness(SIZE, every=10)
+def test_a_journal_of_some_keys_has_all_of_their_operations(store: Store, witness: WriteVerifier) -> None:
+    some = WriteVerifier(SIZE, every=10)
     run(store, some, "A")
-    whole = Counter(one.key for one in some.notes)
+    whole = Counter(one.key for one in some.operations)
     run(store, witness, "A")
-    expected = Counter(one.key for one in witness.notes)
+    expected = Counter(one.key for one in witness.operations)
     assert set(whole) == {key_name(key) for key in range(0, RECORDS, 10)}
     assert all(expected[key] == count for key, count in whole.items())
     assert some.verify(store).history.keys == 5
 
 
-@pytest.mark.parametrize("style", [Style.CLOSED, Style.AWAITED, Style.PIPELINED])
-def test_reads_of_the_past_break_the_history(store: Store, witness: Witness, style: Style) -> None:
+@pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
+def test_reads_of_the_past_break_the_history(store: Store, witness: WriteVerifier, style: ClientStyle) -> None:
     """A read must not be older than what was acknowledged, nor than what an earlier read has seen."""
     run(store, witness, "W", style)
     key = next(key for key in range(RECORDS) if witness.acknowledged(key) >= 1)
-    witness.saw(key, witness.value(key, witness.acknowledged(key) - 1), clock())
+    witness.record_read(key, witness.value(key, witness.acknowledged(key) - 1), clock())
     verification = witness.verify(store)
     assert verification.history.verdict is Verdict.VIOLATED
     assert not verification.intact
     assert f"key '{key_name(key)}': client load: read => " in verification.history.explain()
 
 
-def test_an_error_that_leaves_the_outcome_open_does_not_break_the_history(store: Store, witness: Witness) -> None:
+def test_an_error_that_leaves_the_outcome_open_does_not_break_the_history(store: Store, witness: WriteVerifier) -> None:
     """A write that timed out may be seen later. One that was refused must never be seen."""
 
     def verdict() -> Verdict:
         return witness.check_history().verdict
 
     first, second, third = (witness.value(1, version) for version in range(3))
-    witness.wrote(1, 0, clock())
-    witness.unsure(1, 1, clock(), CommandTimeout("no answer"))
-    witness.saw(1, first, clock())
-    witness.saw(1, second, clock())
+    witness.record_write(1, 0, clock())
+    witness.record_failed_write(1, 1, clock(), CommandTimeout("no answer"))
+    witness.record_read(1, first, clock())
+    witness.record_read(1, second, clock())
     assert verdict() is Verdict.LINEARIZABLE
-    witness.unsure(1, 2, clock(), Overloaded("no room"))
-    witness.unsure(1, 3, clock(), CommandTimeout("no room", outcome_known=True))
-    assert len(witness.notes) == 4
-    witness.saw(1, third, clock())
+    witness.record_failed_write(1, 2, clock(), Overloaded("no room"))
+    witness.record_failed_write(1, 3, clock(), CommandTimeout("no room", outcome_known=True))
+    assert len(witness.operations) == 4
+    witness.record_read(1, third, clock())
     assert verdict() is Verdict.VIOLATED
 
 
-@pytest.mark.parametrize("style", [Style.CLOSED, Style.AWAITED, Style.PIPELINED])
-def test_reads_of_the_past_are_counted(store: Store, witness: Witness, style: Style) -> None:
+@pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
+def test_reads_of_the_past_are_counted(store: Store, witness: WriteVerifier, style: ClientStyle) -> None:
     run(store, witness, "W", style)
     store.get.function = lambda key: witness.value(int(key.removeprefix("user")), 0)
     load = Load(WORKLOADS["C"], RECORDS, style, 4, operations=200)
@@ -373,9 +383,9 @@ def test_reads_of_the_past_are_counted(store: Store, witness: Witness, style: St
 
 
 @pytest.mark.parametrize("workload", ["W", "put"])
-@pytest.mark.parametrize("style", [Style.CLOSED, Style.AWAITED, Style.PIPELINED])
+@pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
 def test_a_write_without_an_answer_is_neither_acknowledged_nor_lost(
-    store: Store, witness: Witness, style: Style, workload: str
+    store: Store, witness: WriteVerifier, style: ClientStyle, workload: str
 ) -> None:
     count = 0
 
@@ -395,8 +405,8 @@ def test_a_write_without_an_answer_is_neither_acknowledged_nor_lost(
 
 
 @pytest.mark.parametrize("workload", ["W", "put"])
-@pytest.mark.parametrize("style", [Style.CLOSED, Style.AWAITED, Style.PIPELINED])
-def test_a_closed_client_ends_the_load(store: Store, witness: Witness, style: Style, workload: str) -> None:
+@pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
+def test_a_closed_client_ends_the_load(store: Store, witness: WriteVerifier, style: ClientStyle, workload: str) -> None:
     class Closed:
         def __call__(self, *_: Any) -> None:
             raise ClientClosed("closed")
@@ -412,29 +422,29 @@ def test_a_closed_client_ends_the_load(store: Store, witness: Witness, style: St
 
 
 @pytest.mark.parametrize("end", ["over", "deadline"])
-def test_the_end_of_a_load_is_not_put_off_until_a_set_is_full(store: Store, witness: Witness, end: str) -> None:
+def test_the_end_of_a_load_is_not_put_off_until_a_set_is_full(store: Store, witness: WriteVerifier, end: str) -> None:
     witness.load(store, RECORDS)
-    run = Run(store, Load(PUT, RECORDS, Style.CLOSED, 1, seconds=60), witness)
+    run = LoadRun(store, Load(PUT, RECORDS, ClientStyle.CLOSED, 1, seconds=60), witness)
     writer, count = Writer(run, 0), 0
 
     def put(key: str, value: bytes) -> None:
         nonlocal count
         count += 1
         if count == 5:
-            run.over, run.deadline = end == "over", clock() if end == "deadline" else float("inf")
+            run.stopped, run.deadline = end == "over", clock() if end == "deadline" else float("inf")
         store.write(key, value)
 
     store.put.function = put
     run.start()
     writer.write()
-    assert count == len(writer.book().times) == 5 < CLOSED_SET
+    assert count == len(writer.collect_results().times) == 5 < CLOSED_LOOP_SET_SIZE
     assert witness.verify(store).intact
 
 
 # --- values and settings ----------------------------------------------------------------------------------------------
 
 
-def test_a_value_tells_what_it_is(witness: Witness) -> None:
+def test_a_value_tells_what_it_is(witness: WriteVerifier) -> None:
     assert [witness.next_value(5)[0] for _ in range(3)] == [0, 1, 2]
     version, value = witness.next_value(5)
     assert version_of(value) == version == 3
@@ -454,10 +464,10 @@ def test_a_value_tells_what_it_is(witness: Witness) -> None:
         ({"seconds": 0}, "seconds must be above 0"),
         ({"operations": 1, "width": 0}, "width must be above 0"),
         ({"operations": 1, "batch": -1}, "batch must be above 0"),
-        ({"operations": 1, "style": Style.CLOSED, "width": 51}, "51 writers"),
-        ({"operations": 1, "style": Style.PACKED, "width": 4}, "batches need plain puts"),
-        ({"operations": 1, "style": Style.MANY, "width": 4}, "batches need plain puts"),
-        ({"workload": PUT, "operations": 1, "style": Style.MANY, "width": 4, "batch": 13}, "needs 52 records"),
+        ({"operations": 1, "style": ClientStyle.CLOSED, "width": 51}, "51 writers"),
+        ({"operations": 1, "style": ClientStyle.PACKED, "width": 4}, "batches need plain puts"),
+        ({"operations": 1, "style": ClientStyle.MANY, "width": 4}, "batches need plain puts"),
+        ({"workload": PUT, "operations": 1, "style": ClientStyle.MANY, "width": 4, "batch": 13}, "needs 52 records"),
     ],
 )
 def test_impossible_loads_are_refused(options: dict[str, Any], problem: str) -> None:
@@ -467,4 +477,4 @@ def test_impossible_loads_are_refused(options: dict[str, Any], problem: str) -> 
 
 def test_a_value_has_room_for_its_header() -> None:
     with pytest.raises(BadConfiguration, match="16 bytes"):
-        Witness(15)
+        WriteVerifier(15)

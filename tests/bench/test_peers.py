@@ -15,14 +15,14 @@ import ray
 from rich.console import Console
 
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.aims import AIMS, quick
-from rayraft.lab.bench.figures import Latency
+from rayraft.lab.bench.metrics import Latency
 from rayraft.lab.bench.peer_processes import Members, NotInstalled
-from rayraft.lab.bench.peers import Shape, build_client, leader_of, put_to_etcd
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.peers import LoadShape, build_client, etcd_leader, run_etcd_load
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import Plan
 from rayraft.lab.bench.sections.contests import Entrant, contests, of_entrants, peers
+from rayraft.lab.bench.targets import TARGETS, quick_plan
 from rayraft.ray.settings import Settings
 from tests.bench.test_sections import text
 
@@ -39,14 +39,14 @@ def client() -> Path:
 @pytest.mark.timeout(900)
 def test_a_transaction_larger_than_the_keys_is_refused(client: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction puts each key only once, so looking for enough keys would never end."""
-    monkeypatch.setattr("rayraft.lab.bench.peers.leader_of", min)
+    monkeypatch.setattr("rayraft.lab.bench.peers.etcd_leader", min)
     with pytest.raises(RayraftError, match="120 puts in a transaction need as many keys, not 64"):
-        put_to_etcd(["http://127.0.0.1:9"], [], Shape(8, 120), 256, 64, 0.01)
+        run_etcd_load(["http://127.0.0.1:9"], [], LoadShape(8, 120), 256, 64, 0.01)
 
 
 def test_the_quick_bench_has_all_contests() -> None:
     many = ["batches of 120", "best batch", "1000 singly", "best singly", "callers"]
-    assert [*contests(quick(Plan()))] == ["sequential", *many, "sequential reads"]
+    assert [*contests(quick_plan(Plan()))] == ["sequential", *many, "sequential reads"]
 
 
 class Status(BaseHTTPRequestHandler):
@@ -76,10 +76,10 @@ def test_etcd_is_asked_where_its_leader_is() -> None:
         ports = [server.server_address[1] for server in servers]
         endpoints = [f"http://127.0.0.1:{port}" for port in ports]
         Status.leads = ports[1]
-        assert leader_of(endpoints) == endpoints[1]
+        assert etcd_leader(endpoints) == endpoints[1]
         Status.leads = 0
         with pytest.raises(ValueError, match="no leader"):
-            leader_of(endpoints)
+            etcd_leader(endpoints)
 
 
 def test_as_many_callers_as_calls_under_way_are_not_taken_for_each_other() -> None:
@@ -101,7 +101,7 @@ def test_a_peer_that_answers_nothing_is_shown_with_its_errors() -> None:
     assert {"batches_of_120.etcd.rate"} <= {figure.name for figure in found.figures()}
     assert not [figure.name for figure in found.figures() if "ours" in figure.name or "best_of" in figure.name]
     assert "17,160" in text(found.table())
-    assert all(aim.measure(Report({}, {}, [{"peers": found}])) is None for aim in AIMS)
+    assert all(aim.measure(Report({}, {}, [{"peers": found}])) is None for aim in TARGETS)
 
 
 def test_what_is_missing_is_named_with_how_to_install_it() -> None:
@@ -118,7 +118,7 @@ def test_the_peers_have_three_members_and_so_has_rayraft(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(Plan, "shared_group", shared_group)
     with pytest.raises(Seen) as seen:
-        peers(Plan(nodes=1, settings=Settings(fsync=False)), Stage(Console(file=io.StringIO())))
+        peers(Plan(nodes=1, settings=Settings(fsync=False)), ProgressDisplay(Console(file=io.StringIO())))
     assert seen.value.args == (3, True)
 
 

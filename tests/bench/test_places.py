@@ -12,7 +12,7 @@ import ray
 
 import rayraft
 from rayraft.lab.bench import session
-from rayraft.lab.bench.session import on_host_of, reports_of
+from rayraft.lab.bench.session import call_on_node_host, node_reports
 from rayraft.ray.placement import Place
 
 pytestmark = pytest.mark.cluster
@@ -21,11 +21,11 @@ pytestmark = pytest.mark.cluster
 def test_something_is_done_where_the_node_is(
     start_group: Callable[..., rayraft.Handle], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    [report] = reports_of(start_group(rayraft.KeyValue, "places", nodes=1))
-    assert on_host_of(report, os.getpid) == os.getpid(), "on this machine no task is needed"
+    [report] = node_reports(start_group(rayraft.KeyValue, "places", nodes=1))
+    assert call_on_node_host(report, os.getpid) == os.getpid(), "on this machine no task is needed"
     monkeypatch.setattr(session, "os", SimpleNamespace(uname=lambda: SimpleNamespace(nodename="elsewhere")))
-    assert on_host_of(report, os.getpid) != os.getpid()
-    assert on_host_of(report, os.path.exists, report.directory)
-    monkeypatch.setattr(session, "ELSEWHERE_SECONDS", 0.5)
+    assert call_on_node_host(report, os.getpid) != os.getpid()
+    assert call_on_node_host(report, os.path.exists, report.directory)
+    monkeypatch.setattr(session, "REMOTE_TASK_TIMEOUT_SECONDS", 0.5)
     with pytest.raises(ray.exceptions.GetTimeoutError):
-        on_host_of(replace(report, home=Place("machine", "nowhere")), os.getpid)
+        call_on_node_host(replace(report, home=Place("machine", "nowhere")), os.getpid)

@@ -13,13 +13,12 @@ from pathlib import Path
 import pytest
 
 from rayraft.client.trace import STEPS, Trace
-from rayraft.lab.bench import floor
-from rayraft.lab.bench.aims import AIM, AIMS, summary
+from rayraft.lab.bench import baselines
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.figures import Figure, Latency, Unit
+from rayraft.lab.bench.html_report import comparison_results, highlights, render_page, write_report
+from rayraft.lab.bench.metrics import Latency, Metric, Unit
 from rayraft.lab.bench.notebook import NotebookReport
-from rayraft.lab.bench.page import compared, page_of, sentences, write_report
-from rayraft.lab.bench.peers import Shape
+from rayraft.lab.bench.peers import LoadShape
 from rayraft.lab.bench.report import Report, settings_of
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.sections import SECTIONS, Plan
@@ -34,7 +33,8 @@ from rayraft.lab.bench.sections.processes import Crowd, by_processes
 from rayraft.lab.bench.sections.spread import CALLERS, PART, Scale, by_machines, keys_of_callers, of_move
 from rayraft.lab.bench.sections.throughput import Throughput, by_nodes, by_workload
 from rayraft.lab.bench.sections.workflows import of_rounds
-from rayraft.lab.bench.witness import Verification
+from rayraft.lab.bench.targets import TARGET_NOTE, TARGETS, targets_table
+from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.machine.routes import shard_of
 from rayraft.machine.steps import OF_FOLLOWER
@@ -64,7 +64,7 @@ def kills(*gaps: float, lost: int = 0) -> Results:
 
 
 def plain(name: str, value: float, unit: Unit = Unit.SECONDS) -> Results:
-    return Results(name, [Row("a row", {"p50": Figure(name, value, unit, False)})])
+    return Results(name, [Row("a row", {"p50": Metric(name, value, unit, False)})])
 
 
 def everything(speed: float) -> dict[str, Results]:
@@ -104,7 +104,7 @@ def everything(speed: float) -> dict[str, Results]:
         "coroutines": throughput(9_500 * speed).results(),
         "offered": by_schedule(256, 70_000, one, steps, good),
         "processes": by_processes(256, [Crowd(count, 1, 100, 1e4 * count, 9e3, one, 0) for count in (1, 4)]),
-        "sizes": Results("Sizes", [Row("1 MiB", throughput(300.0).of_puts("1048576"))], [floor.PIPE]),
+        "sizes": Results("Sizes", [Row("1 MiB", throughput(300.0).of_puts("1048576"))], [baselines.PIPE_NOTE]),
         "nodes": by_nodes({3: throughput(90_000), 5: throughput(60_000)}),
         "shards": by_machines(256, grown),
         "reshard": of_move(4, 1_000_000, 30.0, (3e3, 2e3), (one, one), 0, good),
@@ -162,7 +162,7 @@ def test_the_page_stands_alone(report: Report, tmp_path: Path) -> None:
 
 def test_every_figure_can_be_copied_with_its_command(report: Report) -> None:
     report.surroundings = {**SURROUNDINGS, "command": "rayraft bench --html=out --only all --repeats 3 --json a.json"}
-    copied = [unescape(line) for line in re.findall("<code>(.*?)</code>", page_of(report, []))]
+    copied = [unescape(line) for line in re.findall("<code>(.*?)</code>", render_page(report, []))]
     for name, series in report.figures().items():
         section = name.partition(".")[0]
         [line] = [line for line in copied if line.startswith(f"{name}: ")]
@@ -173,8 +173,8 @@ def test_every_figure_can_be_copied_with_its_command(report: Report) -> None:
 def test_one_figure_for_one_thing(report: Report) -> None:
     """The sentence on top, the table, and what can be copied have the median of the repeats, not the last one."""
     report.repeats = [{"sequential": everything(speed)["sequential"]} for speed in (1.0, 1.3, 0.7)]
-    median, last = (Figure("", one, Unit.SECONDS, False) for one in (latency(0.0012).p50, latency(0.0012 / 0.7).p50))
-    [sentence] = sentences(report.figures())
+    median, last = (Metric("", one, Unit.SECONDS, False) for one in (latency(0.0012).p50, latency(0.0012 / 0.7).p50))
+    [sentence] = highlights(report.figures())
     assert f"Median latency is {median} for a put" in sentence
     assert str(median) in text(report.results("sequential").table())
     assert str(median) in repr(report)
@@ -184,7 +184,7 @@ def test_one_figure_for_one_thing(report: Report) -> None:
 
 def test_rows_of_one_name_are_those_of_their_headings() -> None:
     def rows(one: float, other: float, note: str) -> Results:
-        cells = [{"p50": Figure("", value, Unit.SECONDS, False), "how": note} for value in (one, other)]
+        cells = [{"p50": Metric("", value, Unit.SECONDS, False), "how": note} for value in (one, other)]
         return Results("title", [Row("a"), Row("  put", cells[0]), Row("b"), Row("  put", cells[1])], [note])
 
     found = Results.median([rows(1.0, 10.0, "x"), rows(3.0, 30.0, "y"), rows(2.0, 20.0, "y")])
@@ -201,10 +201,10 @@ def test_a_failure_in_one_repeat_is_not_left_out() -> None:
 
 def test_the_first_screen_says_how_it_stands(report: Report) -> None:
     figures = report.figures()
-    found = sentences(figures)
+    found = highlights(figures)
     assert len(found) == 4
     assert found[1] == "Put throughput is 60,000 ops/s pipelined from one thread and 90,000 ops/s in batches."
-    rows = {row.name: {name: str(cell) for name, cell in row.cells.items()} for row in compared(figures).rows}
+    rows = {row.name: {name: str(cell) for name, cell in row.cells.items()} for row in comparison_results(figures).rows}
     assert rows["put throughput, batched"] == {"etcd": "3.00 x", "pipe": "0.80 x"}
     assert rows["put latency, p50"]["relay"] == "1.20 x"
 
@@ -254,12 +254,12 @@ def test_an_average_is_that_of_the_traces_around_a_percentile() -> None:
 
 def test_a_loss_is_said_first(report: Report) -> None:
     report.repeats = [{"packed": replace(throughput(1.0), verification=Verification(lost=1)).results()}]
-    assert "Acknowledged writes were lost" in page_of(report, [])
+    assert "Acknowledged writes were lost" in render_page(report, [])
 
 
 def test_an_early_end_is_said_first(report: Report) -> None:
     report.ended_early = "in section kills: OSError: no <room>"
-    page = page_of(report, [])
+    page = render_page(report, [])
     assert "The run ended early in section kills: OSError: no &lt;room&gt;." in page
 
 
@@ -282,7 +282,7 @@ def test_replay_is_the_slope(report: Report) -> None:
 
 def test_aims_are_judged(report: Report) -> None:
     report.repeats = [everything(1.0)]
-    judged = {aim.what: (aim.measure(report), aim.holds(aim.measure(report) or 0, aim.bound)) for aim in AIMS}
+    judged = {aim.label: (aim.measure(report), aim.comparator(aim.measure(report) or 0, aim.bound)) for aim in TARGETS}
     assert judged["batches of 120 puts / etcd"] == (pytest.approx(3.0), False)
     assert judged["peak batched puts / etcd peak"] == (pytest.approx(3.0), False)
     assert judged["pipelined puts from one thread / pipe"] == (pytest.approx(0.8), True)
@@ -290,12 +290,12 @@ def test_aims_are_judged(report: Report) -> None:
     assert judged["batched linearizable reads / batched puts"] == (pytest.approx(5.0), True)
     assert judged["write bandwidth, 5 and 7 nodes / 3 nodes"] == (pytest.approx(6 * 5 / (9 * 3)), True)
     assert None not in [measured for measured, _ in judged.values()]
-    assert "not measured" in text(summary(Report(SURROUNDINGS, settings_of(Plan()))))
+    assert "not measured" in text(targets_table(Report(SURROUNDINGS, settings_of(Plan()))))
 
 
 def judgement(report: Report, what: str) -> str:
     """Return the last cell of an aim's row."""
-    table = summary(report)
+    table = targets_table(report)
     rows = zip(*(column.cells for column in table.columns), strict=True)
     return next(str(last) for name, *_, last in rows if str(name).endswith(what))
 
@@ -350,16 +350,21 @@ def test_an_aim_without_its_peer_says_so(report: Report) -> None:
 
 
 def test_the_words_of_the_floors_are_explained_where_they_are_printed(report: Report) -> None:
-    tables = [section.table() for section in report.sections.values()] + [summary(report)]
+    tables = [section.table() for section in report.sections.values()] + [targets_table(report)]
     for table in tables:
         shown = " ".join(text(table).split())
-        terms = {"baseline": floor.FLOOR, "relay": floor.RELAY, "pipe": floor.PIPE, "target": AIM}
+        terms = {
+            "baseline": baselines.BASELINE_NOTE,
+            "relay": baselines.RELAY_NOTE,
+            "pipe": baselines.PIPE_NOTE,
+            "target": TARGET_NOTE,
+        }
         for word, explanation in terms.items():
             assert (explanation in shown) == (word in re.findall(r"\w+", shown)), shown
 
 
 def test_the_same_shapes_for_all() -> None:
     shapes = contests(Plan())
-    assert set(shapes["batches of 120"].values()) == {Shape(8, 120)}
-    assert shapes["best batch"]["rayraft"] == Shape(8, 2000)
+    assert set(shapes["batches of 120"].values()) == {LoadShape(8, 120)}
+    assert shapes["best batch"]["rayraft"] == LoadShape(8, 2000)
     assert len(set(shapes["1000 singly"].values())) == 1

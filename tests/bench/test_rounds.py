@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from rayraft.errors import CommandTimeout
 from rayraft.lab.bench.load import Recorder
-from rayraft.lab.bench.rounds import Puts, Rounds
-from rayraft.lab.bench.witness import ABSENT, Witness, version_of
+from rayraft.lab.bench.prepared_puts import PreparedPuts, PutGenerator
+from rayraft.lab.bench.verifier import ABSENT, WriteVerifier, version_of
 from rayraft.lab.bench.ycsb import key_name
 
 KEYS = range(3, 60, 3)
@@ -22,21 +22,21 @@ def never() -> bool:
     return False
 
 
-def keys_of(puts: Puts) -> list[int]:
-    return [*puts.of.keys[: len(puts.names)]]
+def keys_of(puts: PreparedPuts) -> list[int]:
+    return [*puts.key_set.keys[: len(puts.names)]]
 
 
-def ended(puts: Puts, answers: int, *failed: int, at: float = 0.0) -> Recorder:
+def ended(puts: PreparedPuts, answers: int, *failed: int, at: float = 0.0) -> Recorder:
     """Note that so many of the puts were answered, and which of these with an error."""
     recorder, puts.failed = Recorder(), {index: CommandTimeout("no answer") for index in failed}
-    puts.end([at] * answers, [at + 1.0] * answers)
-    puts.book(recorder)
+    puts.set_timestamps([at] * answers, [at + 1.0] * answers)
+    puts.record(recorder)
     return recorder
 
 
 def test_values_are_those_of_the_witness() -> None:
-    witness = Witness(64)
-    for puts in islice(Rounds(witness, KEYS, 5, seed=1).puts(None, never), 20):
+    witness = WriteVerifier(64)
+    for puts in islice(PutGenerator(witness, KEYS, 5, seed=1).puts(None, never), 20):
         assert puts.names == [key_name(key) for key in keys_of(puts)]
         assert puts.values == [witness.value(key, puts.version) for key in keys_of(puts)]
         assert {version_of(value) for value in puts.values} == {puts.version}
@@ -46,7 +46,7 @@ def test_values_are_those_of_the_witness() -> None:
 
 @given(st.integers(1, 25), st.integers(0, 200))
 def test_as_many_as_are_wanted_in_whole_sets_and_every_key_as_often_as_the_others(size: int, total: int) -> None:
-    sets = list(Rounds(Witness(16), KEYS, size, seed=2).puts(total, never))
+    sets = list(PutGenerator(WriteVerifier(16), KEYS, size, seed=2).puts(total, never))
     assert sum(len(keys_of(puts)) for puts in sets) == total
     assert all(len(keys_of(puts)) == size for puts in sets[:-1])
     assert all(set(keys_of(puts)) <= set(KEYS) for puts in sets)
@@ -58,31 +58,31 @@ def test_as_many_as_are_wanted_in_whole_sets_and_every_key_as_often_as_the_other
 
 
 def test_versions_go_on_from_what_the_keys_had() -> None:
-    witness = Witness(16)
+    witness = WriteVerifier(16)
     for _ in range(8):
         witness.next_value(KEYS[-1])
-    sets = list(islice(Rounds(witness, KEYS, 9, seed=3).puts(None, never), 5))
+    sets = list(islice(PutGenerator(witness, KEYS, 9, seed=3).puts(None, never), 5))
     assert [puts.version for puts in sets] == [8, 8, 9, 9, 10]
 
 
 def test_of_more_puts_than_keys_all_keys_are_there() -> None:
-    (puts,) = Rounds(Witness(16), KEYS, 3 * len(KEYS), seed=4).puts(3 * len(KEYS), never)
+    (puts,) = PutGenerator(WriteVerifier(16), KEYS, 3 * len(KEYS), seed=4).puts(3 * len(KEYS), never)
     assert Counter(keys_of(puts)) == dict.fromkeys(KEYS, 3)
 
 
 @pytest.mark.parametrize("seed", [5, 6])
 def test_the_order_is_the_seeds(seed: int) -> None:
-    one, two = (keys_of(next(Rounds(Witness(16), KEYS, 19, seed).puts(None, never))) for _ in range(2))
+    one, two = (keys_of(next(PutGenerator(WriteVerifier(16), KEYS, 19, seed).puts(None, never))) for _ in range(2))
     assert one == two != sorted(one)
-    assert one != keys_of(next(Rounds(Witness(16), KEYS, 19, seed + 2).puts(None, never)))
+    assert one != keys_of(next(PutGenerator(WriteVerifier(16), KEYS, 19, seed + 2).puts(None, never)))
 
 
 @pytest.mark.parametrize("turns", [0, 1, 3, 4, 10])
 def test_what_is_not_taken_before_the_end_was_never_issued(turns: int) -> None:
-    witness = Witness(16)
+    witness = WriteVerifier(16)
     over = iter([False] * turns + [True]).__next__
     taken = []
-    for puts in Rounds(witness, KEYS, 5, seed=7).puts(None, over):
+    for puts in PutGenerator(witness, KEYS, 5, seed=7).puts(None, over):
         ended(puts, 5)
         taken += keys_of(puts)
     assert len(taken) == 5 * turns
@@ -90,8 +90,8 @@ def test_what_is_not_taken_before_the_end_was_never_issued(turns: int) -> None:
 
 
 def test_what_was_acknowledged_is_known_of_every_key_of_the_set() -> None:
-    witness = Witness(16, every=2)
-    rounds = Rounds(witness, KEYS, 6, seed=8).puts(None, never)
+    witness = WriteVerifier(16, every=2)
+    rounds = PutGenerator(witness, KEYS, 6, seed=8).puts(None, never)
     first, second, third = islice(rounds, 3)
     assert len(ended(first, 6).times) == 6
     assert [witness.acknowledged(key) for key in keys_of(first)] == [0] * 6
@@ -104,7 +104,7 @@ def test_what_was_acknowledged_is_known_of_every_key_of_the_set() -> None:
     assert [witness.acknowledged(key) for key in keys_of(third)] == [0] * 6
     ended(again, 5, at=2.0)
     assert [witness.acknowledged(key) for key in keys_of(again)] == [1] * 5 + [0]
-    writes = [(int(note.key[4:]), note.input) for note in witness.notes if note.returned is not None]
+    writes = [(int(note.key[4:]), note.input) for note in witness.operations if note.returned is not None]
     expected = [(key, 0) for key in keys_of(first)]
     expected += [(key, 0) for place, key in enumerate(keys_of(second)[:4]) if place != 2]
     expected += [(key, 0) for key in keys_of(third)] + [(key, 1) for key in keys_of(again)[:5]]
@@ -112,9 +112,9 @@ def test_what_was_acknowledged_is_known_of_every_key_of_the_set() -> None:
 
 
 def test_of_a_set_that_was_not_answered_nothing_is_acknowledged() -> None:
-    witness = Witness(16)
-    (puts,) = Rounds(witness, KEYS, 19, seed=9).puts(19, never)
+    witness = WriteVerifier(16)
+    (puts,) = PutGenerator(witness, KEYS, 19, seed=9).puts(19, never)
     ended(puts, 0)
     ended(puts, 1, 0)
     assert {witness.acknowledged(key) for key in KEYS} == {ABSENT}
-    assert [(note.key, note.returned) for note in witness.notes] == [(key_name(keys_of(puts)[0]), None)]
+    assert [(note.key, note.returned) for note in witness.operations] == [(key_name(keys_of(puts)[0]), None)]

@@ -16,9 +16,9 @@ from rich.console import Console
 
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench import progress, suite
-from rayraft.lab.bench.figures import Latency
-from rayraft.lab.bench.plan import Target
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.metrics import Latency
+from rayraft.lab.bench.plan import GroupUnderTest
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report, settings_of
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import SECTIONS, Plan, failures
@@ -27,7 +27,7 @@ from rayraft.lab.bench.sections.latency import Step, by_schedule
 from rayraft.lab.bench.sections.memory import Sample, of_samples
 from rayraft.lab.bench.sections.processes import Crowd, Part
 from rayraft.lab.bench.suite import run
-from rayraft.lab.bench.witness import Verification
+from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import PUT, WORKLOADS
 
 GAPS = Kills([0.1, 0.3, 0.2], [1.0, 2.0, 3.0], 500)
@@ -88,17 +88,17 @@ def test_a_report_as_json(tmp_path: Path) -> None:
 
 def test_progress_without_a_terminal_is_plain_lines() -> None:
     output = io.StringIO()
-    stage = Stage(Console(file=output, width=80))
+    stage = ProgressDisplay(Console(file=output, width=80))
     with stage.phase("Loading", 10) as phase:
         phase.advance(5)
-        stage.say("half of it")
+        stage.print_line("half of it")
     assert output.getvalue() == "Loading …\nhalf of it\n"
 
 
 def test_progress_on_a_terminal_is_a_bar(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "BAR_SECONDS", 0.0)
+    monkeypatch.setattr(progress, "BAR_INTERVAL_SECONDS", 0.0)
     output = io.StringIO()
-    with Stage(Console(file=output, width=80, force_terminal=True)).phase("Loading", 10) as phase:
+    with ProgressDisplay(Console(file=output, width=80, force_terminal=True)).phase("Loading", 10) as phase:
         phase.advance(5)
     assert "━" in output.getvalue()
     assert "/s" in output.getvalue()
@@ -121,7 +121,7 @@ def test_the_end_of_the_load_is_no_pause() -> None:
 
 @pytest.mark.parametrize("error", [OSError("no room"), KeyboardInterrupt()])
 def test_what_was_measured_outlives_the_end_of_the_run(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
-    def fails(plan: Plan, stage: Stage) -> Results:
+    def fails(plan: Plan, stage: ProgressDisplay) -> Results:
         raise error
 
     monkeypatch.setitem(SECTIONS, "kills", lambda plan, stage: FAILOVER)
@@ -138,8 +138,8 @@ def test_what_was_measured_outlives_the_end_of_the_run(monkeypatch: pytest.Monke
 def test_a_run_says_if_its_processors_were_taken_away(
     monkeypatch: pytest.MonkeyPatch, stolen: int, warns: bool
 ) -> None:
-    assert 0 <= suite.processor_ticks()[0] < suite.processor_ticks()[1]
-    monkeypatch.setattr(suite, "processor_ticks", iter([(7_000, 9_000), (7_000 + stolen, 10_000)]).__next__)
+    assert 0 <= suite.cpu_ticks()[0] < suite.cpu_ticks()[1]
+    monkeypatch.setattr(suite, "cpu_ticks", iter([(7_000, 9_000), (7_000 + stolen, 10_000)]).__next__)
     printed = io.StringIO()
     report = run(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=printed, width=200))
     assert report.as_json()["surroundings"]["steal"] == pytest.approx(stolen / 1000)
@@ -149,7 +149,7 @@ def test_a_run_says_if_its_processors_were_taken_away(
 
 def test_a_run_needs_no_figures_of_the_kernel(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     report = Report.of(Plan())
-    monkeypatch.setattr("rayraft.lab.bench.figures.Path", lambda _: tmp_path / "hidden")
+    monkeypatch.setattr("rayraft.lab.bench.metrics.Path", lambda _: tmp_path / "hidden")
     run(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=io.StringIO()), report=report)
     assert report.sections == {"kills": FAILOVER}
     assert not report.steal_warning
@@ -162,7 +162,7 @@ def test_a_plan_names_the_section_that_has_too_few_records() -> None:
     with pytest.raises(BadConfiguration, match="section packed: 8 writers"):
         Plan(records=1).check(["packed"])
     Plan(records=1).check(["peers"])  # which has as many of its own as it needs
-    assert Plan(records=5).many == 1
+    assert Plan(records=5).put_many_size == 1
 
 
 def test_client_processes_that_begin_apart_are_not_added_up() -> None:
@@ -178,14 +178,14 @@ def test_the_slope_of_replay_is_of_points_that_lie_apart(monkeypatch: pytest.Mon
     made: list[int | None] = []
 
     @contextlib.contextmanager
-    def group(plan: Plan, stage: Stage, *_: object, **__: object) -> Iterator[Target]:
+    def group(plan: Plan, stage: ProgressDisplay, *_: object, **__: object) -> Iterator[GroupUnderTest]:
         witness: Any = SimpleNamespace(verify=lambda *_: Verification(lost=1))
-        yield Target(SimpleNamespace(cluster=None), witness, 40_000, 0, stage)  # type: ignore[arg-type]
+        yield GroupUnderTest(SimpleNamespace(cluster=None), witness, 40_000, 0, stage)  # type: ignore[arg-type]
 
     monkeypatch.setattr(Plan, "group", group)
-    monkeypatch.setattr(Target, "run", lambda target, title, load: made.append(load.operations))
+    monkeypatch.setattr(GroupUnderTest, "run", lambda target, title, load: made.append(load.operations))
     monkeypatch.setattr(failures, "_come_back", lambda cluster: (1.0, sum(map(int, filter(None, made))) / 200_000))
-    found = recovery(Plan(records=40_000, recovery_commands=1_000), Stage(Console(file=io.StringIO())))
+    found = recovery(Plan(records=40_000, recovery_commands=1_000), ProgressDisplay(Console(file=io.StringIO())))
     assert made == [50, 200, 250, 500]
     assert named(found)["replay"] == pytest.approx(200_000)
     assert not found.intact

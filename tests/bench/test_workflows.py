@@ -16,7 +16,7 @@ from rayraft.errors import RayraftError
 from rayraft.lab.bench import dbos_peer
 from rayraft.lab.bench.dbos_peer import BINARIES, Engine, dbos, postgres, postgres_binaries
 from rayraft.lab.bench.peer_processes import NotInstalled
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import Plan
 from rayraft.lab.bench.sections.workflows import of_rounds, throughput, workflows
@@ -38,7 +38,9 @@ def directory() -> Iterator[Path]:
 
 
 def measure(directory: Path) -> Results:
-    results = workflows(Plan(sequential=20, runs=5, disks=Disks(directory)), Stage(Console(file=io.StringIO())))
+    results = workflows(
+        Plan(sequential=20, runs=5, disks=Disks(directory)), ProgressDisplay(Console(file=io.StringIO()))
+    )
     assert not list(directory.iterdir())
     return results
 

@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayraft.lab.bench.ycsb import (
-    ALL_ITEMS,
     WORKLOADS,
     ZIPFIAN_CONSTANT,
+    ZIPFIAN_ZETA,
     Distribution,
     Operation,
     Workload,
@@ -75,9 +75,9 @@ def test_the_hottest_records_have_their_share_of_all_items_and_lie_apart() -> No
     for records in (200, 1000):
         counts = Counter(key for _, key in take(DRAWS, "C", records, seed=5))
         whole = sum(rank**-ZIPFIAN_CONSTANT for rank in range(1, records + 1))
-        rest = (1 - whole / ALL_ITEMS) / records  # some of the other items share the key
+        rest = (1 - whole / ZIPFIAN_ZETA) / records  # some of the other items share the key
         for rank, (_, count) in enumerate(counts.most_common(2), 1):
-            assert sigmas(count, rank**-ZIPFIAN_CONSTANT / ALL_ITEMS + rest) < 4
+            assert sigmas(count, rank**-ZIPFIAN_CONSTANT / ZIPFIAN_ZETA + rest) < 4
         assert len(counts) == records, "no record is left out"
         assert 0.4 < sum(count for key, count in counts.items() if key < records // 2) / DRAWS < 0.6
 

@@ -14,7 +14,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.lab.bench.session import enough_machines
+from rayraft.lab.bench.session import reserve_machines
 from rayraft.ray.placement import MACHINE_LABEL, NODE_ID_LABEL
 from tests.clusters.support import BIN, PATIENCE, WORKERS, autoscaled, homes, live_actors
 from tests.ray.machines import alone
@@ -52,7 +52,7 @@ def grow(version: int, path: Path) -> None:
         with pytest.raises(rayraft.NotEnoughMachines):  # an error of the timeout would come after the test's own
             ledger.cluster.scale(7, timeout_s=3000)
         assert ledger.cluster.configuration().members() == [1, 2, 3]
-        with enough_machines(7, print):
+        with reserve_machines(7, print):
             assert len(cluster.workers()) == 4
         wait_until(lambda: not has_demand(), what="the withdrawal of the demand")
         assert requested_bundles(version) == [{"own": 1}]

@@ -17,15 +17,15 @@ from rayraft.cli.common import PANEL_LAB, Function, build_help, command, err, fl
 from rayraft.cli.lab.demo import DataDir, Keep, RunAddress
 from rayraft.console import make_console
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.aims import QUICK_SECTIONS, quick, summary
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.compare import compare, least_repeats
-from rayraft.lab.bench.page import write_report
+from rayraft.lab.bench.compare import compare, min_repeats
+from rayraft.lab.bench.html_report import write_report
 from rayraft.lab.bench.plan import OPTIONS
 from rayraft.lab.bench.report import Report, without_options
 from rayraft.lab.bench.sections import SECTIONS, Plan
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run
+from rayraft.lab.bench.targets import QUICK_SECTIONS, quick_plan, targets_table
 from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
 
 # Help panel titles.
@@ -108,7 +108,7 @@ def measure(
         int,
         typer.Option(
             metavar="N",
-            help=f"Run all sections this many times and print the medians. Use {least_repeats()} or more to compare "
+            help=f"Run all sections this many times and print the medians. Use {min_repeats()} or more to compare "
             "two runs with `rayraft bench compare`.",
             min=1,
         ),
@@ -182,16 +182,16 @@ def measure(
         if address is not None:
             raise BadConfiguration("--machines starts its own Ray cluster: remove --address")
         raise typer.Exit(_run_on_machines(machines, cores))
-    if repeats < least_repeats():
+    if repeats < min_repeats():
         typer.echo(
-            f"To compare this run with another, `rayraft bench compare` needs {least_repeats()} repeats in each run: "
-            f"add --repeats {least_repeats()} --json FILE"
+            f"To compare this run with another, `rayraft bench compare` needs {min_repeats()} repeats in each run: "
+            f"add --repeats {min_repeats()} --json FILE"
         )
     report = Report.of(plan)
     try:
         with bench_session(address) as console:
             run(plan, names, console, repeats, report)
-            targets = summary(report, only_measured=True)
+            targets = targets_table(report, only_measured=True)
             if targets.row_count:
                 console.print(targets)
     except BaseException:
@@ -299,10 +299,10 @@ def quick_run(
     and whether the target is met.
     """
     sizes = {"snapshot_keys": keys, "recovery_commands": 4 * keys, "memory_commands": 2 * keys}
-    plan = quick(Plan.of(data_dir, **{**sizes, **options}))
+    plan = quick_plan(Plan.of(data_dir, **{**sizes, **options}))
     names = check_sections(name.strip() for name in only.split(","))
     plan.check(names)
     with bench_session(address) as console:
         report = run(plan, names, console)
-        console.print(summary(report))
+        console.print(targets_table(report))
     _exit_if_data_lost(report)

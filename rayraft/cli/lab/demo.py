@@ -76,5 +76,5 @@ def demo(
     )
     with bench_session(address) as console:
         outcomes = run_demo(plan, out_dir, console)
-    if not all(outcome.good for outcome in outcomes):
+    if not all(outcome.passed for outcome in outcomes):
         raise typer.Exit(1)

@@ -27,19 +27,28 @@ from rich.table import Table
 from rayraft.console import table
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.figures import Series
+from rayraft.lab.bench.metrics import Series
 from rayraft.lab.bench.results import as_html, as_text
 
-LEVEL: Final = 0.05
-TOO_FEW: Final = "too few repeats to tell"
-MAX_WAYS: Final = 200_000  # beyond this, assignments are sampled at random
+SIGNIFICANCE_LEVEL: Final = 0.05
+TOO_FEW_REPEATS: Final = "too few repeats to tell"
+MAX_PERMUTATIONS: Final = 200_000  # beyond this, assignments are sampled at random
 Source: TypeAlias = "str | Path | Mapping[str, Any]"  # a file, or its parsed content
 # A fair comparison needs these to match. The commit and the command line may differ.
-SURROUNDINGS: Final = ("ray", "rocksdict", "python", "system", "processor", "cores", "niceness", "RAY_worker_niceness")
+ENVIRONMENT_KEYS: Final = (
+    "ray",
+    "rocksdict",
+    "python",
+    "system",
+    "processor",
+    "cores",
+    "niceness",
+    "RAY_worker_niceness",
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class SavedRun:
     """A benchmark run loaded from its JSON."""
 
     surroundings: dict[str, Any]
@@ -50,7 +59,7 @@ class Run:
     path: str = ""
 
     @classmethod
-    def read(cls, source: Source, name: str) -> Run:
+    def read(cls, source: Source, name: str) -> SavedRun:
         """Load a result or a `rayraft bench --json` file. Raises BadConfiguration for anything else."""
         name = name if isinstance(source, Mapping) else str(source)
         try:
@@ -78,58 +87,58 @@ class Change:
 
     @property
     def verdict(self) -> str:
-        if lowest_p(len(self.before.values), len(self.after.values)) >= LEVEL:
-            return TOO_FEW
-        if self.p >= LEVEL or self.after.median == self.before.median:
+        if min_p_value(len(self.before.values), len(self.after.values)) >= SIGNIFICANCE_LEVEL:
+            return TOO_FEW_REPEATS
+        if self.p >= SIGNIFICANCE_LEVEL or self.after.median == self.before.median:
             return "within the noise"
         return "better" if (self.after.median > self.before.median) is self.before.more_is_better else "worse"
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Comparison:
-    before: Run
-    after: Run
+    before: SavedRun
+    after: SavedRun
     changes: list[Change]
 
     @property
     def differences(self) -> list[str]:
         """The settings and environment details that differ, and so could explain a change."""
         before, after = self.before, self.after
-        found = [(name, before.surroundings.get(name), after.surroundings.get(name)) for name in SURROUNDINGS]
+        pairs = [(name, before.surroundings.get(name), after.surroundings.get(name)) for name in ENVIRONMENT_KEYS]
         settings = sorted(before.settings.keys() | after.settings.keys())
-        found += [(name, before.settings.get(name), after.settings.get(name)) for name in settings]
-        return [f"{name}: {one} and {other}" for name, one, other in found if one != other]
+        pairs += [(name, before.settings.get(name), after.settings.get(name)) for name in settings]
+        return [f"{name}: {one} and {other}" for name, one, other in pairs if one != other]
 
     @property
     def warnings(self) -> list[str]:
         """Failures in either run, and sections with metrics that only one run has."""
-        found = []
+        messages = []
         for run in (self.before, self.after):
             if run.broken:
-                found.append(
+                messages.append(
                     f"{run.path}: acknowledged writes were lost in {', '.join(map(section_label, run.broken))}"
                 )
             if run.ended_early:
-                found.append(f"{run.path}: the run ended early {run.ended_early}")
+                messages.append(f"{run.path}: the run ended early {run.ended_early}")
         for run, other in ((self.before, self.after), (self.after, self.before)):
             if missing := sorted({name.partition(".")[0] for name in run.figures.keys() - other.figures.keys()}):
                 sections = ", ".join(map(section_label, missing))
-                found.append(f"some metrics of these sections are only in {run.path}: {sections}")
-        return found
+                messages.append(f"some metrics of these sections are only in {run.path}: {sections}")
+        return messages
 
     def table(self, *, only_changed: bool = False) -> Table:
         before, after = (run.surroundings.get("commit", "") for run in (self.before, self.after))
         title = f"{self.before.path} (commit {before}) → {self.after.path} (commit {after})"
-        found = table(title, "", "before", "after", "change", "p", "")
-        colours = {"better": "green", "worse": "bold red"}
+        output = table(title, "", "before", "after", "change", "p", "")
+        colors = {"better": "green", "worse": "bold red"}
         for change in self.changes:
-            if only_changed and change.verdict not in colours:
+            if only_changed and change.verdict not in colors:
                 continue
-            colour = colours.get(change.verdict, "dim")
+            color = colors.get(change.verdict, "dim")
             shown = [str(series) for series in (change.before, change.after)]
             figures = (f"{change.relative:+.1%}", f"{change.p:.3f}")
-            found.add_row(change.name, *shown, *figures, f"[{colour}]{change.verdict}[/]")
-        return found
+            output.add_row(change.name, *shown, *figures, f"[{color}]{change.verdict}[/]")
+        return output
 
     def print(self, console: Console, *, only_changed: bool = False) -> None:
         for line in self.warnings:
@@ -137,7 +146,7 @@ class Comparison:
         for line in self.differences:
             console.print(f"[yellow]the runs differ in {escape(line)}[/]", highlight=False)
         console.print(self.table(only_changed=only_changed))
-        console.print(self.closing(), highlight=False)
+        console.print(self.footnote(), highlight=False)
 
     def __repr__(self) -> str:
         return as_text(self.print)
@@ -145,15 +154,15 @@ class Comparison:
     def _repr_html_(self) -> str:
         notes = [*self.warnings, *(f"the runs differ in {line}" for line in self.differences)]
         before = "".join(f"<p>{html.escape(note)}</p>" for note in notes)
-        return f"{before}{as_html(self.table())}<p>{html.escape(self.closing())}</p>"
+        return f"{before}{as_html(self.table())}<p>{html.escape(self.footnote())}</p>"
 
-    def closing(self) -> str:
-        tested = [change for change in self.changes if change.verdict != TOO_FEW]
+    def footnote(self) -> str:
+        tested = [change for change in self.changes if change.verdict != TOO_FEW_REPEATS]
         if not tested:
-            return f"Too few repeats to tell a change from noise. Run both with --repeats {least_repeats()} or more."
+            return f"Too few repeats to tell a change from noise. Run both with --repeats {min_repeats()} or more."
         return (
-            f"p is the probability of a difference this large by chance; a metric counts as changed if p < {LEVEL}. "
-            f"Of these {len(tested)} metrics, about {LEVEL * len(tested):.0f} will appear changed by chance, so "
+            f"p is the probability of a difference this large by chance; a metric counts as changed if p < {SIGNIFICANCE_LEVEL}. "
+            f"Of these {len(tested)} metrics, about {SIGNIFICANCE_LEVEL * len(tested):.0f} will appear changed by chance, so "
             "trust changes that show up in several related metrics. Test: exact two-sided Mann-Whitney U over the "
             "repeats."
         )
@@ -161,7 +170,7 @@ class Comparison:
 
 def compare(before: Source, after: Source) -> Comparison:
     """Compare two results or `rayraft bench --json` files. Raises BadConfiguration if they share no metric."""
-    one, other = Run.read(before, "before"), Run.read(after, "after")
+    one, other = SavedRun.read(before, "before"), SavedRun.read(after, "after")
     shared = [name for name in one.figures if name in other.figures]
     if not shared:
         raise BadConfiguration(f"{one.path} and {other.path} have no metric in common")
@@ -169,14 +178,14 @@ def compare(before: Source, after: Source) -> Comparison:
     return Comparison(one, other, [Change(*pair, p_value(pair[1].values, pair[2].values)) for pair in pairs])
 
 
-def lowest_p(before: int, after: int) -> float:
+def min_p_value(before: int, after: int) -> float:
     """Return the smallest p-value possible with these repeat counts, reached when the runs do not overlap."""
     return 2 / comb(before + after, before)
 
 
-def least_repeats() -> int:
+def min_repeats() -> int:
     """Return the number of repeats each run needs for a change to be significant."""
-    return next(repeats for repeats in count(1) if lowest_p(repeats, repeats) < LEVEL)
+    return next(repeats for repeats in count(1) if min_p_value(repeats, repeats) < SIGNIFICANCE_LEVEL)
 
 
 def p_value(some: Sequence[float], others: Sequence[float]) -> float:
@@ -184,10 +193,10 @@ def p_value(some: Sequence[float], others: Sequence[float]) -> float:
     ordered = sorted([*some, *others])
     ranks = [ordered.index(value) + (ordered.count(value) + 1) / 2 for value in (*some, *others)]
     expected = len(some) * (len(ranks) + 1) / 2
-    seen = abs(sum(ranks[: len(some)]) - expected) - 1e-9
-    if comb(len(ranks), len(some)) <= MAX_WAYS:
-        ways = list(combinations(ranks, len(some)))
-        return sum(abs(sum(way) - expected) >= seen for way in ways) / len(ways)
-    dice = Random(0)
-    hits = sum(abs(sum(dice.sample(ranks, len(some))) - expected) >= seen for _ in range(MAX_WAYS))
-    return (hits + 1) / (MAX_WAYS + 1)
+    observed = abs(sum(ranks[: len(some)]) - expected) - 1e-9
+    if comb(len(ranks), len(some)) <= MAX_PERMUTATIONS:
+        assignments = list(combinations(ranks, len(some)))
+        return sum(abs(sum(assignment) - expected) >= observed for assignment in assignments) / len(assignments)
+    rng = Random(0)
+    hits = sum(abs(sum(rng.sample(ranks, len(some))) - expected) >= observed for _ in range(MAX_PERMUTATIONS))
+    return (hits + 1) / (MAX_PERMUTATIONS + 1)

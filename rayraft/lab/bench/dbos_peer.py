@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.figures import niceness
-from rayraft.lab.bench.peer_processes import LOOPBACK, START_SECONDS, Member, NotInstalled, when_up
-from rayraft.lab.bench.peers import SOURCES
+from rayraft.lab.bench.metrics import niceness
+from rayraft.lab.bench.peer_processes import LOOPBACK, START_SECONDS, Member, NotInstalled, wait_until_up
+from rayraft.lab.bench.peers import LOAD_GENERATOR_DIR
 
 DEBIAN_POSTGRES: Final = Path("/usr/lib/postgresql")  # Debian keeps the server's binaries off the PATH
 BINARIES: Final = ("initdb", "postgres", "pg_isready")
@@ -49,7 +49,9 @@ def dbos(directory: Path) -> Iterator[Engine]:
             raise RayraftError(f"DBOS failed: {log.read_text().strip()[-500:]}") from None
 
     with contextlib.ExitStack() as stack:
-        application.start([sys.executable, str(SOURCES / "dbos_load.py")], log, as_client=True, env=_environment())
+        application.start(
+            [sys.executable, str(LOAD_GENERATOR_DIR / "dbos_load.py")], log, as_client=True, env=_environment()
+        )
         stack.callback(application.end, log.parent)
         url, server = stack.enter_context(postgres(directory))
         ask(url=url)
@@ -76,7 +78,7 @@ def postgres_binaries() -> Path:
     raise NotInstalled("Postgres is not installed (Debian: postgresql)")
 
 
-def _hand_over(*paths: Path) -> dict[str, Any]:
+def _drop_privileges(*paths: Path) -> dict[str, Any]:
     """If running as root, which Postgres refuses, chown ``paths`` to another user and return `Popen` options."""
     if os.geteuid():
         return {}
@@ -97,7 +99,7 @@ def postgres(directory: Path) -> Iterator[tuple[str, str]]:
     data, password_file, password = directory / "postgres", directory / "password", secrets.token_hex(16)
     password_file.write_text(password)
     with open(directory / "postgres.log", "w") as log:
-        options = {"env": _environment(), "cwd": "/", **_hand_over(password_file, directory)}
+        options = {"env": _environment(), "cwd": "/", **_drop_privileges(password_file, directory)}
         run = partial(subprocess.run, capture_output=True, text=True, timeout=START_SECONDS, **options)
         login = (f"--username={ROLE}", f"--pwfile={password_file}", "--auth=scram-sha-256")
         created = run([binaries / "initdb", "-D", data, *login, "--encoding=UTF8", "--no-locale"])
@@ -111,7 +113,7 @@ def postgres(directory: Path) -> Iterator[tuple[str, str]]:
     try:
         with contextlib.suppress(OSError):  # set from here: the server's user may not raise its own priority
             os.setpriority(os.PRIO_PROCESS, server.pid, priority)
-        when_up("Postgres", lambda: run([binaries / "pg_isready", *listen, "-U", ROLE]).returncode == 0)
+        wait_until_up("Postgres", lambda: run([binaries / "pg_isready", *listen, "-U", ROLE]).returncode == 0)
         about = run([binaries / "postgres", "--version"]).stdout.split()[2]
         yield f"postgresql://{ROLE}:{password}@{address}/dbos?sslmode=disable&gssencmode=disable", f"Postgres {about}"
     finally:

@@ -15,15 +15,15 @@ from rich.table import Table
 
 from rayraft.console import format_duration, format_rate, table
 from rayraft.errors import CommandTimeout, StateDiverged
-from rayraft.lab.bench.faults import Kill, kill_leader, wait_until_whole
-from rayraft.lab.bench.figures import Latency, surroundings
-from rayraft.lab.bench.load import WRITES, Load, LoadResult, Style
-from rayraft.lab.bench.pictures import draw_timeline
-from rayraft.lab.bench.plan import Plan, Target
-from rayraft.lab.bench.progress import Stage
-from rayraft.lab.bench.run import TICK_SECONDS, run_beside
+from rayraft.lab.bench.faults import LeaderKill, kill_leader, wait_until_caught_up
+from rayraft.lab.bench.load import WRITES, ClientStyle, Load, LoadResult
+from rayraft.lab.bench.metrics import Latency, environment
+from rayraft.lab.bench.plan import GroupUnderTest, Plan
+from rayraft.lab.bench.plots import draw_timeline
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.run import TICK_SECONDS, run_with_action
 from rayraft.lab.bench.stats import longest_gap, rates
-from rayraft.lab.bench.witness import Verification
+from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import WORKLOADS, Operation, Workload
 from rayraft.lab.history import Report, Verdict
 
@@ -31,7 +31,7 @@ CAPTION: Final = (
     "stale read: a read that returned a value older than an acknowledged write\n"
     "linearizable: all results match one real-time order of the operations"
 )
-GAP_SECONDS: Final = 10.0  # downtime is measured within this window after the kill
+DOWNTIME_WINDOW_SECONDS: Final = 10.0  # downtime is measured within this window after the kill
 OUTSTANDING: Final = 256
 
 
@@ -58,7 +58,7 @@ class Outcome:
     picture: str | None
 
     @property
-    def good(self) -> bool:
+    def passed(self) -> bool:
         return self.verification.intact and not self.stale_reads and self.hashes_agree
 
 
@@ -67,9 +67,9 @@ def run_demo(plan: Plan, out: Path, console: Console) -> list[Outcome]:
 
     Also write plots and ``demo.json`` to the directory ``out``.
     """
-    stage = Stage(console)
+    stage = ProgressDisplay(console)
     out.mkdir(parents=True, exist_ok=True)
-    stage.say(
+    stage.print_line(
         f"[bold]rayraft demo[/]: a key-value store on {plan.nodes} nodes, each a Ray actor with its own storage. A "
         "write is acknowledged once a majority of the nodes has it on disk. Clients send requests to the leader, "
         "whose process is killed halfway through the load.\n"
@@ -78,39 +78,39 @@ def run_demo(plan: Plan, out: Path, console: Console) -> list[Outcome]:
         reports, leader = target.handle.cluster.status(), target.handle.cluster.leader()
         pids = {node: report.pid for node, report in reports.items() if not isinstance(report, Exception)}
         processes = ", ".join(f"node {node} is process {pid}" for node, pid in sorted(pids.items()))
-        stage.say(f"[green]✓[/] {processes}; node {leader} is the leader")
-        stage.say(f"[green]✓[/] {plan.records:,} records of {plan.put_bytes:,} bytes loaded")
+        stage.print_line(f"[green]✓[/] {processes}; node {leader} is the leader")
+        stage.print_line(f"[green]✓[/] {plan.records:,} records of {plan.put_bytes:,} bytes loaded")
         durations = dict.fromkeys(plan.workloads, plan.seconds)
         durations.setdefault(WORKLOADS["W"], plan.seconds / 2)
         outcomes = [_run_one(target, workload, seconds, out) for workload, seconds in durations.items()]
-    found = {"surroundings": surroundings(), "outcomes": [asdict(one) for one in outcomes]}
-    (out / "demo.json").write_text(json.dumps(found, indent=2, default=str) + "\n")
-    _conclude(stage, outcomes)
+    saved = {"surroundings": environment(), "outcomes": [asdict(one) for one in outcomes]}
+    (out / "demo.json").write_text(json.dumps(saved, indent=2, default=str) + "\n")
+    _print_summary(stage, outcomes)
     return outcomes
 
 
-def _run_one(target: Target, workload: Workload, seconds: float, out: Path) -> Outcome:
-    load = Load(workload, target.records, Style.PIPELINED, OUTSTANDING, seconds=seconds, seed=target.seed)
+def _run_one(target: GroupUnderTest, workload: Workload, seconds: float, out: Path) -> Outcome:
+    load = Load(workload, target.records, ClientStyle.PIPELINED, OUTSTANDING, seconds=seconds, seed=target.seed)
     cluster, stage = target.handle.cluster, target.stage
-    wait_until_whole(cluster)
-    stage.say(f"\n[bold]{_title(workload)}[/] for {seconds:g} s")
+    wait_until_caught_up(cluster)
+    stage.print_line(f"\n[bold]{_title(workload)}[/] for {seconds:g} s")
 
     def announce(after: float, event: str) -> None:
-        stage.say(f"  [green]✓[/] {format_duration(after)} later: {event}" if after else f"  [red]✗[/] {event}")
+        stage.print_line(f"  [green]✓[/] {format_duration(after)} later: {event}" if after else f"  [red]✗[/] {event}")
 
     with stage.phase(f"Workload {workload.name}", seconds) as phase:
-        result, kill = run_beside(
-            target.handle, load, target.witness, lambda: kill_leader(cluster, announce), after=seconds / 2,
+        result, kill = run_with_action(
+            target.handle, load, target.verifier, lambda: kill_leader(cluster, announce), after=seconds / 2,
             on_tick=phase.advance, to_the_end=True,
         )  # fmt: skip
     verification = target.verify()
-    stage.say(f"  history linearizable: {_verdict(verification.history)}")
+    stage.print_line(f"  history linearizable: {_verdict(verification.history)}")
     with stage.phase("Comparing replica states"):
-        wait_until_whole(cluster)
+        wait_until_caught_up(cluster)
         with contextlib.suppress(StateDiverged, CommandTimeout):  # the digests below reveal any mismatch
             cluster.wait_until_equal()
         digests = cluster.digests()
-    end, times = min(kill.at + GAP_SECONDS, result.origin + result.seconds), result.recorder.times
+    end, times = min(kill.at + DOWNTIME_WINDOW_SECONDS, result.started_at + result.seconds), result.recorder.times
     latencies = {"read": result.latencies([Operation.READ]), "write": result.latencies(WRITES)}
     return Outcome(
         workload=workload.name,
@@ -118,12 +118,12 @@ def _run_one(target: Target, workload: Workload, seconds: float, out: Path) -> O
         commands=result.commands,
         seconds=result.seconds,
         rate=result.rate,
-        latency={name: Latency.of(found) for name, found in latencies.items() if found},
+        latency={name: Latency.of(samples) for name, samples in latencies.items() if samples},
         without_service=longest_gap(times, kill.at, max(kill.at, end))[0],
         killed_node=kill.node,
         new_leader=kill.new_leader,
-        led_after=kill.led_after,
-        back_after=kill.back_after,
+        led_after=kill.elected_after,
+        back_after=kill.recovered_after,
         errors=dict(result.recorder.errors),
         stale_reads=result.recorder.stale_reads,
         verification=verification,
@@ -133,14 +133,14 @@ def _run_one(target: Target, workload: Workload, seconds: float, out: Path) -> O
     )
 
 
-def _draw(stage: Stage, result: LoadResult, kill: Kill, title: str, out: Path) -> str | None:
+def _draw(stage: ProgressDisplay, result: LoadResult, kill: LeaderKill, title: str, out: Path) -> str | None:
     path = out / f"throughput-{result.load.workload.name}.png"
-    points = rates(result.recorder.times, result.origin, TICK_SECONDS)[:-1]  # the last interval is incomplete
-    events = [(kill.at + after - result.origin, event) for after, event in kill.events]
+    points = rates(result.recorder.times, result.started_at, TICK_SECONDS)[:-1]  # the last interval is incomplete
+    events = [(kill.at + after - result.started_at, event) for after, event in kill.events]
     try:
         path.write_bytes(draw_timeline(points, events, title, "Time since start (s)"))
     except ImportError as error:
-        stage.say(f"[yellow]Skipping the plot: {escape(str(error))}[/]")
+        stage.print_line(f"[yellow]Skipping the plot: {escape(str(error))}[/]")
         return None
     return str(path)
 
@@ -154,30 +154,32 @@ def _title(workload: Workload) -> str:
 # --- summary ----------------------------------------------------------------------------------------------------------
 
 
-def _conclude(stage: Stage, outcomes: list[Outcome]) -> None:
+def _print_summary(stage: ProgressDisplay, outcomes: list[Outcome]) -> None:
     stage.console.print()
     stage.console.print(_table(outcomes))
     for outcome in outcomes:
         for example in outcome.verification.examples:
-            stage.say(f"[red]{outcome.workload}: {example}[/]")
-        if story := outcome.verification.history.explain():
-            stage.say(escape(story))
+            stage.print_line(f"[red]{outcome.workload}: {example}[/]")
+        if explanation := outcome.verification.history.explain():
+            stage.print_line(escape(explanation))
     if pictures := [outcome.picture for outcome in outcomes if outcome.picture is not None]:
-        stage.say(f"Throughput over time: {', '.join(pictures)}")
-    if all(outcome.good for outcome in outcomes):
-        stage.say("[bold green]The leader was killed under load, and no acknowledged write was lost.")
+        stage.print_line(f"Throughput over time: {', '.join(pictures)}")
+    if all(outcome.passed for outcome in outcomes):
+        stage.print_line("[bold green]The leader was killed under load, and no acknowledged write was lost.")
     else:
-        stage.say("[bold red]An acknowledged write was lost, or the replicas diverged. This is a bug in rayraft.")
+        stage.print_line(
+            "[bold red]An acknowledged write was lost, or the replicas diverged. This is a bug in rayraft."
+        )
 
 
 def _table(outcomes: list[Outcome]) -> Table:
-    found = table("", "", *(f"YCSB {one.workload}" if one.workload != "W" else "writes only" for one in outcomes))
+    output = table("", "", *(f"YCSB {one.workload}" if one.workload != "W" else "writes only" for one in outcomes))
     for name, cell in _ROWS.items():
         cells = [cell(outcome) for outcome in outcomes]
         if any(cells):
-            found.add_row(name, *cells)
-    found.caption = CAPTION
-    return found
+            output.add_row(name, *cells)
+    output.caption = CAPTION
+    return output
 
 
 def _percentiles(latency: Latency | None) -> str:
@@ -186,7 +188,7 @@ def _percentiles(latency: Latency | None) -> str:
     return " / ".join(f"{each * 1e3:,.{int(each < 0.1)}f}" for each in (latency.p50, latency.p95, latency.p99))
 
 
-def _none(wrong: int) -> str:
+def _error_count(wrong: int) -> str:
     return f"[bold red]{wrong:,}[/]" if wrong else "[green]0[/]"
 
 
@@ -195,7 +197,7 @@ def _verdict(history: Report) -> str:
     return f"[{style}]{history}[/]"
 
 
-def _after(node: int | None, seconds: float | None) -> str:
+def _node_and_delay(node: int | None, seconds: float | None) -> str:
     return "-" if node is None or seconds is None else f"node {node}, after {format_duration(seconds)}"
 
 
@@ -206,12 +208,12 @@ _ROWS: Final[dict[str, Callable[[Outcome], str]]] = {
     "read p50 / p95 / p99 (ms)": lambda one: _percentiles(one.latency.get("read")),
     "write p50 / p95 / p99 (ms)": lambda one: _percentiles(one.latency.get("write")),
     "failover downtime": lambda one: format_duration(one.without_service),
-    "new leader": lambda one: _after(one.new_leader, one.led_after),
-    "killed node recovered": lambda one: _after(one.killed_node, one.back_after),
+    "new leader": lambda one: _node_and_delay(one.new_leader, one.led_after),
+    "killed node recovered": lambda one: _node_and_delay(one.killed_node, one.back_after),
     "failed operations": lambda one: ", ".join(f"{count:,} {error}" for error, count in one.errors.items()),
     "keys verified": lambda one: f"{one.verification.keys:,}",
-    "acknowledged commands lost": lambda one: _none(one.verification.lost + one.verification.damaged),
-    "stale reads": lambda one: _none(one.stale_reads),
+    "acknowledged commands lost": lambda one: _error_count(one.verification.lost + one.verification.damaged),
+    "stale reads": lambda one: _error_count(one.stale_reads),
     "history linearizable": lambda one: _verdict(one.verification.history),
     "replica state digests": lambda one: "[green]all equal[/]" if one.hashes_agree else "[bold red]DIFFERENT[/]",
 }

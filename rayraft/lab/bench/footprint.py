@@ -59,7 +59,7 @@ def _in_fork(work: Callable[[], object]) -> int:
     return int(fork(measured).wait(600))
 
 
-def factor(shape: str, way: str) -> float:
+def peak_memory_factor(shape: str, pass_name: str) -> float:
     machine, packed = ObjectMachine(Sized), pack_class(Sized)
     before = _kilobytes("status", "VmRSS")
     machine._object.data = SHAPES[shape]()
@@ -68,7 +68,7 @@ def factor(shape: str, way: str) -> float:
         file = Path(directory) / "state"
 
         def save() -> None:
-            with file.open("wb") as stream, compact_memo() if way == "pause: compact" else nullcontext():
+            with file.open("wb") as stream, compact_memo() if pass_name == "pause: compact" else nullcontext():
                 machine.save(stream)
 
         def install() -> None:
@@ -77,15 +77,19 @@ def factor(shape: str, way: str) -> float:
             with file.open("rb") as stream:
                 machine.restore(stream)
 
-        if way == "install":
+        if pass_name == "install":
             _in_fork(save)
         others = {"install": install, "upgrade": lambda: machine.rehearse(machine.pickled_state(), packed)}
-        work: Callable[[], object] = machine.digest if way.endswith("digest") else others.get(way, save)
-        return 1 + (_in_fork if way.startswith("fork") else _growth)(work) / size
+        work: Callable[[], object] = machine.digest if pass_name.endswith("digest") else others.get(pass_name, save)
+        return 1 + (_in_fork if pass_name.startswith("fork") else _growth)(work) / size
 
 
 if __name__ == "__main__":
     print("|", " | ".join(["pass", *SHAPES]), "|")
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         for name in PASSES:
-            print("|", " | ".join([name, *(f"{pool.apply(factor, (shape, name)):.2f}" for shape in SHAPES)]), "|")
+            print(
+                "|",
+                " | ".join([name, *(f"{pool.apply(peak_memory_factor, (shape, name)):.2f}" for shape in SHAPES)]),
+                "|",
+            )

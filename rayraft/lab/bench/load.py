@@ -18,7 +18,7 @@ READS: Final = (Operation.READ, Operation.READ_MODIFY_WRITE)
 WRITES: Final = (Operation.UPDATE, Operation.INSERT, Operation.READ_MODIFY_WRITE)
 
 
-class Style(enum.Enum):
+class ClientStyle(enum.Enum):
     CLOSED = "closed loop"  # each thread waits for a reply before its next call
     AWAITED = "awaited"  # a closed loop with coroutines in one event loop instead of threads
     PIPELINED = "pipelined"  # one thread keeps many calls in flight; the client batches them
@@ -26,7 +26,7 @@ class Style(enum.Enum):
     MANY = "many"  # one atomic command with many puts and one result, like a transaction in other stores
 
 
-BATCHES: Final = (Style.PACKED, Style.MANY)
+BATCHED_STYLES: Final = (ClientStyle.PACKED, ClientStyle.MANY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class Load:
 
     workload: Workload
     records: int
-    style: Style = Style.PIPELINED
+    style: ClientStyle = ClientStyle.PIPELINED
     width: int = 64  # client threads or coroutines, calls in flight, or batches in flight
     batch: int = 1000  # puts per batch
     seconds: float | None = None
@@ -56,9 +56,9 @@ class Load:
             raise BadConfiguration(
                 f"{self.all_writers} writers need at least one record each, but there are only {self.records}"
             )
-        if self.style in BATCHES and not self.is_plain_puts:
+        if self.style in BATCHED_STYLES and not self.is_plain_puts:
             raise BadConfiguration(f"batches need plain puts, not workload {self.workload.name}")
-        if self.style is Style.MANY and self.records < (needed := self.batch * self.all_writers):
+        if self.style is ClientStyle.MANY and self.records < (needed := self.batch * self.all_writers):
             raise BadConfiguration(
                 f"a command can put each key only once, so this load needs {needed} records, not {self.records}"
             )
@@ -70,7 +70,7 @@ class Load:
 
     @property
     def writers(self) -> int:
-        return 1 if self.style is Style.PIPELINED else self.width
+        return 1 if self.style is ClientStyle.PIPELINED else self.width
 
     @property
     def all_writers(self) -> int:
@@ -101,7 +101,7 @@ class Recorder:
 @dataclass(frozen=True, slots=True)
 class LoadResult:
     load: Load
-    origin: float  # start time
+    started_at: float  # start time
     seconds: float
     recorder: Recorder
 
@@ -120,7 +120,7 @@ class LoadResult:
 
     def latencies(self, kinds: Iterable[Operation] = Operation) -> array[float]:
         """Return the combined latencies of the given operation types."""
-        found = array("d")
+        combined = array("d")
         for kind in kinds:
-            found.extend(self.recorder.latencies.get(kind, ()))
-        return found
+            combined.extend(self.recorder.latencies.get(kind, ()))
+        return combined

@@ -13,19 +13,19 @@ from dataclasses import dataclass
 from queue import SimpleQueue
 from typing import Any, Final, TypeAlias, TypeVar
 
-from rayraft.lab.bench.figures import Latency
+from rayraft.lab.bench.metrics import Latency
 from rayraft.lab.bench.progress import Phase
 from rayraft.lab.bench.stats import clock
 
 T = TypeVar("T")
 Call: TypeAlias = Callable[[], Any]
-WARM_UP: Final = 20  # unmeasured calls of each kind
-PATIENCE: Final = 2.0  # an open loop stops after this multiple of its duration, even if calls remain
+WARM_UP_CALLS: Final = 20  # unmeasured calls of each kind
+MAX_OVERRUN_FACTOR: Final = 2.0  # an open loop stops after this multiple of its duration, even if calls remain
 LATE: Final = "not sent in time"  # error key for those remaining calls
 
 
 @dataclass(frozen=True, slots=True)
-class Calls:
+class CallStats:
     """Throughput, latency and errors for a set of calls."""
 
     rate: float  # replies per second
@@ -33,7 +33,7 @@ class Calls:
     errors: dict[str, int]  # not a Counter, which `asdict` turns into something that JSON cannot encode
 
     @classmethod
-    def of(cls, latencies: Sequence[float], seconds: float, errors: Mapping[str, int]) -> Calls:
+    def of(cls, latencies: Sequence[float], seconds: float, errors: Mapping[str, int]) -> CallStats:
         return cls(len(latencies) / seconds, Latency.of(latencies), dict(errors))
 
     @property
@@ -45,7 +45,7 @@ def interleave(calls: Sequence[Call], count: int, blocks: int, phase: Phase | No
     """Make each call ``count`` times, alternating in blocks so that machine noise affects all calls equally."""
     measured: list[list[float]] = [[] for _ in calls]
     for call in calls:  # actors that are still starting would skew the first samples
-        for _ in range(WARM_UP):
+        for _ in range(WARM_UP_CALLS):
             call()
     for _ in range(blocks):
         for call, latencies in zip(calls, measured, strict=True):
@@ -59,7 +59,7 @@ def interleave(calls: Sequence[Call], count: int, blocks: int, phase: Phase | No
     return [Latency.of(latencies) for latencies in measured]
 
 
-def in_threads(calls: Sequence[Call], seconds: float) -> Calls:
+def in_threads(calls: Sequence[Call], seconds: float) -> CallStats:
     """Repeat each call in its own thread for ``seconds``. Errors propagate."""
     begin, latencies = clock(), list[float]()
 
@@ -70,10 +70,10 @@ def in_threads(calls: Sequence[Call], seconds: float) -> Calls:
 
     with ThreadPoolExecutor(len(calls)) as pool:
         list(pool.map(repeat, calls))
-    return Calls.of(latencies, clock() - begin, {})
+    return CallStats.of(latencies, clock() - begin, {})
 
 
-def in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: float) -> Calls:
+def in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: float) -> CallStats:
     """Run closed-loop coroutines for ``seconds``. ``send`` receives the caller's index.
 
     The event loop runs in its own thread, because a notebook already has a running loop.
@@ -89,10 +89,10 @@ def in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: 
             else:
                 latencies.append(clock() - begin)
 
-    async def together() -> Calls:
+    async def together() -> CallStats:
         begin = clock()
         await asyncio.gather(*(repeat(number, begin + seconds) for number in range(callers)))
-        return Calls.of(latencies, clock() - begin, errors)
+        return CallStats.of(latencies, clock() - begin, errors)
 
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(asyncio.run, together()).result()
@@ -100,16 +100,16 @@ def in_coroutines(send: Callable[[int], Awaitable[Any]], callers: int, seconds: 
 
 def pipelined(calls: Iterable[T], width: int) -> Iterator[T]:
     """Keep ``width`` calls in flight, yielding the oldest to wait on. Advancing ``calls`` sends a call."""
-    under_way = deque[T]()
+    in_flight = deque[T]()
     for call in calls:
-        under_way.append(call)
-        if len(under_way) >= width:
-            yield under_way.popleft()
-    while under_way:
-        yield under_way.popleft()
+        in_flight.append(call)
+        if len(in_flight) >= width:
+            yield in_flight.popleft()
+    while in_flight:
+        yield in_flight.popleft()
 
 
-def flow(send: Callable[[], T], wait: Callable[[T], Any], width: int, seconds: float) -> float:
+def pipelined_throughput(send: Callable[[], T], wait: Callable[[T], Any], width: int, seconds: float) -> float:
     """Keep ``width`` calls in flight for ``seconds`` and return the replies per second."""
     count, begin = 0, clock()
 
@@ -123,13 +123,13 @@ def flow(send: Callable[[], T], wait: Callable[[T], Any], width: int, seconds: f
     return count / (clock() - begin)
 
 
-def on_schedule(send: Callable[[random.Random], Call], rate: float, seconds: float, seed: int, phase: Phase) -> Calls:
+def open_loop(send: Callable[[random.Random], Call], rate: float, seconds: float, seed: int, phase: Phase) -> CallStats:
     """Send calls in an open loop with Poisson arrivals, without waiting for earlier replies.
 
     ``send`` returns a function that waits for the reply, which another thread calls. Latency is measured from the
     scheduled send time, so it includes queueing delay and any lag in the client.
     """
-    latencies, errors, dice = list[float](), Counter[str](), random.Random(seed)
+    latencies, errors, rng = list[float](), Counter[str](), random.Random(seed)
     sent: SimpleQueue[tuple[float, Call] | None] = SimpleQueue()
 
     def collect() -> None:
@@ -144,19 +144,19 @@ def on_schedule(send: Callable[[random.Random], Call], rate: float, seconds: flo
     collector = threading.Thread(target=collect, daemon=True)
     collector.start()
     due = begin = clock()
-    end, give_up = begin + seconds, begin + PATIENCE * seconds
-    while (due := due + dice.expovariate(rate)) < end:
+    end, deadline = begin + seconds, begin + MAX_OVERRUN_FACTOR * seconds
+    while (due := due + rng.expovariate(rate)) < end:
         now = clock()
         if due > now:
             time.sleep(due - now)
             phase.advance(now - begin, len(latencies))
-        elif now > give_up:
+        elif now > deadline:
             errors[LATE] = round((end - due) * rate)
             break
         try:
-            sent.put((due, send(dice)))
+            sent.put((due, send(rng)))
         except Exception as error:
             errors[type(error).__name__] += 1
     sent.put(None)
     collector.join()
-    return Calls.of(latencies, clock() - begin, +errors)
+    return CallStats.of(latencies, clock() - begin, +errors)

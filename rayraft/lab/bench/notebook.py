@@ -11,15 +11,15 @@ from rich.console import Console
 from rich.text import Text
 
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.page import fragment
-from rayraft.lab.bench.progress import Phase, Stage
+from rayraft.lab.bench.html_report import render_fragment
+from rayraft.lab.bench.progress import Phase, ProgressDisplay
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
 from rayraft.lab.bench.sections.own import own
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run
 
-SHOW_SECONDS: Final = 0.2
+REFRESH_SECONDS: Final = 0.2
 
 
 def measure(
@@ -34,15 +34,20 @@ def measure(
         if isinstance(each, str):
             chosen |= {name: SECTIONS[name] for name in check_sections([each])}
         elif hasattr(each, "remote") and hasattr(each, "_name"):
-            made = arguments.get(each._name, ()) if isinstance(arguments, dict) else arguments
-            chosen[each._name if each._name not in chosen else f"{each._name} {len(chosen) + 1}"] = own(each, made)
+            method_arguments = arguments.get(each._name, ()) if isinstance(arguments, dict) else arguments
+            chosen[each._name if each._name not in chosen else f"{each._name} {len(chosen) + 1}"] = own(
+                each, method_arguments
+            )
         else:
             raise BadConfiguration(
                 "benchmark takes section names, such as 'peers', and methods of a handle, such as bank.deposit, not "
                 f"{each!r}"
             )
     plan.check(name for name in chosen if name in SECTIONS)
-    report, stage = NotebookReport.of(plan), NotebookStage() if Console().is_jupyter else Stage(Console(stderr=True))
+    report, stage = (
+        NotebookReport.of(plan),
+        NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True)),
+    )
     with bench_session(address, stage):
         try:
             run(plan, chosen, Console(quiet=True), repeats, report, stage)
@@ -56,29 +61,29 @@ class NotebookReport(Report):
     """A report that renders as tables and plots in a notebook cell."""
 
     def _repr_html_(self) -> str:
-        return fragment(self)
+        return render_fragment(self)
 
 
-class NotebookStage(Stage):
+class NotebookProgress(ProgressDisplay):
     """Displays progress in a single cell output, which is cleared at the end."""
 
     def __init__(self) -> None:
         from IPython.display import HTML, display
 
         super().__init__(Console(quiet=True))
-        self._html, self._output, self._about = HTML, display(HTML(""), display_id=True), ""
+        self._html, self._output, self._status = HTML, display(HTML(""), display_id=True), ""
 
-    def say(self, line: str) -> None:
-        self._about = Text.from_markup(line).plain
+    def print_line(self, line: str) -> None:
+        self._status = Text.from_markup(line).plain
 
     @contextlib.contextmanager
     def phase(self, title: str, total: float | None = None) -> Iterator[Phase]:
         def show(done: float | None, _: str = "") -> None:
             value = f' value="{done}" max="{total}"' if done is not None and total else ""
-            self._output.update(self._html(f"<progress{value}></progress> {escape(f'{self._about} {title}')}"))
+            self._output.update(self._html(f"<progress{value}></progress> {escape(f'{self._status} {title}')}"))
 
         show(None)
         try:
-            yield Phase(show, SHOW_SECONDS)
+            yield Phase(show, REFRESH_SECONDS)
         finally:
             self._output.update(self._html(""))

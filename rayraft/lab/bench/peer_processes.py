@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 import ray
 
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.figures import niceness
+from rayraft.lab.bench.metrics import niceness
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 
 MEMBERS: Final = 3
@@ -33,7 +33,7 @@ class NotInstalled(RayraftError):
     """A peer cannot be measured here; the message says what is missing."""
 
 
-def when_up(name: str, attempt: Callable[[], T]) -> T:
+def wait_until_up(name: str, attempt: Callable[[], T]) -> T:
     """Retry ``attempt`` until it returns a truthy value, and return it. Raises NotInstalled on timeout."""
     deadline = time.monotonic() + START_SECONDS
     while time.monotonic() < deadline:
@@ -95,19 +95,19 @@ class Members:
         machines = machines_of(ray.nodes(), MACHINE_LABEL)
         apart = [machine for machine in machines if machine.host in hosts][:MEMBERS]
         here = next(machine for machine in machines if machine.host == os.uname().nodename)
-        self._are_apart = len(apart) == MEMBERS
+        self._on_separate_machines = len(apart) == MEMBERS
         self._addresses = [machine.address for machine in apart]
         self.actors = [
             ray.remote(num_cpus=0)(Member).options(**machine.place.options()).remote()
-            for machine in (apart if self._are_apart else [here] * MEMBERS)
+            for machine in (apart if self._on_separate_machines else [here] * MEMBERS)
         ]
 
     def addresses(self, count: int) -> list[list[str]]:
         """Return ``count`` free addresses for each member."""
-        if self._are_apart:
+        if self._on_separate_machines:
             asked = zip(self.actors, self._addresses, strict=True)
-            found: list[list[str]] = ray.get([actor.free_addresses.remote(at, count) for actor, at in asked])
-            return found
+            addresses: list[list[str]] = ray.get([actor.free_addresses.remote(at, count) for actor, at in asked])
+            return addresses
         free = ray.get(self.actors[0].free_addresses.remote(LOOPBACK, count * MEMBERS))
         return [free[start : start + count] for start in range(0, len(free), count)]
 

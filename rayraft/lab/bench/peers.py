@@ -32,18 +32,18 @@ from rich.markup import escape
 
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.loops import Calls
-from rayraft.lab.bench.peer_processes import MEMBERS, Members, NotInstalled, when_up
-from rayraft.lab.bench.progress import Stage
-from rayraft.lab.bench.session import Disks, reports_of
+from rayraft.lab.bench.loops import CallStats
+from rayraft.lab.bench.peer_processes import MEMBERS, Members, NotInstalled, wait_until_up
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.session import Disks, node_reports
 
-SOURCES: Final = Path(__file__).parent / "loads"
+LOAD_GENERATOR_DIR: Final = Path(__file__).parent / "loads"
 GO_LIBRARIES: Final = Path("/usr/share/gocode")  # where Debian's golang-*-dev packages put their sources
 BUILD_SECONDS: Final = 900.0
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class LoadShape:
     """A load shape: ``clients`` calls in flight, each with ``batch`` puts or one read."""
 
     clients: int
@@ -61,20 +61,20 @@ class Peer(NamedTuple):
     name: str
     version: str
     commands: list[str]  # command lines of all started processes
-    put: Callable[[Shape, int, int, float], Calls]  # takes shape, value size, record count and seconds
+    put: Callable[[LoadShape, int, int, float], CallStats]  # takes shape, value size, record count and seconds
 
 
-def _calls(printed: dict[str, Any], shape: Shape) -> Calls:
+def _parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
     """Convert a load generator's output. Each put in a transaction counts, with the transaction's latency."""
-    return Calls.of(printed["latencies"] * shape.batch, printed["seconds"], {"failed": printed["errors"]})
+    return CallStats.of(printed["latencies"] * shape.batch, printed["seconds"], {"failed": printed["errors"]})
 
 
 @contextlib.contextmanager
-def peers_beside(
-    handle: Handle, disks: Disks, stage: Stage, *names: str
+def start_peers(
+    handle: Handle, disks: Disks, stage: ProgressDisplay, *names: str
 ) -> Iterator[tuple[list[Peer], dict[str, str]]]:
     """Start peers on a group's machines. Yield the running peers and the reason for each skipped one."""
-    hosts, peers, left_out = sorted({report.host for report in reports_of(handle)}), [], {}
+    hosts, peers, left_out = sorted({report.host for report in node_reports(handle)}), [], {}
     with disks.directory() as directory, contextlib.ExitStack() as stack:
         for name in names:
             start = {"etcd": etcd, "PySyncObj": pysyncobj}[name]
@@ -82,30 +82,30 @@ def peers_beside(
                 peers.append(stack.enter_context(stage.starting(f"Starting {name}", start(directory / name, hosts))))
             except NotInstalled as why:
                 left_out[name] = str(why)
-                stage.say(escape(f"Skipping {name}: {why}"))
+                stage.print_line(escape(f"Skipping {name}: {why}"))
         yield peers, left_out
 
 
 # --- etcd -------------------------------------------------------------------------------------------------------------
 
 
-def leader_of(endpoints: list[str]) -> str:
+def etcd_leader(endpoints: list[str]) -> str:
     """Return the endpoint of the leader. Raises OSError, or ValueError while there is no leader."""
     for endpoint in endpoints:
         request = Request(f"{endpoint}/v3/maintenance/status", b"{}", {"Content-Type": "application/json"})
-        with urlopen(request, timeout=5) as answer:
-            status = json.load(answer)
+        with urlopen(request, timeout=5) as response:
+            status = json.load(response)
         if status.get("leader") == status["header"]["member_id"]:
             return endpoint
     raise ValueError("etcd has no leader")
 
 
-def put_to_etcd(
-    endpoints: list[str], commands: list[str], shape: Shape, value_size: int, records: int, seconds: float
-) -> Calls:
+def run_etcd_load(
+    endpoints: list[str], commands: list[str], shape: LoadShape, value_size: int, records: int, seconds: float
+) -> CallStats:
     """Run the client, and add its command line to ``commands``."""
     options = {
-        "endpoints": leader_of(endpoints),  # going through a follower is up to a third slower
+        "endpoints": etcd_leader(endpoints),  # going through a follower is up to a third slower
         "clients": shape.clients,
         "batch": shape.batch,
         "value-size": value_size,
@@ -118,7 +118,7 @@ def put_to_etcd(
     ended = subprocess.run(command, capture_output=True, text=True, timeout=120 + 2 * seconds)
     if ended.returncode:
         raise RayraftError(f"the etcd client failed: {ended.stderr.strip()}")
-    return _calls(json.loads(ended.stdout), shape)
+    return _parse_stats(json.loads(ended.stdout), shape)
 
 
 @contextlib.contextmanager
@@ -131,9 +131,9 @@ def etcd(directory: Path, hosts: Sequence[str]) -> Iterator[Peer]:
         urls = [[f"http://{address}" for address in two] for two in members.addresses(2)]
         peers, clients = [list(each) for each in zip(*urls, strict=True)]
         commands = members.start(_etcd_commands(directory, peers, clients))
-        when_up("etcd", lambda: put_to_etcd(clients, [], Shape(1), 16, 1, 0.01).rate)
+        wait_until_up("etcd", lambda: run_etcd_load(clients, [], LoadShape(1), 16, 1, 0.01).rate)
         about = subprocess.run(["etcd", "--version"], capture_output=True, text=True, timeout=30).stdout
-        yield Peer("etcd", about.partition("\n")[0], commands, partial(put_to_etcd, clients, commands))
+        yield Peer("etcd", about.partition("\n")[0], commands, partial(run_etcd_load, clients, commands))
 
 
 def _etcd_commands(directory: Path, peers: list[str], clients: list[str]) -> list[list[str]]:
@@ -156,7 +156,7 @@ def build_client() -> Path:
 
     Raises NotInstalled.
     """
-    source = SOURCES / "etcd_load.go"
+    source = LOAD_GENERATOR_DIR / "etcd_load.go"
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rayraft"
     binary = cache / f"etcd_load-{sha256(source.read_bytes()).hexdigest()[:16]}"
     if binary.exists():
@@ -187,23 +187,25 @@ def pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[Peer]:
                 return member
         raise RayraftError("PySyncObj has no leader")
 
-    def put(shape: Shape, value_size: int, records: int, seconds: float) -> Calls:
+    def put(shape: LoadShape, value_size: int, records: int, seconds: float) -> CallStats:
         load = {"outstanding": shape.clients, "seconds": seconds, "value_size": value_size, "records": records}
-        return _calls(ray.get(leader().ask.remote(load)), shape)
+        return _parse_stats(ray.get(leader().ask.remote(load)), shape)
 
     with contextlib.closing(Members(hosts, directory)) as members:
-        program = [sys.executable, str(SOURCES / "pysyncobj_load.py")]
+        program = [sys.executable, str(LOAD_GENERATOR_DIR / "pysyncobj_load.py")]
         addresses = [address for (address,) in members.addresses(1)]
         journals = [str(directory / f"pysyncobj-{number}") for number in range(MEMBERS)]
         commands = members.start([[*program, *own, *addresses] for own in zip(journals, addresses, strict=True)])
-        when_up("PySyncObj", leader)
+        wait_until_up("PySyncObj", leader)
         yield Peer("PySyncObj", f"PySyncObj {version('pysyncobj')}, journal without fsync", commands, put)
 
 
 # --- ZooKeeper --------------------------------------------------------------------------------------------------------
 
-JAR: Final = Path("/usr/share/java/zookeeper.jar")  # from Debian's package; its manifest lists its dependencies
-MAIN: Final = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
+ZOOKEEPER_JAR: Final = Path(
+    "/usr/share/java/zookeeper.jar"
+)  # from Debian's package; its manifest lists its dependencies
+ZOOKEEPER_MAIN_CLASS: Final = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 TICK_MS: Final = 2000  # from ZooKeeper's sample configuration, like the two limits below
 
 
@@ -212,12 +214,12 @@ def kazoo_lock(directory: Path) -> Iterator[tuple[Callable[[], None], str]]:
     """Start ZooKeeper locally. Yield a kazoo lock-and-unlock function and the versions. Raises NotInstalled."""
     if importlib.util.find_spec("kazoo") is None:
         raise NotInstalled("kazoo is not installed (pip install rayraft[peers])")
-    if not JAR.is_file() or not shutil.which("java"):
+    if not ZOOKEEPER_JAR.is_file() or not shutil.which("java"):
         raise NotInstalled("ZooKeeper is not installed (Debian: zookeeper)")
     with contextlib.closing(Members((), directory)) as members:
         ports = [[address.rpartition(":")[2] for address in three] for three in members.addresses(3)]
         members.start([_configure(directory / f"zookeeper-{number}", number, ports) for number in range(MEMBERS)])
-        client = when_up("ZooKeeper", lambda: _kazoo(",".join(f"127.0.0.1:{port}" for port, _, _ in ports)))
+        client = wait_until_up("ZooKeeper", lambda: _kazoo(",".join(f"127.0.0.1:{port}" for port, _, _ in ports)))
         try:
             lock = client.Lock("/rayraft-bench")
 
@@ -256,4 +258,4 @@ def _configure(directory: Path, number: int, ports: list[list[str]]) -> list[str
         f"dataDir={directory}\nclientPortAddress=127.0.0.1\nclientPort={ports[number][0]}\n"
         f"tickTime={TICK_MS}\ninitLimit=10\nsyncLimit=5\nadmin.enableServer=false\n4lw.commands.whitelist=envi\n{servers}"
     )
-    return ["java", "-cp", str(JAR), MAIN, str(directory / "zoo.cfg")]
+    return ["java", "-cp", str(ZOOKEEPER_JAR), ZOOKEEPER_MAIN_CLASS, str(directory / "zoo.cfg")]

@@ -13,30 +13,30 @@ from typing import Any, Final
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.load import Load, LoadResult, Style
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.load import ClientStyle, Load, LoadResult
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.run import run_load
-from rayraft.lab.bench.session import Disks, store
-from rayraft.lab.bench.witness import BENCH_EVERY, Verification, Witness
+from rayraft.lab.bench.session import Disks, temporary_group
+from rayraft.lab.bench.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT, WORKLOADS, Workload
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.settings import SIZES, Settings, bad_size
 
 PUT_BYTES: Final = 256
-STORED_BYTES: Final = 64 << 20  # cap on the total size of all records, so large values mean fewer records
+MAX_STORED_BYTES: Final = 64 << 20  # cap on the total size of all records, so large values mean fewer records
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class GroupUnderTest:
     """A group under test, preloaded with records."""
 
     handle: Handle
-    witness: Witness
+    verifier: WriteVerifier
     records: int
     seed: int
-    stage: Stage
+    stage: ProgressDisplay
 
-    def puts(self, style: Style, width: int, batch: int = 1000, **options: Any) -> Load:
+    def put_load(self, style: ClientStyle, width: int, batch: int = 1000, **options: Any) -> Load:
         """Return a put-only load."""
         return Load(PUT, self.records, style, width, batch, **{"seed": self.seed, **options})
 
@@ -47,11 +47,11 @@ class Target:
             def show(elapsed: float, done: int) -> None:
                 phase.advance(elapsed if load.seconds else done, done)
 
-            return run_load(self.handle, load, self.witness, show)
+            return run_load(self.handle, load, self.verifier, show)
 
     def verify(self) -> Verification:
         with self.stage.phase("Verifying all keys", self.records) as phase:
-            return self.witness.verify(self.handle, phase.advance)
+            return self.verifier.verify(self.handle, phase.advance)
 
 
 class SharedGroup:
@@ -61,7 +61,7 @@ class SharedGroup:
         self._stack = contextlib.ExitStack()
         self._kind: object = None
 
-    def get(self, kind: object, new: AbstractContextManager[Target]) -> Target:
+    def get(self, kind: object, new: AbstractContextManager[GroupUnderTest]) -> GroupUnderTest:
         if self._kind != kind:
             self.close()
             self._target, self._kind = self._stack.enter_context(new), kind
@@ -151,7 +151,9 @@ class Plan:
         **options: Any,
     ) -> Plan:
         """Build a plan from `rayraft bench` options. Raises BadConfiguration if one is unknown or invalid."""
-        chosen = {one.name: _checked(name, options.pop(name), one) for name, one in OPTIONS.items() if name in options}
+        chosen = {
+            one.name: _parse_option(name, options.pop(name), one) for name, one in OPTIONS.items() if name in options
+        }
         if options:
             raise BadConfiguration(f"unknown option {', '.join(options)}: choose from {', '.join(sorted(OPTIONS))}")
         disks = Disks(Path(data_dir) if data_dir else None, keep)
@@ -169,14 +171,14 @@ class Plan:
             if section in ("idle", "memory", "writes") and sys.platform != "linux":
                 raise BadConfiguration(f"section {section} needs Linux, not {sys.platform}: choose other sections")
             needed = writers.get(section, self.in_flight)
-            found = self.peer_records if section == "peers" else self.put_records
-            if found < needed:
+            available = self.peer_records if section == "peers" else self.put_records
+            if available < needed:
                 raise BadConfiguration(
-                    f"section {section_label(section)}: {needed} writers need at least {needed} records, not {found}"
+                    f"section {section_label(section)}: {needed} writers need at least {needed} records, not {available}"
                 )
 
     @property
-    def many(self) -> int:
+    def put_many_size(self) -> int:
         """The number of puts per `put_many` command: `batch`, capped at the number of keys per writer."""
         return max(1, min(self.batch, self.put_records // self.in_flight))
 
@@ -188,7 +190,7 @@ class Plan:
     @property
     def put_records(self) -> int:
         """The record count for a group: within `MAX_STORED_BYTES`, but enough for every writer."""
-        return min(self.records, max(4 * self.in_flight, STORED_BYTES // self.put_bytes))
+        return min(self.records, max(4 * self.in_flight, MAX_STORED_BYTES // self.put_bytes))
 
     def with_settings(self, **changes: Any) -> Plan:
         return replace(self, settings=replace(self.settings, **changes))
@@ -198,22 +200,26 @@ class Plan:
         if self.shared is not None:
             self.shared.close()
 
-    def start(self, stage: Stage, cls: type = KeyValue, **options: Any) -> AbstractContextManager[Any]:
+    def start(self, stage: ProgressDisplay, cls: type = KeyValue, **options: Any) -> AbstractContextManager[Any]:
         """Start a group (or a sharded object, with ``shards``) with `rayraft.start` options; yield its handle."""
         self.release()
         title = f"Starting {options['shards']} shards" if "shards" in options else f"Starting {self.nodes} nodes"
-        return stage.starting(title, store(self.disks, cls, nodes=self.nodes, settings=self.settings, **options))
+        return stage.starting(
+            title, temporary_group(self.disks, cls, nodes=self.nodes, settings=self.settings, **options)
+        )
 
     @contextlib.contextmanager
-    def group(self, stage: Stage, records: int = 0, every: int = BENCH_EVERY, **options: Any) -> Iterator[Target]:
+    def group(
+        self, stage: ProgressDisplay, records: int = 0, every: int = HISTORY_SAMPLE_INTERVAL, **options: Any
+    ) -> Iterator[GroupUnderTest]:
         """Start a store and load all records. The history of one in ``every`` keys is checked."""
-        records, witness = records or self.put_records, Witness(self.put_bytes, self.seed, every)
+        records, verifier = records or self.put_records, WriteVerifier(self.put_bytes, self.seed, every)
         with self.start(stage, **options) as handle:
             with stage.phase(f"Loading {records:,} records of {self.put_bytes:,} bytes", records) as phase:
-                witness.load(handle.options(in_parts=True) if "shards" in options else handle, records, phase.advance)
-            yield Target(handle, witness, records, self.seed, stage)
+                verifier.load(handle.options(in_parts=True) if "shards" in options else handle, records, phase.advance)
+            yield GroupUnderTest(handle, verifier, records, self.seed, stage)
 
-    def shared_group(self, stage: Stage, records: int = 0) -> AbstractContextManager[Target]:
+    def shared_group(self, stage: ProgressDisplay, records: int = 0) -> AbstractContextManager[GroupUnderTest]:
         """Like `group`, but reuse the shared group and its data if the settings match."""
         new, kind = self.group(stage, records), (self.nodes, self.put_bytes, records or self.put_records, self.settings)
         return new if self.shared is None else contextlib.nullcontext(self.shared.get(kind, new))
@@ -222,7 +228,7 @@ class Plan:
 OPTIONS: Final = {one.metadata["name"] or one.name: one for one in fields(Plan) if one.metadata}  # by user-facing name
 
 
-def _checked(name: str, given: Any, option: Field[Any]) -> Any:
+def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
     """Validate and convert an option's value. A list may be a comma-separated string, as in the CLI."""
     if name == "nodes" and given not in SIZES:
         raise bad_size(given)

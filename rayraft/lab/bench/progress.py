@@ -14,40 +14,40 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeRe
 from rayraft.console import format_rate
 
 T = TypeVar("T")
-LINE_SECONDS: Final = 5.0
-BAR_SECONDS: Final = 0.1
-RATE_SECONDS: Final = 1.0  # window for the current throughput
+LINE_INTERVAL_SECONDS: Final = 5.0
+BAR_INTERVAL_SECONDS: Final = 0.1
+RATE_WINDOW_SECONDS: Final = 1.0  # window for the current throughput
 
-Show: TypeAlias = Callable[[float, str], None]  # receives the progress and the formatted throughput
+ProgressCallback: TypeAlias = Callable[[float, str], None]  # receives the progress and the formatted throughput
 
 
 class Phase:
     """A long-running task whose progress is displayed every ``every`` seconds."""
 
-    def __init__(self, show: Show, every: float) -> None:
-        self._show, self._every, self._next = show, every, time.monotonic() + every
-        self._seen: deque[tuple[float, float]] = deque([(time.monotonic(), 0)])
+    def __init__(self, show: ProgressCallback, every: float) -> None:
+        self._show, self._interval, self._next_update = show, every, time.monotonic() + every
+        self._samples: deque[tuple[float, float]] = deque([(time.monotonic(), 0)])
 
     def advance(self, done: float, operations: float | None = None) -> None:
         """Set the progress to ``done``. The throughput shown counts ``operations``, which defaults to ``done``."""
         now, count = time.monotonic(), done if operations is None else operations
-        if now < self._next:
+        if now < self._next_update:
             return
-        self._next = now + self._every
-        while len(self._seen) > 1 and self._seen[0][0] < now - RATE_SECONDS:
-            self._seen.popleft()
-        then, before = self._seen[0]
-        self._seen.append((now, count))
+        self._next_update = now + self._interval
+        while len(self._samples) > 1 and self._samples[0][0] < now - RATE_WINDOW_SECONDS:
+            self._samples.popleft()
+        then, before = self._samples[0]
+        self._samples.append((now, count))
         self._show(done, format_rate((count - before) / (now - then)) if now > then else "")
 
 
-class Stage:
+class ProgressDisplay:
     """Displays a sequence of phases on a console."""
 
     def __init__(self, console: Console) -> None:
         self.console = console
 
-    def say(self, line: str) -> None:
+    def print_line(self, line: str) -> None:
         """Print a permanent line."""
         self.console.print(line, highlight=False)
 
@@ -69,8 +69,8 @@ class Stage:
     @contextlib.contextmanager
     def phase(self, title: str, total: float | None = None) -> Iterator[Phase]:
         if not self.console.is_terminal:
-            self.say(f"{title} …")
-            yield Phase(self._line(total), LINE_SECONDS)
+            self.print_line(f"{title} …")
+            yield Phase(self._line(total), LINE_INTERVAL_SECONDS)
             return
         rate = TextColumn("{task.fields[rate]}", justify="right")
         columns = (SpinnerColumn(), TextColumn("{task.description}"), BarColumn(30), rate, TimeRemainingColumn())
@@ -78,16 +78,16 @@ class Stage:
         quiet = {"transient": True, "redirect_stdout": False, "redirect_stderr": False}
         with Progress(*columns, console=self.console, **quiet) as progress:  # type: ignore[arg-type]
             task = progress.add_task(title, total=total, rate="")
-            yield Phase(lambda done, rate: progress.update(task, completed=done, rate=rate), BAR_SECONDS)
+            yield Phase(lambda done, rate: progress.update(task, completed=done, rate=rate), BAR_INTERVAL_SECONDS)
 
-    def _line(self, total: float | None) -> Show:
+    def _line(self, total: float | None) -> ProgressCallback:
         begin = time.monotonic()
 
         def show(done: float, rate: str) -> None:
             if total and done:
                 remaining = max(0.0, (time.monotonic() - begin) * (total - done) / done)
-                self.say(f"  {min(done / total, 1):4.0%}  {rate}  {remaining:.0f} s left")
+                self.print_line(f"  {min(done / total, 1):4.0%}  {rate}  {remaining:.0f} s left")
             else:
-                self.say(f"  {rate}")
+                self.print_line(f"  {rate}")
 
         return show

@@ -16,13 +16,13 @@ from rich.table import Table
 from rayraft.console import format_size, table
 from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.compare import Comparison, compare
-from rayraft.lab.bench.figures import Series, surroundings
+from rayraft.lab.bench.metrics import Series, environment
 from rayraft.lab.bench.plan import PUT_BYTES, Plan
 from rayraft.lab.bench.results import Results, as_text
 from rayraft.ray.ground import file_system
 
 FORMAT: Final = 2  # JSON format version
-MUCH_STEAL: Final = 0.05  # fraction of total CPU time
+STEAL_WARNING_THRESHOLD: Final = 0.05  # fraction of total CPU time
 
 
 @dataclass(slots=True, repr=False)
@@ -37,7 +37,7 @@ class Report:
     @classmethod
     def of(cls, plan: Plan) -> Report:
         """Return an empty report for a run that starts now."""
-        return cls(surroundings(), settings_of(plan))
+        return cls(environment(), settings_of(plan))
 
     # --- public API ---------------------------------------------------------------------------------------------------
 
@@ -110,7 +110,7 @@ class Report:
         """A warning if CPU steal time was high, otherwise an empty string."""
         steal = self.surroundings.get("steal", 0.0)
         text = f"CPU steal on this virtual machine was {steal:.0%}, so latencies are inflated."
-        return text if steal > MUCH_STEAL else ""
+        return text if steal > STEAL_WARNING_THRESHOLD else ""
 
     def warnings(self) -> Iterator[str]:
         """Yield the reasons why the results may be unreliable."""
@@ -127,13 +127,13 @@ class Report:
 
     def figures(self) -> dict[str, Series]:
         """Return all metrics, keyed by ``section.name``, with their values in each repeat."""
-        found: dict[str, Series] = {}
+        series: dict[str, Series] = {}
         for repeat in self.repeats:
             for section, results in repeat.items():
                 for figure in results.figures():
                     name = f"{section}.{figure.name}"
-                    found.setdefault(name, Series(figure.unit, figure.more_is_better, [])).values.append(figure.value)
-        return found
+                    series.setdefault(name, Series(figure.unit, figure.more_is_better, [])).values.append(figure.value)
+        return series
 
     def as_json(self) -> dict[str, Any]:
         figures = {
@@ -182,19 +182,21 @@ class Report:
 
     def medians(self) -> Table:
         """Return a table of all metrics with their medians and ranges."""
-        found = table(f"Medians of {len(self.repeats)} repeats", "", "median", "min", "max")
+        output = table(f"Medians of {len(self.repeats)} repeats", "", "median", "min", "max")
         for name, series in self.figures().items():
-            found.add_row(name, series.shown, *(series.unit.show(end(series.values)) for end in (min, max)))
-        return found
+            output.add_row(
+                name, series.formatted_median, *(series.unit.display(end(series.values)) for end in (min, max))
+            )
+        return output
 
 
 def settings_of(plan: Plan) -> dict[str, Any]:
-    found = asdict(replace(plan, shared=None))
-    del found["shared"]
-    disks = found.pop("disks")
+    settings = asdict(replace(plan, shared=None))
+    del settings["shared"]
+    disks = settings.pop("disks")
     directory = plan.disks.data_dir or Path(tempfile.gettempdir())
     return {
-        **found,
+        **settings,
         "workloads": [workload.name for workload in plan.workloads],
         "peers_alone": True,  # kept for JSON compatibility
         "data_dir": disks["data_dir"],

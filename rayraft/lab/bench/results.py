@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from rayraft.console import table
-from rayraft.lab.bench.figures import Figure
+from rayraft.lab.bench.metrics import Metric
 
 TEXT_WIDTH: Final = 100
 Cells: TypeAlias = Mapping[str, "Figure | str"]  # by column
@@ -35,8 +35,8 @@ class Results:
     title: str
     rows: Sequence[Row]
     notes: Sequence[str] = ()  # lines below the table
-    first: str = ""  # header of the first column
-    hidden: Sequence[Figure] = ()  # named metrics that are left out of the table
+    first_header: str = ""  # header of the first column
+    hidden: Sequence[Metric] = ()  # named metrics that are left out of the table
     x: str = ""  # the column to plot latency against; empty for a bar chart
     details: dict[str, Any] = field(default_factory=dict)  # raw measurements for the JSON
     intact: bool = True  # False if the section detected a lost write
@@ -45,21 +45,21 @@ class Results:
     def columns(self) -> list[str]:
         return list(dict.fromkeys(column for row in self.rows for column in row.cells))
 
-    def figures(self) -> Iterator[Figure]:
+    def figures(self) -> Iterator[Metric]:
         """Yield the named metrics."""
         for row in self.rows:
-            yield from (cell for cell in row.cells.values() if isinstance(cell, Figure) and cell.name)
+            yield from (cell for cell in row.cells.values() if isinstance(cell, Metric) and cell.name)
         yield from self.hidden
 
     def as_json(self) -> dict[str, Any]:
         return {**asdict(replace(self, rows=(), hidden=()))["details"], "intact": self.intact}
 
     def table(self) -> Table:
-        found = table(escape(self.title), self.first, *self.columns)
+        output = table(escape(self.title), self.first_header, *self.columns)
         for row in self.rows:
-            found.add_row(escape(row.name), *(escape(str(row.cells.get(column, ""))) for column in self.columns))
-        found.caption = escape("\n".join(self.notes)) or None
-        return found
+            output.add_row(escape(row.name), *(escape(str(row.cells.get(column, ""))) for column in self.columns))
+        output.caption = escape("\n".join(self.notes)) or None
+        return output
 
     @classmethod
     def median(cls, repeats: Sequence[Results]) -> Results:
@@ -67,25 +67,25 @@ class Results:
         last = repeats[-1]
         if len(repeats) == 1:
             return last
-        found: dict[str, dict[str, list[Row]]] = {}  # by heading and name
+        grouped: dict[str, dict[str, list[Row]]] = {}  # by heading and name
         for one in reversed(repeats):
             heading = ""
             for row in one.rows:
                 heading = heading if row.name.startswith(" ") else row.name
-                found.setdefault(heading, {}).setdefault(row.name, []).append(row)
-        rows = [_median_row(same) for below in found.values() for same in below.values()]
+                grouped.setdefault(heading, {}).setdefault(row.name, []).append(row)
+        rows = [_median_row(same) for below in grouped.values() for same in below.values()]
         notes = dict.fromkeys(note for one in repeats for note in one.notes)
         return replace(last, title=f"{last.title} (medians of {len(repeats)} repeats)", rows=rows, notes=[*notes])
 
 
 def _median_row(rows: Sequence[Row]) -> Row:
     columns = dict.fromkeys(column for row in rows for column in row.cells)
-    found = {column: _median([row.cells[column] for row in rows if column in row.cells]) for column in columns}
-    return Row(rows[0].name, found)
+    cells = {column: _median([row.cells[column] for row in rows if column in row.cells]) for column in columns}
+    return Row(rows[0].name, cells)
 
 
-def _median(cells: Sequence[Figure | str]) -> Figure | str:
-    figures = [cell for cell in cells if isinstance(cell, Figure) and cell.value == cell.value]
+def _median(cells: Sequence[Metric | str]) -> Metric | str:
+    figures = [cell for cell in cells if isinstance(cell, Metric) and cell.value == cell.value]
     if figures:
         return replace(figures[-1], value=median(figure.value for figure in figures))
     return cells[-1] if len({*map(str, cells)}) == 1 else ""
@@ -101,17 +101,20 @@ def as_text(show: Callable[[Console], None]) -> str:
     return "\n".join(line.rstrip() for line in file.getvalue().splitlines()).strip("\n")
 
 
-def as_html(found: Table) -> str:
+def as_html(source: Table) -> str:
     """Render a table as HTML."""
-    rows = [[column.header for column in found.columns], *zip(*(column.cells for column in found.columns), strict=True)]
+    rows = [
+        [column.header for column in source.columns],
+        *zip(*(column.cells for column in source.columns), strict=True),
+    ]
     lines = []
     for number, row in enumerate(rows):
         tag = "td" if number else "th"
         first, *others = (escape_html(_plain(cell)).replace("  ", "&emsp;") for cell in row)
         cells = "".join(f"<{tag}>{cell}</{tag}>" for cell in others)
         lines.append(f'<tr><{tag} style="text-align: left">{first}</{tag}>{cells}</tr>')
-    title = f"<p><b>{escape_html(_plain(found.title))}</b></p>" if found.title else ""
-    notes = escape_html(_plain(found.caption)).replace("\n", "<br>")
+    title = f"<p><b>{escape_html(_plain(source.title))}</b></p>" if source.title else ""
+    notes = escape_html(_plain(source.caption)).replace("\n", "<br>")
     return f'{title}<div style="overflow-x: auto"><table>{"".join(lines)}</table></div><p><small>{notes}</small></p>'
 
 

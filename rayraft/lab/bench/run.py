@@ -15,19 +15,19 @@ from itertools import islice
 from typing import Any, Final, TypeAlias, TypeVar
 
 from rayraft.errors import ClientClosed
-from rayraft.lab.bench.load import BATCHES, READS, WRITES, Load, LoadResult, Recorder, Style
+from rayraft.lab.bench.load import BATCHED_STYLES, READS, WRITES, ClientStyle, Load, LoadResult, Recorder
 from rayraft.lab.bench.loops import pipelined
-from rayraft.lab.bench.rounds import Puts, Rounds
+from rayraft.lab.bench.prepared_puts import PreparedPuts, PutGenerator
 from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.witness import Witness
+from rayraft.lab.bench.verifier import WriteVerifier
 from rayraft.lab.bench.ycsb import Operation, key_name, operations
 
 T = TypeVar("T")
 TICK_SECONDS: Final = 0.1
-CLOSED_SET: Final = 32  # puts prepared together; smaller sets cost up to 20% of the throughput
-SETS_UNDER_WAY: Final = 16  # number of sets that a pipeline's in-flight puts are split into
+CLOSED_LOOP_SET_SIZE: Final = 32  # puts prepared together; smaller sets cost up to 20% of the throughput
+SETS_IN_FLIGHT: Final = 16  # number of sets that a pipeline's in-flight puts are split into
 
-Answer: TypeAlias = "tuple[Any, Exception | None] | None"  # None before the first call
+Reply: TypeAlias = "tuple[Any, Exception | None] | None"  # None before the first call
 # A sequential caller that does no I/O itself: it yields a handle method with its arguments and receives the `Reply`.
 # This lets threads, coroutines and pipelines share the bookkeeping.
 Caller: TypeAlias = Generator[tuple[Any, tuple[Any, ...]], Any, None]
@@ -36,7 +36,7 @@ Caller: TypeAlias = Generator[tuple[Any, tuple[Any, ...]], Any, None]
 def run_load(
     handle: Any,
     load: Load,
-    witness: Witness,
+    verifier: WriteVerifier,
     on_tick: Callable[[float, int], None] = lambda elapsed, done: None,
     until: Callable[[], bool] = lambda: False,
 ) -> LoadResult:
@@ -45,10 +45,14 @@ def run_load(
     ``on_tick(elapsed seconds, completed operations)`` is called ten times per second. A command that times out counts
     as an error: it is unacknowledged and its outcome is unknown.
     """
-    run = Run(handle, load, witness)
+    run = LoadRun(handle, load, verifier)
     writers = [Writer(run, index) for index in range(load.writers)]
-    works = [lambda: asyncio.run(_together(writers))] if load.style is Style.AWAITED else [one.write for one in writers]
-    threads = [threading.Thread(target=run.guard, args=(work,), daemon=True) for work in works]
+    works = (
+        [lambda: asyncio.run(_run_async_writers(writers))]
+        if load.style is ClientStyle.AWAITED
+        else [one.write for one in writers]
+    )
+    threads = [threading.Thread(target=run.run_catching, args=(work,), daemon=True) for work in works]
     gc.freeze()  # Otherwise a collection scans the verifier's million records and stalls every thread for 0.4 s.
     run.start()
     for thread in threads:
@@ -57,9 +61,9 @@ def run_load(
         while alive := [thread for thread in threads if thread.is_alive()]:
             alive[0].join(TICK_SECONDS)
             on_tick(clock() - run.origin, sum(writer.done for writer in writers))
-            run.over = run.over or until()
+            run.stopped = run.stopped or until()
     finally:
-        run.over = True
+        run.stopped = True
         for thread in threads:
             thread.join()
         gc.unfreeze()
@@ -67,14 +71,14 @@ def run_load(
         raise run.error
     seconds, total = clock() - run.origin, Recorder()
     for writer in writers:
-        total.add(writer.book())
+        total.add(writer.collect_results())
     return LoadResult(load, run.origin, seconds, total)
 
 
-def run_beside(
+def run_with_action(
     handle: Any,
     load: Load,
-    witness: Witness,
+    verifier: WriteVerifier,
     act: Callable[[], T],
     *,
     after: float = 0.0,
@@ -94,16 +98,16 @@ def run_beside(
                 acting.append(pool.submit(act))
             on_tick(elapsed, done)
 
-        result = run_load(handle, load, witness, tick, lambda: not to_the_end and any(one.done() for one in acting))
+        result = run_load(handle, load, verifier, tick, lambda: not to_the_end and any(one.done() for one in acting))
         return result, acting[0].result()
 
 
-class Run:
+class LoadRun:
     """State shared by all writers of a load."""
 
-    def __init__(self, handle: Any, load: Load, witness: Witness) -> None:
-        self.handle, self.load, self.witness = handle, load, witness
-        self.origin, self.deadline, self.over = 0.0, float("inf"), False
+    def __init__(self, handle: Any, load: Load, verifier: WriteVerifier) -> None:
+        self.handle, self.load, self.verifier = handle, load, verifier
+        self.origin, self.deadline, self.stopped = 0.0, float("inf"), False
         self.error: BaseException | None = None
 
     def start(self) -> None:
@@ -112,46 +116,46 @@ class Run:
         self.deadline = self.origin + (self.load.seconds or float("inf"))
 
     def is_over(self) -> bool:
-        return self.over or clock() >= self.deadline
+        return self.stopped or clock() >= self.deadline
 
-    def guard(self, work: Callable[[], None]) -> None:
+    def run_catching(self, work: Callable[[], None]) -> None:
         try:
             work()
         except BaseException as error:
-            self.error, self.over = error, True
+            self.error, self.stopped = error, True
 
 
-async def _together(writers: list[Writer]) -> None:
-    await asyncio.gather(*(writer.await_each() for writer in writers))
+async def _run_async_writers(writers: list[Writer]) -> None:
+    await asyncio.gather(*(writer.run_closed_loop_async() for writer in writers))
 
 
 class Writer:
     """One writer with its own operations and keys. Plain puts are prepared before the clock starts."""
 
-    def __init__(self, run: Run, index: int) -> None:
+    def __init__(self, run: LoadRun, index: int) -> None:
         load = run.load
         self.recorder = Recorder()
-        self._ended: list[Puts] = []
+        self._finished_puts: list[PreparedPuts] = []
         self._plain_puts = 0  # successful puts so far
-        self._run, self._load, self._witness = run, load, run.witness
+        self._run, self._load, self._verifier = run, load, run.verifier
         self._get, self._put = run.handle.get, run.handle.put
         self._index, self._writers = load.first + index, load.all_writers
         total = load.operations
-        self._share = None if total is None else total // load.writers + (index < total % load.writers)
+        self._quota = None if total is None else total // load.writers + (index < total % load.writers)
         if load.is_plain_puts:
-            size = load.batch if load.style in BATCHES else CLOSED_SET
-            if load.style is Style.PIPELINED:
-                size = max(1, load.width // SETS_UNDER_WAY)
+            size = load.batch if load.style in BATCHED_STYLES else CLOSED_LOOP_SET_SIZE
+            if load.style is ClientStyle.PIPELINED:
+                size = max(1, load.width // SETS_IN_FLIGHT)
             own = range(self._index, load.records, self._writers)
-            self._sets = Rounds(run.witness, own, size, load.seed).puts(self._share, run.is_over)
+            self._sets = PutGenerator(run.verifier, own, size, load.seed).puts(self._quota, run.is_over)
             self._set_size = size
 
     def write(self) -> None:
         load = self._load
-        if load.style in BATCHES:
+        if load.style in BATCHED_STYLES:
             self._put_batches()
-        elif load.style is Style.CLOSED:
-            self._make_each()
+        elif load.style is ClientStyle.CLOSED:
+            self._run_closed_loop()
         else:
             (self._pipeline_puts if load.is_plain_puts else self._pipeline)()
 
@@ -160,22 +164,22 @@ class Writer:
         """The number of operations that have succeeded so far."""
         return self._plain_puts or len(self.recorder.times)
 
-    def book(self) -> Recorder:
+    def collect_results(self) -> Recorder:
         """Return the results after the load ends. Plain puts are reported to the verifier only at this point."""
-        for puts in self._ended:
-            puts.book(self.recorder)
+        for puts in self._finished_puts:
+            puts.record(self.recorder)
         return self.recorder
 
-    def _end(self, puts: Puts, begins: Sequence[float], ends: Sequence[float]) -> None:
-        puts.end(begins, ends)
-        self._ended.append(puts)
+    def _finish_puts(self, puts: PreparedPuts, begins: Sequence[float], ends: Sequence[float]) -> None:
+        puts.set_timestamps(begins, ends)
+        self._finished_puts.append(puts)
         self._plain_puts += len(ends) - len(puts.failed)
 
     # --- closed loop --------------------------------------------------------------------------------------------------
 
-    def _make_each(self) -> None:
-        caller = self._each_put() if self._load.is_plain_puts else self._each_operation(self._operations())
-        answer: Answer = None
+    def _run_closed_loop(self) -> None:
+        caller = self._put_caller() if self._load.is_plain_puts else self._operation_caller(self._operations())
+        answer: Reply = None
         with contextlib.suppress(StopIteration):
             while True:
                 method, arguments = caller.send(answer)
@@ -184,9 +188,9 @@ class Writer:
                 except Exception as error:
                     answer = None, error
 
-    async def await_each(self) -> None:
-        caller = self._each_put() if self._load.is_plain_puts else self._each_operation(self._operations())
-        answer: Answer = None
+    async def run_closed_loop_async(self) -> None:
+        caller = self._put_caller() if self._load.is_plain_puts else self._operation_caller(self._operations())
+        answer: Reply = None
         with contextlib.suppress(StopIteration):
             while True:
                 method, arguments = caller.send(answer)
@@ -195,7 +199,7 @@ class Writer:
                 except Exception as error:
                     answer = None, error
 
-    def _each_put(self) -> Caller:
+    def _put_caller(self) -> Caller:
         run, put, error = self._run, self._put, None
         for puts in self._sets:
             begins, ends = list[float](), list[float]()
@@ -205,45 +209,45 @@ class Writer:
                 ends.append(clock())
                 if error is not None:
                     puts.failed[len(ends) - 1] = error
-                    run.over |= isinstance(error, ClientClosed)  # no more calls are possible
-                if run.over or ends[-1] >= run.deadline:
+                    run.stopped |= isinstance(error, ClientClosed)  # no more calls are possible
+                if run.stopped or ends[-1] >= run.deadline:
                     break
-            self._end(puts, begins, ends)
+            self._finish_puts(puts, begins, ends)
 
-    def _each_operation(self, drawn: Iterator[tuple[Operation, int]]) -> Caller:
-        witness, error = self._witness, None
+    def _operation_caller(self, drawn: Iterator[tuple[Operation, int]]) -> Caller:
+        verifier, error = self._verifier, None
         for operation, key in drawn:
             begin = sent = clock()
             if operation in READS:
-                newest = witness.acknowledged(key)
+                newest = verifier.acknowledged(key)
                 read, error = yield self._get, (key_name(key),)
                 if error is None:
-                    self.recorder.stale_reads += witness.saw(key, read, begin) < newest
+                    self.recorder.stale_reads += verifier.record_read(key, read, begin) < newest
                     sent = clock()
             if operation in WRITES and error is None:
-                version, value = witness.next_value(key)
+                version, value = verifier.next_value(key)
                 _, error = yield self._put, (key_name(key), value)
                 if error is None:
-                    witness.wrote(key, version, sent)
+                    verifier.record_write(key, version, sent)
                 else:
-                    witness.unsure(key, version, sent, error)
+                    verifier.record_failed_write(key, version, sent, error)
             if error is None:
                 self.recorder.succeeded(operation, (begin,), (clock(),))
             else:
                 self.recorder.errors[type(error).__name__] += 1
-                self._run.over |= isinstance(error, ClientClosed)
+                self._run.stopped |= isinstance(error, ClientClosed)
                 error = None
 
     def _operations(self) -> Iterator[tuple[Operation, int]]:
         """Yield operations until the run ends, mapping each written key to a nearby key that this writer owns."""
         load = self._load
         drawn = operations(load.workload, load.records, load.seed, client=self._index, clients=self._writers)
-        for operation, key in islice(drawn, self._share):
+        for operation, key in islice(drawn, self._quota):
             if self._run.is_over():
                 return
-            yield operation, self._own(key) if operation in WRITES else key
+            yield operation, self._nearest_owned_key(key) if operation in WRITES else key
 
-    def _own(self, key: int) -> int:
+    def _nearest_owned_key(self, key: int) -> int:
         """Return the nearest key that this writer owns, so each key has one writer and hot keys stay hot."""
         if self._writers == 1 or key >= self._load.records:  # an inserted key already belongs to its writer
             return key
@@ -252,9 +256,9 @@ class Writer:
 
     # --- pipelined ----------------------------------------------------------------------------------------------------
 
-    def _refused(self, error: Exception) -> Future[Any]:
+    def _failed_future(self, error: Exception) -> Future[Any]:
         """Return a failed future for a call that could not be sent."""
-        self._run.over |= isinstance(error, ClientClosed)
+        self._run.stopped |= isinstance(error, ClientClosed)
         refused = Future[Any]()
         refused.set_exception(error)
         return refused
@@ -271,17 +275,17 @@ class Writer:
                     puts.failed[at] = error
                 ends.append(clock())
             results.clear()  # otherwise freeing them would count toward the next set's latency
-            self._end(puts, begins, ends)
+            self._finish_puts(puts, begins, ends)
 
-    def _send_set(self, puts: Puts) -> tuple[Puts, list[float], list[Any]]:
+    def _send_set(self, puts: PreparedPuts) -> tuple[PreparedPuts, list[float], list[Any]]:
         begins, results, put = [], [], self._put.remote
         for name, value in zip(puts.names, puts.values, strict=True):
             begins.append(clock())
             try:
                 results.append(put(name, value))
             except Exception as error:
-                results.append(self._refused(error))
-            if self._run.over:
+                results.append(self._failed_future(error))
+            if self._run.stopped:
                 break
         return puts, begins, results
 
@@ -293,7 +297,7 @@ class Writer:
         # Send time, future, caller.
         reads, writes = deque[tuple[float, Any, Caller]](), deque[tuple[float, Any, Caller]]()
 
-        def resume(caller: Caller, answer: Answer) -> None:
+        def resume(caller: Caller, answer: Reply) -> None:
             try:
                 method, arguments = caller.send(answer)
             except StopIteration:
@@ -301,17 +305,17 @@ class Writer:
             try:
                 result = method.remote(*arguments)
             except Exception as error:
-                result = self._refused(error)
+                result = self._failed_future(error)
             (reads if method is self._get else writes).append((clock(), result, caller))
 
         drawn = self._operations()
         for _ in range(self._load.width):
-            resume(self._each_operation(drawn), None)
-        while under_way := [calls for calls in (reads, writes) if calls]:
-            answered = [calls for calls in under_way if calls[0][1].done()]
-            _, result, caller = min(answered or under_way, key=lambda calls: calls[0][0]).popleft()
+            resume(self._operation_caller(drawn), None)
+        while in_flight := [calls for calls in (reads, writes) if calls]:
+            answered = [calls for calls in in_flight if calls[0][1].done()]
+            _, result, caller = min(answered or in_flight, key=lambda calls: calls[0][0]).popleft()
             try:
-                answer: Answer = result.result(), None
+                answer: Reply = result.result(), None
             except Exception as error:
                 answer = None, error
             resume(caller, answer)
@@ -319,7 +323,7 @@ class Writer:
     # --- batches ------------------------------------------------------------------------------------------------------
 
     def _put_batches(self) -> None:
-        handle, is_one_command = self._run.handle, self._load.style is Style.MANY
+        handle, is_one_command = self._run.handle, self._load.style is ClientStyle.MANY
         for puts in self._sets:
             count, begin = len(puts.names), clock()
             try:
@@ -333,5 +337,5 @@ class Writer:
                     _ = batch.results  # raises if any put failed
             except Exception as error:
                 puts.failed = dict.fromkeys(range(count), error)
-                self._run.over |= isinstance(error, ClientClosed)
-            self._end(puts, array("d", [begin]) * count, array("d", [clock()]) * count)
+                self._run.stopped |= isinstance(error, ClientClosed)
+            self._finish_puts(puts, array("d", [begin]) * count, array("d", [clock()]) * count)

@@ -18,7 +18,7 @@ from rich.console import Console
 
 from rayraft.client.handle import Handle
 from rayraft.console import make_console
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.operate.actors import gather
@@ -30,21 +30,21 @@ from rayraft.ray.spec import NodeReport
 from rayraft.ray.starting import start
 from rayraft.ray.survey import alive_machines
 
-MACHINES_SECONDS: Final = 600.0  # timeout for the autoscaler to add machines
-ELSEWHERE_SECONDS: Final = 60.0  # timeout for a task on another machine, which may be down
+AUTOSCALE_TIMEOUT_SECONDS: Final = 600.0  # timeout for the autoscaler to add machines
+REMOTE_TASK_TIMEOUT_SECONDS: Final = 60.0  # timeout for a task on another machine, which may be down
 
 
 @contextlib.contextmanager
-def bench_session(address: str | None, stage: Stage | None = None) -> Iterator[Console]:
+def bench_session(address: str | None, stage: ProgressDisplay | None = None) -> Iterator[Console]:
     """Connect to Ray like `ray_session`, and yield a console on stdout. All other stdout is suppressed.
 
     The benchmark kills workers on purpose, and Ray prints a long message for each one regardless of its logging
     settings.
     """
-    stage = stage or Stage(make_console())
+    stage = stage or ProgressDisplay(make_console())
     with contextlib.ExitStack() as stack:
-        nowhere = stack.enter_context(open(os.devnull, "w"))
-        stack.enter_context(contextlib.redirect_stdout(nowhere))
+        devnull = stack.enter_context(open(os.devnull, "w"))
+        stack.enter_context(contextlib.redirect_stdout(devnull))
         log = logging.getLogger("rayraft")
         # Show warnings, but not the messages about groups starting and stopping.
         if not log.hasHandlers() and logging.lastResort is not None:
@@ -56,7 +56,7 @@ def bench_session(address: str | None, stage: Stage | None = None) -> Iterator[C
 
 
 @contextlib.contextmanager
-def enough_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator[None]:
+def reserve_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator[None]:
     """On an autoscaled cluster, request one machine per node, up to the cluster's limit, and hold them."""
 
     def check() -> Shortfall:
@@ -65,7 +65,7 @@ def enough_machines(nodes: int, on_progress: Callable[[str], None]) -> Iterator[
 
     with MachineRequest() as request:
         if ray.is_initialized():
-            with deadline(MACHINES_SECONDS):
+            with deadline(AUTOSCALE_TIMEOUT_SECONDS):
                 wait_for_machines("bench", ANYWHERE, check, on_progress, request)
         yield
 
@@ -87,21 +87,21 @@ class Disks:
         finally:
             if not self.keep:
                 shutil.rmtree(path, ignore_errors=True)
-                _delete_elsewhere(str(path))
+                _delete_on_other_machines(str(path))
 
 
-def _delete_elsewhere(path: str) -> None:
+def _delete_on_other_machines(path: str) -> None:
     """Delete a directory on all other machines, since a node that is down cannot report its location."""
     nodes, here = ray.nodes() if ray.is_initialized() else [], os.uname().nodename
     others = {node["NodeManagerAddress"] for node in nodes if node["Alive"] and node["NodeManagerHostname"] != here}
-    tasks = {address: task_at(Place("", address), shutil.rmtree, path, ignore_errors=True) for address in others}
-    for address, error in gather(tasks, ELSEWHERE_SECONDS).items():
+    tasks = {address: submit_task_at(Place("", address), shutil.rmtree, path, ignore_errors=True) for address in others}
+    for address, error in gather(tasks, REMOTE_TASK_TIMEOUT_SECONDS).items():
         if error is not None:
             logging.getLogger("rayraft").warning("%s may remain on %s; delete it manually (%s)", path, address, error)
 
 
 @contextlib.contextmanager
-def store(disks: Disks, cls: type = KeyValue, **options: Any) -> Iterator[Handle]:
+def temporary_group(disks: Disks, cls: type = KeyValue, **options: Any) -> Iterator[Handle]:
     """Start a group with `start` options. On exit, shut it down and delete its data unless ``keep`` is set."""
     with disks.directory() as directory:
         name = f"bench-{secrets.token_hex(4)}"
@@ -112,19 +112,19 @@ def store(disks: Disks, cls: type = KeyValue, **options: Any) -> Iterator[Handle
             handle.cluster.shutdown()
 
 
-def reports_of(handle: Handle) -> list[NodeReport]:
+def node_reports(handle: Handle) -> list[NodeReport]:
     """Return the reports of the reachable nodes."""
     return [report for report in handle.cluster.reports().values() if isinstance(report, NodeReport)]
 
 
-def task_at(place: Place, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+def submit_task_at(place: Place, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
     """Run ``function`` as a Ray task on the given machine and return its ObjectRef."""
     # The lambda is needed because Ray cannot make a task from a built-in such as `os.kill`.
     return ray.remote(num_cpus=0, **place.options())(lambda: function(*arguments, **named)).remote()
 
 
-def on_host_of(report: NodeReport, function: Callable[..., Any], *arguments: Any) -> Any:
+def call_on_node_host(report: NodeReport, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call ``function`` on the node's machine, as a Ray task if it is remote, and return the result."""
     if report.host == os.uname().nodename:
         return function(*arguments)
-    return ray.get(task_at(report.home, function, *arguments), timeout=ELSEWHERE_SECONDS)
+    return ray.get(submit_task_at(report.home, function, *arguments), timeout=REMOTE_TASK_TIMEOUT_SECONDS)

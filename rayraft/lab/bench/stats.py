@@ -19,11 +19,11 @@ def percentile(ordered: Sequence[float], p: float) -> float:
 
 def longest_gap(times: Iterable[float], begin: float, end: float) -> tuple[float, float]:
     """Return the length and start of the longest gap in ``times``, counting ``begin`` and ``end`` as events."""
-    marks = [begin, *sorted(time for time in times if begin < time < end), end]
-    return max((later - earlier, earlier) for earlier, later in pairwise(marks))
+    points = [begin, *sorted(time for time in times if begin < time < end), end]
+    return max((later - earlier, earlier) for earlier, later in pairwise(points))
 
 
-def rates(times: Iterable[float], origin: float, step: float) -> list[tuple[float, float]]:
+def rates(times: Iterable[float], origin: float, bucket: float) -> list[tuple[float, float]]:
     """Return (seconds since ``origin``, events per second) for each time bucket, including empty ones."""
-    counts = Counter(math.floor((time - origin) / step) for time in times)
-    return [(at * step, counts[at] / step) for at in range(min(counts), max(counts) + 1)] if counts else []
+    counts = Counter(math.floor((time - origin) / bucket) for time in times)
+    return [(at * bucket, counts[at] / bucket) for at in range(min(counts), max(counts) + 1)] if counts else []

@@ -11,11 +11,11 @@ from rich.console import Console
 from rayraft.console import format_duration, table
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_key, section_label
-from rayraft.lab.bench.figures import machines, processor_ticks
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.metrics import cpu_ticks, machines
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
-from rayraft.lab.bench.session import enough_machines
+from rayraft.lab.bench.session import reserve_machines
 
 DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
 ALL: Final = "all"
@@ -27,7 +27,7 @@ def run(
     console: Console,
     repeats: int = 1,
     report: Report | None = None,
-    stage: Stage | None = None,
+    stage: ProgressDisplay | None = None,
 ) -> Report:
     """Run the sections and print their tables. Raises BadConfiguration for an unknown section.
 
@@ -35,12 +35,12 @@ def run(
     ``report`` as each section finishes, so the caller keeps them if a later section fails.
     """
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
-    report, stage = report or Report.of(plan), stage or Stage(console)
-    with enough_machines(_most_nodes(plan, chosen), stage.say):
+    report, stage = report or Report.of(plan), stage or ProgressDisplay(console)
+    with reserve_machines(_max_nodes(plan, chosen), stage.print_line):
         return _run(plan, chosen, console, repeats, report, stage)
 
 
-def _most_nodes(plan: Plan, names: Collection[str]) -> int:
+def _max_nodes(plan: Plan, names: Collection[str]) -> int:
     """Return the size of the largest group that these sections start."""
     if SECTIONS.keys().isdisjoint(names):  # the user's own object is already running
         return 0
@@ -48,7 +48,7 @@ def _most_nodes(plan: Plan, names: Collection[str]) -> int:
 
 
 def _run(
-    plan: Plan, chosen: Mapping[str, Measure], console: Console, repeats: int, report: Report, stage: Stage
+    plan: Plan, chosen: Mapping[str, Measure], console: Console, repeats: int, report: Report, stage: ProgressDisplay
 ) -> Report:
     report.surroundings["machines"] = machines()
     heading = table("rayraft bench", "", "")
@@ -59,9 +59,9 @@ def _run(
     console.print(heading)
     for warning in report.warnings():
         console.print(f"[yellow]{warning}[/]")
-    stolen, ticks = processor_ticks()
+    stolen, ticks = cpu_ticks()
     try:
-        for repeat, name in _course([*chosen], repeats, stage):
+        for repeat, name in _schedule([*chosen], repeats, stage):
             try:
                 results = chosen[name](plan, stage)
             except BaseException as error:
@@ -71,7 +71,7 @@ def _run(
             console.print(results.table())
     finally:
         plan.release()
-    stolen_now, ticks_now = processor_ticks()
+    stolen_now, ticks_now = cpu_ticks()
     report.surroundings["steal"] = round((stolen_now - stolen) / max(1, ticks_now - ticks), 3)
     if warning := report.steal_warning:
         console.print(f"[yellow]{warning}[/]")
@@ -80,18 +80,18 @@ def _run(
     return report
 
 
-def _course(names: list[str], repeats: int, stage: Stage) -> Iterator[tuple[int, str]]:
+def _schedule(names: list[str], repeats: int, stage: ProgressDisplay) -> Iterator[tuple[int, str]]:
     """Yield (repeat, section) in order, printing the estimated remaining time once it is known."""
     took: dict[str, float] = {}
     total = len(names) * repeats
-    for step in range(total):
-        repeat, name = step // len(names), names[step % len(names)]
+    for index in range(total):
+        repeat, name = index // len(names), names[index % len(names)]
         if total > 1:
             usual = sum(took.values()) / len(took) if took else 0.0
-            remaining = sum(took.get(names[later % len(names)], usual) for later in range(step, total))
+            remaining = sum(took.get(names[later % len(names)], usual) for later in range(index, total))
             rest = f", about {format_duration(round(remaining))} left" if took else ""
             which = f" (repeat {repeat + 1} of {repeats})" if repeats > 1 else ""
-            stage.say(f"[dim][{step + 1}/{total}] {section_label(name)}{which}{rest}[/]")
+            stage.print_line(f"[dim][{index + 1}/{total}] {section_label(name)}{which}{rest}[/]")
         begin = time.monotonic()
         yield repeat, name
         took[name] = time.monotonic() - begin

@@ -28,9 +28,9 @@ from typing import Final
 ZIPFIAN_CONSTANT: Final = 0.99
 # YCSB draws a rank from ten billion items and hashes it to a record, so the hottest record gets the same share of
 # operations for any record count. This is the sum of ``rank ** -ZIPFIAN_CONSTANT`` over those items.
-ALL_ITEMS: Final = 26.46902820178302
+ZIPFIAN_ZETA: Final = 26.46902820178302
 VALUE_SIZE: Final = 1000
-BLOCK: Final = 1000  # operations drawn at once, which halves the cost
+DRAW_BLOCK_SIZE: Final = 1000  # operations drawn at once, which halves the cost
 
 
 class Operation(enum.Enum):
@@ -88,11 +88,11 @@ def operations(
     other client uses. A client with several calls in flight may read a key before its insert completes, in which case
     "missing" is a correct result.
     """
-    dice = random.Random(f"{workload.name}/{seed}/{client}")
+    rng = random.Random(f"{workload.name}/{seed}/{client}")
     latest = workload.distribution is Distribution.LATEST
     shares = [*workload.proportions.values()]
     hotness = None if workload.distribution is Distribution.UNIFORM else _zipfian(records, scattered=not latest)
-    order = random.Random(seed).sample(range(records), records)  # hottest key first; the same for all clients
+    ranked_keys = random.Random(seed).sample(range(records), records)  # hottest key first; the same for all clients
     inserted = 0
 
     def key_at(position: int) -> int:
@@ -101,19 +101,19 @@ def operations(
         return position if own < 0 else records + own * clients + client
 
     while True:
-        kinds = dice.choices([*Operation], shares, k=BLOCK)
-        for kind, rank in zip(kinds, dice.choices(range(records), cum_weights=hotness, k=BLOCK), strict=True):
+        kinds = rng.choices([*Operation], shares, k=DRAW_BLOCK_SIZE)
+        for kind, rank in zip(kinds, rng.choices(range(records), cum_weights=hotness, k=DRAW_BLOCK_SIZE), strict=True):
             if kind is Operation.INSERT:
                 inserted += 1
                 yield kind, key_at(records + inserted - 1)
             else:
-                yield kind, key_at(records + inserted - 1 - rank) if latest else order[rank]
+                yield kind, key_at(records + inserted - 1 - rank) if latest else ranked_keys[rank]
 
 
 def _zipfian(records: int, *, scattered: bool) -> list[float]:
     """Return cumulative record weights. If ``scattered``, each record also gets a share of YCSB's other items."""
     shares = [rank**-ZIPFIAN_CONSTANT for rank in range(1, records + 1)]
-    others = (ALL_ITEMS - sum(shares)) / records if scattered else 0.0
+    others = (ZIPFIAN_ZETA - sum(shares)) / records if scattered else 0.0
     return [*accumulate(share + others for share in shares)]
 
 

@@ -12,8 +12,17 @@ from rich.markup import escape
 from rich.table import Table
 
 from rayraft.console import format_duration, table
-from rayraft.lab.bench.figures import surroundings
-from rayraft.lab.bench.pictures import EVENT_COLOURS, FAINT, INK, LATENCY, clean, draw_rates, new_drawing, png
+from rayraft.lab.bench.metrics import environment
+from rayraft.lab.bench.plots import (
+    EVENT_COLORS,
+    GRID_COLOR,
+    LATENCY_COLOR,
+    TEXT_COLOR,
+    draw_rates,
+    new_figure,
+    png,
+    style_axes,
+)
 from rayraft.lab.bench.stats import percentile
 from rayraft.lab.chaos.run import Outcome
 from rayraft.lab.chaos.schedule import FaultKind
@@ -45,7 +54,7 @@ def report(outcome: Outcome, console: Console) -> None:
 
 
 def write_json(outcome: Outcome, path: Path) -> None:
-    record = {"surroundings": surroundings(), **asdict(outcome), "by_kind": outcome.by_kind}
+    record = {"surroundings": environment(), **asdict(outcome), "by_kind": outcome.by_kind}
     text = json.dumps(record, indent=1, default=lambda each: each.value if isinstance(each, FaultKind) else str(each))
     path.write_text(text + "\n")
 
@@ -101,17 +110,17 @@ def draw_timeline(outcome: Outcome, path: Path) -> None:
         f"Chaos, seed {outcome.plan.seed}: {outcome.commands:,} commands acknowledged, {len(outcome.lost)} lost; "
         f"linearizable: {outcome.linearizable}; longest outage {outcome.longest_gap:.2f} s"
     )
-    drawing = new_drawing(_WIDTH, sum(heights) + 1.3, title)
+    drawing = new_figure(_WIDTH, sum(heights) + 1.3, title)
     throughput, leaders, faults = drawing.subplots(3, 1, sharex=True, height_ratios=heights)
     for axes in (throughput, leaders, faults):
-        clean(axes, grid="x")
+        style_axes(axes, grid="x")
     draw_rates(throughput, outcome.throughput, "Commands per second")
     gap_ends = outcome.longest_gap_at + outcome.longest_gap
     throughput.axvspan(outcome.longest_gap_at, gap_ends, color="#cf222e", alpha=0.2)
     _draw_leaders(leaders, outcome)
     _draw_faults(faults, outcome, kinds)
     faults.set_xlim(0, outcome.seconds)
-    faults.set_xlabel("Time since the clients started (s). Light bars: recovery after a fault", color=INK)
+    faults.set_xlabel("Time since the clients started (s). Light bars: recovery after a fault", color=TEXT_COLOR)
     path.write_bytes(png(drawing))
 
 
@@ -127,22 +136,22 @@ def _draw_leaders(axes: Axes, outcome: Outcome) -> None:
     for index, (at, term, _, machine, group) in enumerate(outcome.leaders):
         end = next((later[0] for later in outcome.leaders[index + 1 :] if later[4] == group), outcome.seconds)
         row, text = (group, f" m{machine}") if spread else (machine - 1, f" {term}")
-        axes.barh(row, end - at, left=at, height=0.7, color=LATENCY, alpha=0.35 + 0.4 * (term % 2), linewidth=0)
+        axes.barh(row, end - at, left=at, height=0.7, color=LATENCY_COLOR, alpha=0.35 + 0.4 * (term % 2), linewidth=0)
         if len(outcome.leaders) <= _TERM_LABELS:
-            axes.text(at, row, text, fontsize=6, va="center", color=INK, clip_on=True)
+            axes.text(at, row, text, fontsize=6, va="center", color=TEXT_COLOR, clip_on=True)
     axes.set_yticks(range(len(rows)), rows)
     axes.set_ylim(len(rows) - 0.4, -0.6)
-    axes.set_ylabel("Leader's machine" if spread else "Leader, by term", color=INK)
+    axes.set_ylabel("Leader's machine" if spread else "Leader, by term", color=TEXT_COLOR)
 
 
 def _draw_faults(axes: Axes, outcome: Outcome, kinds: list[str]) -> None:
     for injection in outcome.injections:
         row = kinds.index(injection.kind.label)
-        colour = EVENT_COLOURS[row % len(EVENT_COLOURS)] if not injection.failed else FAINT
+        colour = EVENT_COLORS[row % len(EVENT_COLORS)] if not injection.failed else GRID_COLOR
         whole = max(injection.whole, injection.healed)
         axes.barh(row, whole - injection.began, left=injection.began, height=0.6, color=colour, alpha=0.25, linewidth=0)
         lasting = max(injection.healed - injection.began, outcome.seconds / 500)
         axes.barh(row, lasting, left=injection.began, height=0.6, color=colour, linewidth=0)
     axes.set_yticks(range(len(kinds)), kinds)
     axes.set_ylim(-0.6, len(kinds) - 0.4)
-    axes.set_ylabel("Faults", color=INK)
+    axes.set_ylabel("Faults", color=TEXT_COLOR)

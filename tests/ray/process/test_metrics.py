@@ -45,7 +45,7 @@ class Heard:
 
         return SimpleNamespace(set=set_to, inc=inc)
 
-    def of(self, name: str, **more: str) -> float:
+    def key_set(self, name: str, **more: str) -> float:
         return self.values[name, (("group", "kv"), ("node", "1"), *more.items())]
 
 
@@ -81,12 +81,16 @@ def test_a_node_reports_what_it_has_done(heard: Heard, tmp_path: Path) -> None:
         if number % 5 == 4:
             found.report()
     assert {name for name, _ in heard.values} >= {*GAUGES}
-    assert (heard.of("rayraft_has_leader"), heard.of("rayraft_is_leader"), heard.of("rayraft_members")) == (1, 1, 3)
-    assert heard.of("rayraft_applied") == heard.of("rayraft_committed") == leader.raft.log.applied
-    assert heard.of("rayraft_commands") == leader.counters.requests >= 10
-    assert heard.of(LAG, peer=str(group.followers()[0].raft.id)) == 0
-    assert heard.of("rayraft_memory_bytes") > 1 << 20
-    counts = [heard.of("rayraft_commit_seconds_bucket", le=str(bound)) for bound in (*BOUNDS, "+Inf")]
+    assert (
+        heard.key_set("rayraft_has_leader"),
+        heard.key_set("rayraft_is_leader"),
+        heard.key_set("rayraft_members"),
+    ) == (1, 1, 3)
+    assert heard.key_set("rayraft_applied") == heard.key_set("rayraft_committed") == leader.raft.log.applied
+    assert heard.key_set("rayraft_commands") == leader.counters.requests >= 10
+    assert heard.key_set(LAG, peer=str(group.followers()[0].raft.id)) == 0
+    assert heard.key_set("rayraft_memory_bytes") > 1 << 20
+    counts = [heard.key_set("rayraft_commit_seconds_bucket", le=str(bound)) for bound in (*BOUNDS, "+Inf")]
     assert counts == sorted(counts)
     assert counts[-1] == leader.counters.requests, "each bucket has what is in the smaller ones"
 

@@ -16,7 +16,7 @@ import ray
 
 import rayraft
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.figures import niceness
+from rayraft.lab.bench.metrics import niceness
 from rayraft.ray.process.priority import NICENESS, SLICE_NS, set_niceness, use_short_slices
 
 THREADS = """

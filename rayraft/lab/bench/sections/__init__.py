@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections.anatomy import anatomy
 from rayraft.lab.bench.sections.contests import peers
@@ -22,7 +22,7 @@ from rayraft.lab.bench.sections.spread import reshard, shards
 from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes, workload
 from rayraft.lab.bench.sections.workflows import workflows
 
-Measure: TypeAlias = Callable[[Plan, Stage], Results]
+Measure: TypeAlias = Callable[[Plan, ProgressDisplay], Results]
 
 SECTIONS: Final[dict[str, Measure]] = {
     measure.__name__: measure

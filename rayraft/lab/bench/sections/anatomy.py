@@ -9,14 +9,14 @@ from statistics import fmean
 from typing import Final
 
 from rayraft.client.trace import STEPS, Trace
-from rayraft.lab.bench.figures import Figure, Latency, part, seconds
-from rayraft.lab.bench.load import Style
+from rayraft.lab.bench.load import ClientStyle
 from rayraft.lab.bench.loops import interleave
-from rayraft.lab.bench.peers import Shape, peers_beside
-from rayraft.lab.bench.plan import Plan, Target
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.metrics import Latency, Metric, fraction, seconds
+from rayraft.lab.bench.peers import LoadShape, start_peers
+from rayraft.lab.bench.plan import GroupUnderTest, Plan
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_beside
+from rayraft.lab.bench.run import run_with_action
 from rayraft.lab.bench.stats import clock
 from rayraft.machine.steps import OF_FOLLOWER
 
@@ -51,17 +51,17 @@ def cuts(traces: Sequence[Trace]) -> dict[str, Cut]:
     return found
 
 
-def anatomy(plan: Plan, stage: Stage) -> Results:
+def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
     """Put latency, broken down by span."""
     size, value, turns = plan.put_bytes, bytes(plan.put_bytes), plan.turns
     alone, plain, theirs = list[Trace](), list[Latency](), list[Latency]()
     wanted = ["etcd"] if plan.settings.fsync else []
-    with plan.shared_group(stage) as target, peers_beside(target.handle, plan.disks, stage, *wanted) as (peers, why):
+    with plan.shared_group(stage) as target, start_peers(target.handle, plan.disks, stage, *wanted) as (peers, why):
         traced = target.handle.options(trace=alone.append)
         calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
         for _ in stage.track("Sequential puts", range(turns)):
             plain.append(interleave(calls, plan.sequential // turns, BLOCKS)[1])
-            theirs += [peer.put(Shape(1), size, target.records, plan.seconds / turns).latency for peer in peers]
+            theirs += [peer.put(LoadShape(1), size, target.records, plan.seconds / turns).latency for peer in peers]
         with stage.phase(f"Puts with {plan.callers} concurrent callers"):
             busy = _among_many(plan, target, value)
         intact = target.verify().intact
@@ -84,34 +84,37 @@ def of_cuts(
     for (name, cuts), title in zip(found.items(), ("sequential", f"with {callers} concurrent callers"), strict=True):
         rows.append(Row(title))
         for step in STEPS:
-            cells: dict[str, Figure | str] = {}
+            cells: dict[str, Metric | str] = {}
             for percentile, cut in cuts.items():
                 cells[percentile] = seconds(f"{name}.{percentile}.{step}", cut.steps[step])
-                cells[f"share of {percentile}"] = part(cut.steps[step] / cut.total)
+                cells[f"share of {percentile}"] = fraction(cut.steps[step] / cut.total)
             rows.append(Row(f"  {step}", cells))
         rows.append(Row("  total", {at: seconds(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
         for step in OF_FOLLOWER if all(cut.follower for cut in cuts.values()) else ():
             times = {percentile: seconds("", cut.follower[step]) for percentile, cut in cuts.items()}
             rows.append(Row(f"  follower, in parallel: {step}", times))
     if etcd is not None:
-        rows.append(Row("etcd, sequential", etcd.ends("etcd")))
+        rows.append(Row("etcd, sequential", etcd.p50_p99_cells("etcd")))
     else:
         rows.append(Row(f"etcd was not measured: {left_out}"))
-    rows.append(Row("rayraft, untraced", untraced.ends("untraced")))
+    rows.append(Row("rayraft, untraced", untraced.p50_p99_cells("untraced")))
     details = dict(value_size=size, callers=callers, **found, untraced=untraced, etcd=etcd, left_out=left_out)
     notes = [f"{step}: {what}" for step, what in STEPS.items()]
     return Results(f"Put latency breakdown, {size}-byte values", rows, notes, details=details, intact=intact)
 
 
-def _among_many(plan: Plan, target: Target, value: bytes) -> list[Trace]:
+def _among_many(plan: Plan, target: GroupUnderTest, value: bytes) -> list[Trace]:
     """Trace one caller's puts while `Plan.callers` coroutines write concurrently."""
     found: list[Trace] = []
-    traced, load = target.handle.options(trace=found.append), target.puts(Style.AWAITED, plan.callers, seconds=3600.0)
+    traced, load = (
+        target.handle.options(trace=found.append),
+        target.put_load(ClientStyle.AWAITED, plan.callers, seconds=3600.0),
+    )
 
     def put() -> None:
         end = clock() + plan.seconds
         while clock() < end or not found:
             traced.put("anatomy", value)
 
-    run_beside(target.handle, load, target.witness, put)
+    run_with_action(target.handle, load, target.verifier, put)
     return found

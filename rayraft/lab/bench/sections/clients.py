@@ -10,7 +10,7 @@ from typing import Final
 
 import rayraft
 from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.witness import Witness
+from rayraft.lab.bench.verifier import WriteVerifier
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.links.descriptors import raise_limit
 
@@ -20,7 +20,7 @@ CLIENTS: Final = 2_000
 class Clients:
     """The clients in one process. Each writes one key in a closed loop."""
 
-    def __init__(self, group: str, keys: Sequence[int], witness: Witness) -> None:
+    def __init__(self, group: str, keys: Sequence[int], witness: WriteVerifier) -> None:
         raise_limit()  # each client has a link to every node
         self.witness = witness
         self._handles = {key: rayraft.connect(group) for key in keys}
@@ -36,7 +36,7 @@ class Clients:
                 begin = clock()
                 await handle.put.remote(key_name(key), value)
                 latencies.append(clock() - begin)
-                self.witness.wrote(key, version, begin)
+                self.witness.record_write(key, version, begin)
                 if time.monotonic() >= end:
                     return
 

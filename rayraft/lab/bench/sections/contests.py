@@ -8,16 +8,16 @@ from functools import partial
 from statistics import median
 from typing import Final
 
-from rayraft.lab.bench.figures import Figure, Latency, amount, cost, rate, share
-from rayraft.lab.bench.load import Load, Style
-from rayraft.lab.bench.loops import Calls
+from rayraft.lab.bench.load import ClientStyle, Load
+from rayraft.lab.bench.loops import CallStats
+from rayraft.lab.bench.metrics import Latency, Metric, latency_ratio, quantity, rate, throughput_ratio
 from rayraft.lab.bench.peer_processes import MEMBERS
-from rayraft.lab.bench.peers import Peer, Shape, peers_beside
-from rayraft.lab.bench.plan import Plan, Target
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.peers import LoadShape, Peer, start_peers
+from rayraft.lab.bench.plan import GroupUnderTest, Plan
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
-from rayraft.lab.bench.session import reports_of
+from rayraft.lab.bench.session import node_reports
 from rayraft.lab.bench.ycsb import PUT, WORKLOADS
 
 OURS: Final = "rayraft"
@@ -49,22 +49,22 @@ def _label(key: str) -> str:
     return LABELS.get(key, key)
 
 
-def contests(plan: Plan) -> dict[str, dict[str, Shape]]:
+def contests(plan: Plan) -> dict[str, dict[str, LoadShape]]:
     """Return the load shape for each scenario and system. Each system uses its fastest access pattern.
 
     An etcd transaction is compared with one `KeyValue.put_many` command.
     """
-    packs, wide = Shape(plan.in_flight, plan.peer_batch), Shape(8 * plan.in_flight, plan.peer_batch)
-    best, single = Shape(plan.in_flight, plan.many), Shape(1000)
-    awaited = Shape(plan.callers, awaited=True)  # rayraft's callers are coroutines
+    packs, wide = LoadShape(plan.in_flight, plan.peer_batch), LoadShape(8 * plan.in_flight, plan.peer_batch)
+    best, single = LoadShape(plan.in_flight, plan.put_many_size), LoadShape(1000)
+    awaited = LoadShape(plan.callers, awaited=True)  # rayraft's callers are coroutines
     return {
-        "sequential": dict.fromkeys((OURS, "etcd", "PySyncObj"), Shape(1)),
+        "sequential": dict.fromkeys((OURS, "etcd", "PySyncObj"), LoadShape(1)),
         f"batches of {plan.peer_batch}": dict.fromkeys((OURS, COMMANDS, "etcd"), packs),
-        "best batch": {OURS: best, COMMANDS: Shape(plan.in_flight, plan.batch), "etcd": wide},
+        "best batch": {OURS: best, COMMANDS: LoadShape(plan.in_flight, plan.batch), "etcd": wide},
         "1000 singly": dict.fromkeys((OURS, "etcd", "PySyncObj"), single),
-        "best singly": {OURS: Shape(plan.outstanding), "etcd": single, "PySyncObj": Shape(10_000)},
-        "callers": {OURS: awaited, "etcd": Shape(plan.callers)},
-        "sequential reads": dict.fromkeys((OURS, "etcd"), Shape(1, reads=True)),  # reads what was put before
+        "best singly": {OURS: LoadShape(plan.outstanding), "etcd": single, "PySyncObj": LoadShape(10_000)},
+        "callers": {OURS: awaited, "etcd": LoadShape(plan.callers)},
+        "sequential reads": dict.fromkeys((OURS, "etcd"), LoadShape(1, reads=True)),  # reads what was put before
     }
 
 
@@ -82,26 +82,26 @@ class Entrant:
     p99s: list[float] = field(default_factory=list)
 
     @classmethod
-    def of(cls, contest: str, system: str, shape: Shape, turns: Sequence[Calls]) -> Entrant:
+    def of(cls, contest: str, system: str, shape: LoadShape, turns: Sequence[CallStats]) -> Entrant:
         latencies, errors = [turn.latency for turn in turns], sum(turn.failed for turn in turns)
         p50s, p99s = [latency.p50 for latency in latencies], [latency.p99 for latency in latencies]
         rates = [turn.rate for turn in turns]
         return cls(contest, system, str(shape), rates, Latency.median(latencies), errors, p50s, p99s)
 
-    def against(self, other: Entrant, name: str) -> dict[str, Figure | str]:
+    def against(self, other: Entrant, name: str) -> dict[str, Metric | str]:
         """Return the medians of the per-round ratios to another system."""
-        cells: dict[str, Figure | str] = {}
+        cells: dict[str, Metric | str] = {}
         for column, figure, ours, theirs in (
-            ("ops/s", partial(share, name), self.rates, other.rates),
-            ("p50", partial(cost, f"{name}_p50"), self.p50s, other.p50s),
-            ("p99", partial(cost, f"{name}_p99"), self.p99s, other.p99s),
+            ("ops/s", partial(throughput_ratio, name), self.rates, other.rates),
+            ("p50", partial(latency_ratio, f"{name}_p50"), self.p50s, other.p50s),
+            ("p99", partial(latency_ratio, f"{name}_p99"), self.p99s, other.p99s),
         ):
             if ratios := [mine / their for mine, their in zip(ours, theirs, strict=True) if mine and their > 0]:
                 cells[column] = figure(median(ratios))
         return cells
 
 
-def peers(plan: Plan, stage: Stage) -> Results:
+def peers(plan: Plan, stage: ProgressDisplay) -> Results:
     """Comparison with etcd and PySyncObj.
 
     Each system has three members, and rayraft runs with fsync, regardless of the plan.
@@ -110,17 +110,17 @@ def peers(plan: Plan, stage: Stage) -> Results:
     size, wanted, entrants, done = plan.put_bytes, contests(plan), list[Entrant](), 0
     with (
         plan.shared_group(stage, plan.peer_records) as target,
-        peers_beside(target.handle, plan.disks, stage, "etcd", "PySyncObj") as (others, left_out),
+        start_peers(target.handle, plan.disks, stage, "etcd", "PySyncObj") as (others, left_out),
     ):
         systems = [
-            Peer(OURS, "this", [], partial(_put, target, Style.MANY)),
-            Peer(COMMANDS, "this", [], partial(_put, target, Style.PACKED)),
+            Peer(OURS, "this", [], partial(_put, target, ClientStyle.MANY)),
+            Peer(COMMANDS, "this", [], partial(_put, target, ClientStyle.PACKED)),
             *others,
         ]
         with stage.phase("Alternating rounds", len(wanted)) as phase:
             for number, (contest, shapes) in enumerate(wanted.items()):
                 each = ALONE_SECONDS if shapes[OURS].clients == 1 else MANY_SECONDS
-                turns, outcomes = max(plan.turns, round(plan.seconds / each)), dict[str, list[Calls]]()
+                turns, outcomes = max(plan.turns, round(plan.seconds / each)), dict[str, list[CallStats]]()
                 for turn in range(1, turns + 1):
                     for system in systems:
                         if (shape := shapes.get(system.name)) is not None:
@@ -129,22 +129,24 @@ def peers(plan: Plan, stage: Stage) -> Results:
                             done += outcome.latency.count
                     phase.advance(number + turn / turns, done)
                 entrants += [Entrant.of(contest, name, shapes[name], found) for name, found in outcomes.items()]
-        intact, machines = target.verify().intact, len({report.host for report in reports_of(target.handle)})
+        intact, machines = target.verify().intact, len({report.host for report in node_reports(target.handle)})
     versions = {system.name: system.version for system in systems if system.name != COMMANDS}
     commands = [line for system in systems for line in system.commands]
     return of_entrants(size, entrants, versions, left_out, machines, commands=commands, intact=intact)
 
 
-def _put(target: Target, together: Style, shape: Shape, _: int, records: int, seconds: float) -> Calls:
+def _put(
+    target: GroupUnderTest, together: ClientStyle, shape: LoadShape, _: int, records: int, seconds: float
+) -> CallStats:
     """Run a peer's load shape on rayraft: batched in style ``batch_style``, pipelined, or from coroutines."""
-    style = together if shape.batch > 1 else Style.PIPELINED
+    style = together if shape.batch > 1 else ClientStyle.PIPELINED
     if shape.awaited:
-        style = Style.AWAITED
-    elif shape == Shape(1):
-        style = Style.CLOSED
+        style = ClientStyle.AWAITED
+    elif shape == LoadShape(1):
+        style = ClientStyle.CLOSED
     load = Load(WORKLOADS["C"] if shape.reads else PUT, records, style, shape.clients, shape.batch, seconds)
-    result = run_load(target.handle, load, target.witness)
-    return Calls.of(result.latencies(), result.seconds, result.recorder.errors)
+    result = run_load(target.handle, load, target.verifier)
+    return CallStats.of(result.latencies(), result.seconds, result.recorder.errors)
 
 
 def of_entrants(
@@ -164,18 +166,18 @@ def of_entrants(
         found = {one.system: one for one in entrants if one.contest == contest}
         for system, one in found.items():
             name = f"{contest}.{system}".replace(" ", "_")
-            cells: dict[str, Figure | str] = {"calls x puts": one.shape}
+            cells: dict[str, Metric | str] = {"calls x puts": one.shape}
             cells["ops/s"] = rate(f"{name}.rate", median(one.rates))
             cells |= {"min": rate("", min(one.rates)), "max": rate("", max(one.rates))}
-            rows.append(Row(f"  {_label(system)}", {**cells, **one.latency.ends(name)}))
+            rows.append(Row(f"  {_label(system)}", {**cells, **one.latency.p50_p99_cells(name)}))
             if one.errors:
-                rows.append(Row(f"  {_label(system)}, failed", {"calls x puts": amount(one.errors)}))
+                rows.append(Row(f"  {_label(system)}, failed", {"calls x puts": quantity(one.errors)}))
             if OURS in found and system in versions and system != OURS:
                 rows.append(Row(f"  rayraft / {system}", found[OURS].against(one, f"{name}.ours")))
     best = {system: max([median(one.rates) for one in entrants if one.system == system] or [0]) for system in versions}
     for system, theirs in best.items():
         if system != OURS and theirs:  # 0 if everything failed
-            ratio = share(f"best_of_{system}", best[OURS] / theirs)
+            ratio = throughput_ratio(f"best_of_{system}", best[OURS] / theirs)
             rows.append(Row(f"rayraft peak / {system} peak", {"ops/s": ratio}))
     rows += [Row(f"{system} was not measured: {why}") for system, why in left_out.items()]
     where = "on this machine"

@@ -20,12 +20,12 @@ from rayraft.client.handle import Handle
 from rayraft.client.watch import watch
 from rayraft.coordination.locks import Lock
 from rayraft.coordination.queues import Queue
-from rayraft.lab.bench.figures import Latency, cost, rate, seconds, share
 from rayraft.lab.bench.loops import in_coroutines, interleave
+from rayraft.lab.bench.metrics import Latency, latency_ratio, rate, seconds, throughput_ratio
 from rayraft.lab.bench.peer_processes import NotInstalled
 from rayraft.lab.bench.peers import kazoo_lock
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.sections import flows
 from rayraft.lab.bench.stats import clock
@@ -44,7 +44,7 @@ NAMED: Final = 100_000
 WAIT_SECONDS: Final = 60.0
 
 
-def coordination(plan: Plan, stage: Stage) -> Results:
+def coordination(plan: Plan, stage: ProgressDisplay) -> Results:
     """Locks (next to ZooKeeper), queues, watches and workflows."""
     with plan.start(stage, Coordinator) as coord, plan.start(stage) as kv:
         found = _alone(plan, stage, coord, kv)
@@ -97,27 +97,27 @@ def of_times(
         Row("lock and unlock, kazoo on ZooKeeper", kazoo.cells() if kazoo else {"p50": "not measured"}),
         Row("watch latency, from put to watcher", change.cells("change")),
         Row(f"lock handoff after the holder is killed (n={len(kills)})", dead),
-        Row("lock and unlock / put", {"p50": cost("lock_of_put.p50", lock.p50 / put.p50)}),
+        Row("lock and unlock / put", {"p50": latency_ratio("lock_of_put.p50", lock.p50 / put.p50)}),
     ]
     if kazoo is not None:
-        rows.append(Row("lock and unlock / kazoo", {"p50": cost("lock_of_kazoo.p50", lock.p50 / kazoo.p50)}))
+        rows.append(Row("lock and unlock / kazoo", {"p50": latency_ratio("lock_of_kazoo.p50", lock.p50 / kazoo.p50)}))
     for name, figure in (
-        ("watch latency / put", cost("change_of_put.p50", change.p50 / put.p50)),
+        ("watch latency / put", latency_ratio("change_of_put.p50", change.p50 / put.p50)),
         (f"lock handoff, {FEW} waiters", seconds("", few)),
         (f"lock handoff, {MANY:,} waiters", seconds("", many)),
-        (f"{MANY:,} waiters / {FEW} waiters", cost("many_of_few", many / few)),
+        (f"{MANY:,} waiters / {FEW} waiters", latency_ratio("many_of_few", many / few)),
         (f"queue throughput, {WORKERS} workers", rate("jobs", jobs)),
         (f"put throughput, {WORKERS} coroutines", rate("", puts)),
-        ("queue / put throughput", share("jobs_of_puts", jobs / puts)),
+        ("queue / put throughput", throughput_ratio("jobs_of_puts", jobs / puts)),
         (f"save and load {NAMED:,} held locks", seconds("", sum(named))),
         (f"save and load {NAMED:,} keys", seconds("", sum(keys))),
-        ("locks / keys", cost("named_of_keys", sum(named) / sum(keys))),
+        ("locks / keys", latency_ratio("named_of_keys", sum(named) / sum(keys))),
     ):
         rows.append(Row(name, {"p50" if figure.name.endswith(".p50") else "value": figure}))
     return Results("Locks, queues, watches and workflows", rows, (peer,), details=details)
 
 
-def _alone(plan: Plan, stage: Stage, coord: Handle, kv: Handle) -> dict[str, Any]:
+def _alone(plan: Plan, stage: ProgressDisplay, coord: Handle, kv: Handle) -> dict[str, Any]:
     """Measure uncontended latencies from a single client, interleaved."""
     value, lock = bytes(plan.put_bytes), Lock(coord, "alone")
     changes = watch(kv, key="watched")

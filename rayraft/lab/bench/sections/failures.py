@@ -11,15 +11,15 @@ from typing import Any, Final
 import ray
 
 from rayraft.errors import NoQuorum
-from rayraft.lab.bench.faults import kill_leader, wait_until_whole
-from rayraft.lab.bench.figures import cost, rate, seconds
-from rayraft.lab.bench.load import Style
+from rayraft.lab.bench.faults import kill_leader, wait_until_caught_up
+from rayraft.lab.bench.load import ClientStyle
+from rayraft.lab.bench.metrics import latency_ratio, rate, seconds
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_beside
+from rayraft.lab.bench.run import run_with_action
 from rayraft.lab.bench.stats import clock, longest_gap, rates
-from rayraft.lab.bench.witness import Verification
+from rayraft.lab.bench.verifier import Verification
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport
 
@@ -63,7 +63,7 @@ class Kills:
         return Results(title, rows, (lost,), details=details, intact=verification.intact)
 
 
-def kills(plan: Plan, stage: Stage) -> Results:
+def kills(plan: Plan, stage: ProgressDisplay) -> Results:
     """Downtime after the leader's process is killed.
 
     One client writes continuously in a closed loop.
@@ -73,19 +73,19 @@ def kills(plan: Plan, stage: Stage) -> Results:
         cluster = target.handle.cluster
         with stage.phase(f"Killing the leader ({plan.kills} x)", plan.kills) as phase:
             for count in range(plan.kills):
-                load = target.puts(Style.CLOSED, 1, seconds=KILL_WINDOW_SECONDS + 0.5, seed=count)
-                wait_until_whole(cluster)
-                result, kill = run_beside(
-                    target.handle, load, target.witness, lambda: kill_leader(cluster), after=0.5, to_the_end=True
+                load = target.put_load(ClientStyle.CLOSED, 1, seconds=KILL_WINDOW_SECONDS + 0.5, seed=count)
+                wait_until_caught_up(cluster)
+                result, kill = run_with_action(
+                    target.handle, load, target.verifier, lambda: kill_leader(cluster), after=0.5, to_the_end=True
                 )
-                times, end = result.recorder.times, result.origin + result.seconds
+                times, end = result.recorder.times, result.started_at + result.seconds
                 found.without_service.append(longest_gap(times, kill.at, max(kill.at, end))[0])
-                found.node_back.append(kill.back_after or clock() - kill.at)
+                found.node_back.append(kill.recovered_after or clock() - kill.at)
                 found.commands += result.commands
                 found.timeline = rates(times, kill.at, PICTURE_SECONDS)
                 found.events = [(after, event) for after, event in kill.events if kill.at + after < end]
                 phase.advance(count + 1, found.commands)
-        wait_until_whole(cluster)
+        wait_until_caught_up(cluster)
         return found.results(target.verify())
 
 
@@ -121,7 +121,7 @@ def pauses_of(times: Sequence[float], asked: float, ended: float) -> tuple[float
     return longest_gap(times, asked, ended)[0], longest_gap(times, begin, asked)[0]
 
 
-def snapshots(plan: Plan, stage: Stage) -> Results:
+def snapshots(plan: Plan, stage: ProgressDisplay) -> Results:
     """Commit pauses during snapshots."""
     keys, calm = plan.snapshot_keys, plan.seconds / 2
     took, pauses, per_second = list[float](), list[tuple[float, float]](), list[float]()
@@ -129,10 +129,10 @@ def snapshots(plan: Plan, stage: Stage) -> Results:
         cluster = target.handle.cluster
         for count in range(plan.snapshots):
             # Use a closed loop: if one reply covered many commands, pauses between replies would be hidden.
-            load = target.puts(Style.CLOSED, CALLERS, seconds=WAIT_SECONDS, seed=count)
+            load = target.put_load(ClientStyle.CLOSED, CALLERS, seconds=WAIT_SECONDS, seed=count)
             with stage.phase(f"Snapshot {count + 1} of {plan.snapshots} under load") as phase:
-                result, (asked, done, ended) = run_beside(
-                    target.handle, load, target.witness, lambda: _take_snapshots(cluster, calm / 4), after=calm,
+                result, (asked, done, ended) = run_with_action(
+                    target.handle, load, target.verifier, lambda: _take_snapshots(cluster, calm / 4), after=calm,
                     on_tick=phase.advance,
                 )  # fmt: skip
             took.append(done - asked)
@@ -156,7 +156,7 @@ def of_snapshots(
         )
     ]
     if max(before) > 0:  # zero if there was no load
-        rows.append(Row("pause during / before", {"max": cost("pause_of_quiet", max(during) / max(before))}))
+        rows.append(Row("pause during / before", {"max": latency_ratio("pause_of_quiet", max(during) / max(before))}))
     rows.append(Row("put throughput", {"ops/s": rate("rate", per_second)}))
     details = {"keys": keys, "value_size": size, "took": took, "pauses": during, "quiet_pauses": before}
     details["rate"] = per_second
@@ -175,14 +175,14 @@ class Comeback:
     replay: float  # the part spent opening its storage and applying the committed log
 
 
-def recovery(plan: Plan, stage: Stage) -> Results:
+def recovery(plan: Plan, stage: ProgressDisplay) -> Results:
     """Recovery time of a killed node, by log length."""
     points, written = list[Comeback](), 0
     with plan.with_settings(**ON_DEMAND).group(stage) as target:
         for part in plan.recovery_parts:
             more = max(1, round(part * plan.recovery_commands) - written)
             batch = min(plan.batch, more)
-            load = target.puts(Style.PACKED, plan.in_flight, batch, operations=more, seed=len(points))
+            load = target.put_load(ClientStyle.PACKED, plan.in_flight, batch, operations=more, seed=len(points))
             target.run(f"Writing {more:,} more commands", load)
             written += more
             with stage.phase("Killing a follower and waiting for it to recover"):
@@ -202,12 +202,12 @@ def of_recovery(size: int, batch: int, points: Sequence[Comeback], intact: bool 
         rows.append(Row("replay throughput", {replay: rate("replay", 1 / slope)}))
     title = f"Follower recovery: batches of {batch:,}, {size}-byte values"
     details = {"value_size": size, "batch": batch, "points": points}
-    return Results(title, rows, first="commands since the last snapshot", details=details, intact=intact)
+    return Results(title, rows, first_header="commands since the last snapshot", details=details, intact=intact)
 
 
 def _come_back(cluster: Cluster) -> tuple[float, float]:
     """Kill a follower. Return its recovery time in seconds, and the part spent opening and replaying its log."""
-    wait_until_whole(cluster, WAIT_SECONDS)
+    wait_until_caught_up(cluster, WAIT_SECONDS)
     leader = cluster.leader()
     follower = next((node for node in cluster.nodes if node != leader), leader)
     before = cluster.reports()[follower]

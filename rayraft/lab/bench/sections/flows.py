@@ -18,10 +18,10 @@ from rayraft.client.identity import this_process
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.pauses import sleep
 from rayraft.coordination.steps import step
-from rayraft.lab.bench.figures import amount, cost, seconds
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.metrics import latency_ratio, quantity, seconds
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Row
-from rayraft.lab.bench.session import reports_of
+from rayraft.lab.bench.session import node_reports
 from rayraft.lab.bench.stats import clock
 from rayraft.ray.names import NAMESPACE
 from rayraft.ray.workflows.actors import live_workers
@@ -63,7 +63,7 @@ class Contender:
         Flow(coord, name, do_work).result()
 
 
-def measure(coord: Handle, kv: Handle, value: bytes, kills: int, stage: Stage) -> list[Row]:
+def measure(coord: Handle, kv: Handle, value: bytes, kills: int, stage: ProgressDisplay) -> list[Row]:
     """Measure step latency, worker failover, and the time to resume a long run."""
     per_turn, steps, puts = STEPS // TURNS, list[float](), list[float]()
     for turn in stage.track(f"Running {STEPS:,} workflow steps, alternating with puts", range(1, TURNS + 1)):
@@ -78,14 +78,14 @@ def measure(coord: Handle, kv: Handle, value: bytes, kills: int, stage: Stage) -
         threads, entries = _let_sleep(coord)
     return [
         *of_steps(steps, puts, gaps, again, restart),
-        Row(f"{SLEEPERS:,} sleeping runs: threads", {"value": amount(threads)}),
-        Row(f"{SLEEPERS:,} sleeping runs: log entries in {QUIET_SECONDS:g} s", {"value": amount(entries)}),
+        Row(f"{SLEEPERS:,} sleeping runs: threads", {"value": quantity(threads)}),
+        Row(f"{SLEEPERS:,} sleeping runs: log entries in {QUIET_SECONDS:g} s", {"value": quantity(entries)}),
     ]
 
 
 def of_steps(steps: list[float], puts: list[float], gaps: list[float], again: float, restart: float) -> list[Row]:
     """Return the rows for step and put latency, worker failover, and resuming a long run."""
-    ratio = cost("step_of_put.p50", median(step / put for step, put in zip(steps, puts, strict=True)))
+    ratio = latency_ratio("step_of_put.p50", median(step / put for step, put in zip(steps, puts, strict=True)))
     dead = {"p50": seconds("step_after_kill.p50", median(gaps)), "max": seconds("", max(gaps))}
     return [
         Row("workflow step", {"p50": seconds("step.p50", median(steps))}),
@@ -156,7 +156,7 @@ def _let_sleep(coord: Handle) -> tuple[int, int]:
         time.sleep(0.1)
 
     def last_index() -> int:
-        return max(report.replica.last_index for report in reports_of(coord) if report.replica is not None)
+        return max(report.replica.last_index for report in node_reports(coord) if report.replica is not None)
 
     before = last_index()
     time.sleep(QUIET_SECONDS)

@@ -10,15 +10,15 @@ from itertools import cycle
 from typing import Any, Final
 
 from rayraft.console import format_rate
-from rayraft.lab.bench import floor
-from rayraft.lab.bench.figures import Figure, Latency, amount, cost, rate, share
-from rayraft.lab.bench.load import Load, Style
-from rayraft.lab.bench.loops import LATE, Call, flow, interleave, on_schedule
-from rayraft.lab.bench.plan import Plan, Target
-from rayraft.lab.bench.progress import Phase, Stage
+from rayraft.lab.bench import baselines
+from rayraft.lab.bench.load import ClientStyle, Load
+from rayraft.lab.bench.loops import LATE, Call, interleave, open_loop, pipelined_throughput
+from rayraft.lab.bench.metrics import Latency, Metric, latency_ratio, quantity, rate, throughput_ratio
+from rayraft.lab.bench.plan import GroupUnderTest, Plan
+from rayraft.lab.bench.progress import Phase, ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.witness import Verification, version_of
+from rayraft.lab.bench.verifier import Verification, version_of
 from rayraft.lab.bench.ycsb import WORKLOADS, Distribution, key_name
 
 BLOCKS: Final = 20
@@ -28,16 +28,16 @@ CLOCK_DRIFT: Final = 0.01  # lease reads require a drift bound
 GET: Final = replace(WORKLOADS["C"], name="get", description="gets", distribution=Distribution.UNIFORM)
 
 
-def sequential(plan: Plan, stage: Stage) -> Results:
+def sequential(plan: Plan, stage: ProgressDisplay) -> Results:
     """Sequential put and read latency, with baselines."""
     value = bytes(plan.put_bytes)
     with (
         plan.disks.directory() as directory,
         plan.shared_group(stage) as target,
-        floor.relay() as relay,
-        floor.call() as call,
-        floor.synced_writer(directory) as write,
-        floor.pipe(directory, plan.nodes, threads=1, fsync=plan.settings.fsync) as pipe,
+        baselines.relay() as relay,
+        baselines.call() as call,
+        baselines.synced_writer(directory) as write,
+        baselines.pipe(directory, plan.nodes, threads=1, fsync=plan.settings.fsync) as pipe,
     ):
         put, get = partial(target.handle.put, "sequential", value), partial(target.handle.get, "sequential")
         floors = [partial(each, value) for each in (relay, call, write, pipe.put)]
@@ -55,14 +55,17 @@ def one_by_one(value_size: int, found: Sequence[Latency]) -> Results:
         Row("baseline: call, driver → actor", call.cells("call")),
         Row("baseline: synced RocksDB write", write.cells("synced_write")),
         Row("baseline: pipe, calls and synced writes", pipe.cells("pipe")),
-        Row("put / relay", {**put.against(relay, "of_relay"), "p99": cost("of_relay.p99", put.p99 / relay.p99)}),
-        Row("put / (relay + synced write)", {"p50": cost("of_sum.p50", put.p50 / (relay.p50 + write.p50))}),
-        Row("put / pipe", put.against(pipe, "of_pipe")),
-        Row("read / call", read.against(call, "read_of_call")),
+        Row(
+            "put / relay",
+            {**put.ratios_to(relay, "of_relay"), "p99": latency_ratio("of_relay.p99", put.p99 / relay.p99)},
+        ),
+        Row("put / (relay + synced write)", {"p50": latency_ratio("of_sum.p50", put.p50 / (relay.p50 + write.p50))}),
+        Row("put / pipe", put.ratios_to(pipe, "of_pipe")),
+        Row("read / call", read.ratios_to(call, "read_of_call")),
     ]
     names = ("commit", "read", "relay", "call", "synced_write", "pipe")
     details = {"value_size": value_size, **dict(zip(names, found, strict=True))}
-    notes = (floor.FLOOR, floor.RELAY, floor.CALL, floor.PIPE)
+    notes = (baselines.BASELINE_NOTE, baselines.RELAY_NOTE, baselines.CALL_NOTE, baselines.PIPE_NOTE)
     return Results("Sequential latency, one client", rows, notes, details=details)
 
 
@@ -84,14 +87,14 @@ class Step:
         return self.achieved / self.latency.mean if self.latency.count else 0.0
 
 
-def offered(plan: Plan, stage: Stage) -> Results:
+def offered(plan: Plan, stage: ProgressDisplay) -> Results:
     """Open-loop latency at increasing load, up to saturation."""
     size, each = plan.put_bytes, plan.seconds / 2
     with plan.group(stage) as target:
-        with floor.relay() as relay, stage.phase("Relay baseline", RELAYS) as phase:
+        with baselines.relay() as relay, stage.phase("Relay baseline", RELAYS) as phase:
             [relayed] = interleave([partial(relay, bytes(size))], RELAYS, 1, phase)
         top = target.run(
-            "Finding the peak throughput", target.puts(Style.PIPELINED, plan.outstanding, seconds=each)
+            "Finding the peak throughput", target.put_load(ClientStyle.PIPELINED, plan.outstanding, seconds=each)
         ).rate
         steps = []
         for part in sorted(plan.offered):
@@ -107,8 +110,8 @@ def by_schedule(size: int, top: float, relay: Latency, steps: Sequence[Step], ve
     """
     rows = []
     for number, step in enumerate(steps):
-        ratio = cost("" if number else "lightest_of_relay.p50", step.latency.p50 / relay.p50)
-        failed = amount(step.late + sum(step.errors.values()))  # excluded from the latencies
+        ratio = latency_ratio("" if number else "lightest_of_relay.p50", step.latency.p50 / relay.p50)
+        failed = quantity(step.late + sum(step.errors.values()))  # excluded from the latencies
         cells = {"offered": rate("", step.offered), "achieved": rate("", step.achieved)}
         latency = step.latency.cells("" if number else "lightest")
         rows.append(Row(f"{step.offered / top:.0%}", {**cells, **latency, "p50 / relay": ratio, "failed": failed}))
@@ -120,15 +123,15 @@ def by_schedule(size: int, top: float, relay: Latency, steps: Sequence[Step], ve
         "offered, achieved: ops/s scheduled and completed; failed: errors, and commands not sent in time",
         "latency is measured from the scheduled send time; knee: beyond this load, more load mostly adds queueing "
         "delay",
-        floor.RELAY,
+        baselines.RELAY_NOTE,
     )
     details = {"value_size": size, "closed_rate": top, "relay": relay, "steps": steps, "verification": verification}
     title = f"Open-loop puts, {size}-byte values"
     return Results(title, rows, notes, "load", x="achieved", details=details, intact=verification.intact)
 
 
-def _offer(target: Target, rate: float, seconds: float, phase: Phase) -> Step:
-    put, witness = target.handle.put, target.witness
+def _offer(target: GroupUnderTest, rate: float, seconds: float, phase: Phase) -> Step:
+    put, witness = target.handle.put, target.verifier
 
     def send(dice: random.Random) -> Call:
         key = int(target.records * dice.random())
@@ -137,20 +140,20 @@ def _offer(target: Target, rate: float, seconds: float, phase: Phase) -> Step:
         try:
             result = put.remote(key_name(key), value)
         except Exception as error:
-            witness.unsure(key, version, sent, error)
+            witness.record_failed_write(key, version, sent, error)
             raise
 
         def wait() -> None:
             try:
                 result.result()
             except Exception as error:
-                witness.unsure(key, version, sent, error)
+                witness.record_failed_write(key, version, sent, error)
                 raise
-            witness.wrote(key, version, sent)
+            witness.record_write(key, version, sent)
 
         return wait
 
-    calls = on_schedule(send, rate, seconds, target.seed, phase)
+    calls = open_loop(send, rate, seconds, target.seed, phase)
     late = calls.errors.pop(LATE, 0)
     return Step(rate, calls.rate, calls.latency, late, calls.errors)
 
@@ -169,18 +172,23 @@ class Kind:
     stale: int  # values older than an acknowledged write
 
 
-def reads(plan: Plan, stage: Stage) -> Results:
+def reads(plan: Plan, stage: ProgressDisplay) -> Results:
     """Linearizable, lease, follower and stale reads."""
     size, each, count = plan.put_bytes, plan.seconds / 2, plan.sequential
     with plan.with_settings(max_clock_drift=CLOCK_DRIFT).group(stage) as target:
         batch, readers = min(plan.batch, target.records), {kind: _reading(target, kind) for kind in plan.read_kinds}
         gets = [partial(reader.handle.get, key_name(0)) for reader in readers.values()]
-        with floor.call() as plain, stage.phase("Sequential reads, interleaved with plain calls", count) as phase:
+        with baselines.call() as plain, stage.phase("Sequential reads, interleaved with plain calls", count) as phase:
             call, *ones = interleave([partial(plain, bytes(size)), *gets], count, BLOCKS, phase)
-        puts = target.run("Batched puts", target.puts(Style.PACKED, plan.in_flight, plan.batch, seconds=each)).rate
+        puts = target.run(
+            "Batched puts", target.put_load(ClientStyle.PACKED, plan.in_flight, plan.batch, seconds=each)
+        ).rate
         with stage.phase("Plain calls with large replies"):
-            answered = floor.answers(batch * (size + len(key_name(0))), plan.in_flight, each) * batch
-        kinds, load = [], Load(GET, target.records, Style.PIPELINED, plan.outstanding, seconds=each, seed=plan.seed)
+            answered = baselines.large_reply_throughput(batch * (size + len(key_name(0))), plan.in_flight, each) * batch
+        kinds, load = (
+            [],
+            Load(GET, target.records, ClientStyle.PIPELINED, plan.outstanding, seconds=each, seed=plan.seed),
+        )
         for one, (name, reader) in zip(ones, readers.items(), strict=True):
             single = reader.run(f"{name} reads", load)
             with stage.phase(f"{name} reads, {batch:,} keys per query"):
@@ -192,21 +200,21 @@ def reads(plan: Plan, stage: Stage) -> Results:
 def by_kind(size: int, batch: int, call: Latency, puts: float, answers: float, kinds: Sequence[Kind]) -> Results:
     """Build the results, with plain calls, batched puts and calls with equally large replies for reference."""
     packed = f"{batch} keys per query"
-    ends: dict[str, Figure | str] = {"p50 / call": "", "pipelined": "", packed: rate("", answers)}
-    rows = [Row("baseline: call", {**call.ends("call"), **ends})]
+    ends: dict[str, Metric | str] = {"p50 / call": "", "pipelined": "", packed: rate("", answers)}
+    rows = [Row("baseline: call", {**call.p50_p99_cells("call"), **ends})]
     rows.append(Row("batched puts", {packed: rate("", puts)}))
     for kind in kinds:
-        cells: dict[str, Figure | str] = {
-            "p50 / call": cost(f"{kind.name}.of_call.p50", kind.one.p50 / call.p50),
+        cells: dict[str, Metric | str] = {
+            "p50 / call": latency_ratio(f"{kind.name}.of_call.p50", kind.one.p50 / call.p50),
             "pipelined": rate(f"{kind.name}.single", kind.single),
             packed: rate(f"{kind.name}.packed", kind.packed),
-            "/ puts": share(f"{kind.name}.of_puts", kind.packed / puts),
-            "/ calls": share(f"{kind.name}.of_answers", kind.packed / answers),
+            "/ puts": throughput_ratio(f"{kind.name}.of_puts", kind.packed / puts),
+            "/ calls": throughput_ratio(f"{kind.name}.of_answers", kind.packed / answers),
         }
-        rows.append(Row(kind.name, {**kind.one.ends(kind.name), **cells}))
+        rows.append(Row(kind.name, {**kind.one.p50_p99_cells(kind.name), **cells}))
     notes = (
-        floor.FLOOR,
-        floor.CALL,
+        baselines.BASELINE_NOTE,
+        baselines.CALL_NOTE,
         "p50, p99: sequential reads; / puts, / calls: multi-key query throughput relative to batched puts and to "
         "calls with replies of the same size",
     )
@@ -215,12 +223,12 @@ def by_kind(size: int, batch: int, call: Latency, puts: float, answers: float, k
     return Results(f"Read modes, {size}-byte values", rows, notes, details=details, intact=intact)
 
 
-def _reading(target: Target, kind: str) -> Target:
+def _reading(target: GroupUnderTest, kind: str) -> GroupUnderTest:
     staleness = STALENESS_SECONDS if kind == "stale" else None
     return replace(target, handle=target.handle.options(read=kind, max_staleness_s=staleness))
 
 
-def _packed(target: Target, batch: int, in_flight: int, seconds: float) -> tuple[float, int]:
+def _packed(target: GroupUnderTest, batch: int, in_flight: int, seconds: float) -> tuple[float, int]:
     """Return (keys per second, stale values). No writes run concurrently, so every value must be the latest.
 
     Queries and expected results are prepared before the clock starts.
@@ -228,7 +236,7 @@ def _packed(target: Target, batch: int, in_flight: int, seconds: float) -> tuple
     dice, get_many = random.Random(0), target.handle.get_many
     questions = []
     for _ in range(2 * in_flight):
-        keys = {key_name(key): target.witness.acknowledged(key) for key in dice.sample(range(target.records), batch)}
+        keys = {key_name(key): target.verifier.acknowledged(key) for key in dice.sample(range(target.records), batch)}
         questions.append(([*keys], keys, get_many([*keys])))
     stale = sum(_stale(newest, keys) for _, keys, newest in questions)
     turns = cycle(questions)
@@ -243,7 +251,7 @@ def _packed(target: Target, batch: int, in_flight: int, seconds: float) -> tuple
         if (values := result.result()) != newest:
             stale += _stale(values, keys)
 
-    return flow(send, wait, in_flight, seconds) * batch, stale
+    return pipelined_throughput(send, wait, in_flight, seconds) * batch, stale
 
 
 def _stale(values: dict[str, Any], versions: dict[str, int]) -> int:

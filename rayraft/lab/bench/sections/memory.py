@@ -14,14 +14,14 @@ from typing import Final
 import ray
 
 from rayraft.client.handle import Handle
-from rayraft.lab.bench.faults import wait_until_whole
-from rayraft.lab.bench.figures import amount, cost, part, rate, size
-from rayraft.lab.bench.load import Style
+from rayraft.lab.bench.faults import wait_until_caught_up
+from rayraft.lab.bench.load import ClientStyle
+from rayraft.lab.bench.metrics import fraction, latency_ratio, quantity, rate, size
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.sections.spread import SPREAD
-from rayraft.lab.bench.session import on_host_of, reports_of, task_at
+from rayraft.lab.bench.session import call_on_node_host, node_reports, submit_task_at
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.ray.names import find_supervisor
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
@@ -43,7 +43,7 @@ class Sample:
 
     @classmethod
     def of(cls, handle: Handle, commands: int) -> Sample:
-        reports = reports_of(handle)
+        reports = node_reports(handle)
         return cls(
             commands,
             {report.node_id: report.rss_bytes for report in reports},
@@ -52,16 +52,16 @@ class Sample:
         )
 
 
-def memory(plan: Plan, stage: Stage) -> Results:
+def memory(plan: Plan, stage: ProgressDisplay) -> Results:
     """Memory and disk usage under sustained writes."""
     each = max(1, plan.memory_commands // STEPS)
     batch = min(plan.batch, each)
     with plan.group(stage) as target:
         samples = [Sample.of(target.handle, 0)]
         for step in range(1, STEPS + 1):
-            load = target.puts(Style.PACKED, plan.in_flight, batch, operations=each, seed=step)
+            load = target.put_load(ClientStyle.PACKED, plan.in_flight, batch, operations=each, seed=step)
             target.run(f"Writing {each:,} commands ({step} of {STEPS})", load)
-            wait_until_whole(target.handle.cluster)
+            wait_until_caught_up(target.handle.cluster)
             samples.append(Sample.of(target.handle, step * each))
         return of_samples(plan.put_bytes, batch, samples, target.verify().intact)
 
@@ -72,7 +72,7 @@ def of_samples(value_size: int, batch: int, samples: Sequence[Sample], intact: b
     for sample in samples:
         highest, disk = ("highest", "disk") if sample is samples[-1] else ("", "")
         nodes = {f"node {node}": size("", used) for node, used in sorted(sample.rss_bytes.items())}
-        most, entries = size(highest, max(sample.rss_bytes.values())), amount(sample.log_entries)
+        most, entries = size(highest, max(sample.rss_bytes.values())), quantity(sample.log_entries)
         rest = {"max": most, "log entries": entries, "total disk": size(disk, sample.disk_bytes)}
         rows.append(Row(f"{sample.commands:,}", {**nodes, **rest}))
     # The largest growth of any node. This would reveal a log that is kept in memory.
@@ -81,13 +81,13 @@ def of_samples(value_size: int, batch: int, samples: Sequence[Sample], intact: b
     rows.append(Row("growth in the second half", {"max": size("growth", growth)}))
     details = {"value_size": value_size, "batch": batch, "samples": samples}
     title = "Node memory and disk usage under sustained writes"
-    return Results(title, rows, first="commands", details=details, intact=intact)
+    return Results(title, rows, first_header="commands", details=details, intact=intact)
 
 
 # --- write amplification ----------------------------------------------------------------------------------------------
 
 
-def writes(plan: Plan, stage: Stage) -> Results:
+def writes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Write amplification: disk bytes per put on each node.
 
     The kernel's per-process counter covers everything that reaches the disk: log, tables, compaction and snapshots.
@@ -95,20 +95,20 @@ def writes(plan: Plan, stage: Stage) -> Results:
     payload, rows, found = plan.put_bytes + len(key_name(0)), [], []
     with plan.group(stage) as target:
         for shape, style, width in (
-            ("sequential", Style.CLOSED, 1),
-            ("single", Style.PIPELINED, plan.outstanding),
-            ("packed", Style.PACKED, plan.in_flight),
+            ("sequential", ClientStyle.CLOSED, 1),
+            ("single", ClientStyle.PIPELINED, plan.outstanding),
+            ("packed", ClientStyle.PACKED, plan.in_flight),
         ):
-            wait_until_whole(target.handle.cluster)
+            wait_until_caught_up(target.handle.cluster)
             before = _written(target.handle)
-            load = target.puts(style, width, plan.batch, seconds=plan.seconds / 2)
+            load = target.put_load(style, width, plan.batch, seconds=plan.seconds / 2)
             result = target.run(f"Bytes written: {STYLE_LABELS[shape]} puts", load)
-            wait_until_whole(target.handle.cluster)
+            wait_until_caught_up(target.handle.cluster)
             after = _written(target.handle)
             each = [(after[node] - before[node]) / max(1, result.commands) for node in before.keys() & after.keys()]
             mean = fmean(each) if each else float("nan")
-            amplification = cost(f"{shape}.amplification", mean / payload)
-            cells = {"commands": amount(result.commands), "ops/s": rate("", result.rate), "bytes/put": amount(mean)}
+            amplification = latency_ratio(f"{shape}.amplification", mean / payload)
+            cells = {"commands": quantity(result.commands), "ops/s": rate("", result.rate), "bytes/put": quantity(mean)}
             rows.append(Row(STYLE_LABELS[shape], {**cells, "amplification": amplification}))
             found.append({"shape": shape, "commands": result.commands, "rate": result.rate, "node_bytes": mean,
                           "amplification": amplification.value})  # fmt: skip
@@ -119,7 +119,7 @@ def writes(plan: Plan, stage: Stage) -> Results:
 
 def _written(handle: Handle) -> dict[int, int]:
     """Return the bytes that each node's process has written to disk, according to its kernel."""
-    found = {report.node_id: on_host_of(report, _written_by, report.pid) for report in reports_of(handle)}
+    found = {report.node_id: call_on_node_host(report, _written_by, report.pid) for report in node_reports(handle)}
     return {node: count for node, count in found.items() if count is not None}
 
 
@@ -145,7 +145,7 @@ class Cost:
     memory: int  # bytes (PSS); shared pages count once
 
 
-def idle(plan: Plan, stage: Stage) -> Results:
+def idle(plan: Plan, stage: ProgressDisplay) -> Results:
     """CPU and memory usage of idle groups."""
     with plan.start(stage, shards=plan.shards, **SPREAD) as handle:
         groups = handle.cluster.status().values()
@@ -160,13 +160,13 @@ def idle(plan: Plan, stage: Stage) -> Results:
             tasks = []
             for machine in machines_of(ray.nodes(), MACHINE_LABEL):
                 nodes = [report.pid for report in reports if machine.is_at(report.home)]
-                tasks.append(task_at(machine.place, _cost_here, machine.name, nodes, supervisor, seconds))
+                tasks.append(submit_task_at(machine.place, _cost_here, machine.name, nodes, supervisor, seconds))
             costs: list[Cost] = ray.get(tasks)
     rows = []
     for one in costs:
-        cells = {"nodes": amount(one.nodes), "CPU": part(one.cores), "memory": size("", one.memory)}
+        cells = {"nodes": quantity(one.nodes), "CPU": fraction(one.cores), "memory": size("", one.memory)}
         rows.append(Row(one.machine, cells))
-    most = (cost("cores", max(one.cores for one in costs)), size("memory", max(one.memory for one in costs)))
+    most = (latency_ratio("cores", max(one.cores for one in costs)), size("memory", max(one.memory for one in costs)))
     note = "CPU: percentage of one core; includes the node processes, their hosts and the supervisor (on one machine)"
     details = {"groups": plan.shards, "machines": costs}
     return Results(f"Resource usage of {plan.shards} idle groups", rows, (note,), "machine", most, details=details)

@@ -8,10 +8,10 @@ from itertools import count
 from typing import Any, Final
 
 from rayraft.client.handle import Method
-from rayraft.lab.bench.figures import amount, rate
-from rayraft.lab.bench.loops import Calls, in_coroutines, on_schedule
+from rayraft.lab.bench.loops import CallStats, in_coroutines, open_loop
+from rayraft.lab.bench.metrics import quantity, rate
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 
 PARTS: Final = (0.25, 0.5, 0.75)  # open-loop loads, as fractions of the closed-loop throughput
@@ -22,12 +22,12 @@ NOTES: Final = (
 )
 
 
-def _row(title: str, name: str, calls: Calls) -> Row:
-    failed = {"failed": amount(calls.failed)} if calls.errors else {}
+def _row(title: str, name: str, calls: CallStats) -> Row:
+    failed = {"failed": quantity(calls.failed)} if calls.errors else {}
     return Row(title, {"ops/s": rate(f"{name}.rate", calls.rate), **calls.latency.cells(name), **failed})
 
 
-def own(method: Method, arguments: Any) -> Callable[[Plan, Stage], Results]:
+def own(method: Method, arguments: Any) -> Callable[[Plan, ProgressDisplay], Results]:
     """Return a section that benchmarks ``method``. ``arguments`` is fixed, or a function of the call number."""
     numbers, name = count(), method._name
 
@@ -35,7 +35,7 @@ def own(method: Method, arguments: Any) -> Callable[[Plan, Stage], Results]:
         made = arguments(next(numbers)) if callable(arguments) else arguments
         return method.remote(*(made if isinstance(made, tuple) else (made,)))
 
-    def measure(plan: Plan, stage: Stage) -> Results:
+    def measure(plan: Plan, stage: ProgressDisplay) -> Results:
         each = plan.seconds / (2 + len(PARTS))
         send().result()  # fail fast on an invalid call instead of measuring errors
         with stage.phase(f"{name}: one caller"):
@@ -45,7 +45,7 @@ def own(method: Method, arguments: Any) -> Callable[[Plan, Stage], Results]:
         scheduled = {}
         for part in PARTS if together.rate else ():
             with stage.phase(f"{name}: open loop at {part:.0%}", each) as phase:
-                calls = on_schedule(lambda _: send().result, part * together.rate, each, plan.seed, phase)
+                calls = open_loop(lambda _: send().result, part * together.rate, each, plan.seed, phase)
             scheduled[f"{part * 100:.0f}"] = calls
         rows = [_row("one caller", "alone", alone), _row(f"{plan.callers} callers", "callers", together)]
         rows += [_row(f"open loop at {part}%", part, calls) for part, calls in scheduled.items()]

@@ -11,15 +11,15 @@ from typing import Any
 import ray
 
 import rayraft
-from rayraft.lab.bench.figures import Latency, amount, rate
-from rayraft.lab.bench.load import Load, Style
+from rayraft.lab.bench.load import ClientStyle, Load
+from rayraft.lab.bench.metrics import Latency, quantity, rate
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.sections.clients import CLIENTS, Clients
-from rayraft.lab.bench.session import reports_of
-from rayraft.lab.bench.witness import BENCH_EVERY, Verification, Witness
+from rayraft.lab.bench.session import node_reports
+from rayraft.lab.bench.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
 from rayraft.lab.bench.ycsb import PUT
 
 
@@ -48,23 +48,23 @@ class Loader:
 
     def warm_up(self, load: Load) -> None:
         """Make the first calls, which find the leader and open the session."""
-        run_load(self._handle, replace(load, operations=load.width), Witness(16, load.seed))
+        run_load(self._handle, replace(load, operations=load.width), WriteVerifier(16, load.seed))
 
     def run(self, load: Load, value_size: int) -> Part:
-        witness = Witness(value_size, load.seed, BENCH_EVERY)
+        witness = WriteVerifier(value_size, load.seed, HISTORY_SAMPLE_INTERVAL)
         result = run_load(self._handle, load, witness)
         ended = time.time()
         return Part(ended - result.seconds, ended, result.latencies(), witness.verify(self._handle))
 
     def connect_clients(self, keys: Sequence[int], value_size: int, seed: int) -> None:
-        self._clients = Clients(self._handle.name, keys, Witness(value_size, seed, BENCH_EVERY))
+        self._clients = Clients(self._handle.name, keys, WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL))
 
     def run_clients(self, seconds: float) -> Part:
         began, latencies = time.time(), self._clients.run(seconds)
         return Part(began, time.time(), latencies, self._clients.witness.verify(self._handle))
 
 
-def processes(plan: Plan, stage: Stage) -> Results:
+def processes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Puts from many client processes, and from 2,000 clients."""
     most, crowds = max(plan.processes), []
     records = max(plan.put_records, 16 * most)
@@ -76,13 +76,15 @@ def processes(plan: Plan, stage: Stage) -> Results:
                 hosts: list[str] = ray.get([loader.host.remote() for loader in loaders])
             for count in plan.processes:
                 each = max(1, plan.outstanding // count)
-                load = Load(PUT, records, Style.PIPELINED, each, seconds=plan.seconds, seed=plan.seed, among=count)
+                load = Load(
+                    PUT, records, ClientStyle.PIPELINED, each, seconds=plan.seconds, seed=plan.seed, among=count
+                )
                 with stage.phase(f"{count} client processes"):
                     parts = _run(loaders[:count], load, plan.put_bytes)
                 crowds.append(Crowd.of(parts, len(set(hosts[:count])), each))
             count = min(CLIENTS, plan.outstanding)
             parts = _run_clients(plan, stage, loaders[:count], range(records, records + count))
-            links = max(report.callers for report in reports_of(target.handle))
+            links = max(report.callers for report in node_reports(target.handle))
             crowds.append(replace(Crowd.of(parts, len(set(hosts[:count])), 1), clients=count, links=links))
         finally:
             for loader in loaders:
@@ -97,7 +99,7 @@ def _run(loaders: list[Any], load: Load, value_size: int) -> list[Part]:
     return found
 
 
-def _run_clients(plan: Plan, stage: Stage, loaders: list[Any], keys: range) -> list[Part]:
+def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: range) -> list[Part]:
     """Measure one client per key, divided evenly among the processes."""
     with stage.phase(f"Connecting {len(keys):,} clients"):
         shares = [keys[number :: len(loaders)] for number in range(len(loaders))]
@@ -142,7 +144,7 @@ def by_processes(value_size: int, crowds: Sequence[Crowd]) -> Results:
         name = f"clients_{crowd.clients}" if crowd.clients else f"{crowd.processes}"
         label = f"{crowd.processes} with {crowd.clients:,} clients" if crowd.clients else name
         rates = {"total": rate(f"{name}.rate", crowd.rate), "slowest": rate("", crowd.slowest)}
-        cells = {"in flight": amount(crowd.outstanding), **rates, **crowd.latency.cells(name)}
+        cells = {"in flight": quantity(crowd.outstanding), **rates, **crowd.latency.cells(name)}
         rows.append(Row(f"{label} ({crowd.machines} machine{'s' * (crowd.machines > 1)})", cells))
     notes = (
         "in flight: puts per client; total, slowest: ops/s of all processes and of the slowest one",

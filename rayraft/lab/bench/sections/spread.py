@@ -10,15 +10,15 @@ from typing import Any, Final
 
 import ray
 
-from rayraft.lab.bench.figures import Figure, Latency, amount, rate, seconds, share
-from rayraft.lab.bench.load import Style
+from rayraft.lab.bench.load import ClientStyle
 from rayraft.lab.bench.loops import in_threads
+from rayraft.lab.bench.metrics import Latency, Metric, quantity, rate, seconds, throughput_ratio
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.run import run_beside
+from rayraft.lab.bench.run import run_with_action
 from rayraft.lab.bench.stats import clock
-from rayraft.lab.bench.witness import Verification
+from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.machine.routes import shard_of
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
@@ -44,7 +44,7 @@ class Scale:
     verification: Verification
 
 
-def shards(plan: Plan, stage: Stage) -> Results:
+def shards(plan: Plan, stage: ProgressDisplay) -> Results:
     """A sharded store on 3, 6, 12 or more machines."""
     found = machines_of(ray.nodes(), MACHINE_LABEL)
     machines = [machine.name for machine in found]
@@ -60,12 +60,14 @@ def shards(plan: Plan, stage: Stage) -> Results:
 def by_machines(value_size: int, steps: Sequence[Scale]) -> Results:
     first, rows = steps[0], []
     for step in steps:
-        cells: dict[str, Figure | str] = {"shards": amount(step.groups)}
+        cells: dict[str, Metric | str] = {"shards": quantity(step.groups)}
         for what in ("puts", "reads"):
             name, ratio = f"{step.machines}.{what}", getattr(step, what) / getattr(first, what)
             cells[what] = rate(name, getattr(step, what))
-            cells[f"{what} speedup"] = share(f"{name}_of_{first.machines}" if step is not first else "", ratio)
-        rows.append(Row(f"{step.machines}", {**cells, **step.latency.ends()}))
+            cells[f"{what} speedup"] = throughput_ratio(
+                f"{name}_of_{first.machines}" if step is not first else "", ratio
+            )
+        rows.append(Row(f"{step.machines}", {**cells, **step.latency.p50_p99_cells()}))
     notes = (
         f"puts, reads: keys/s, with {CALLERS} callers per shard and {PART} keys per call; speedup: over the first row",
         "p50, p99: latency of one batch of puts",
@@ -76,11 +78,11 @@ def by_machines(value_size: int, steps: Sequence[Scale]) -> Results:
     return Results(title, rows, notes, "machines", details=details, intact=intact)
 
 
-def _step(plan: Plan, stage: Stage, machines: list[str], groups: int) -> Scale:
+def _step(plan: Plan, stage: ProgressDisplay, machines: list[str], groups: int) -> Scale:
     where: dict[str, Any] = {"placement": machines, "allow_colocated": len(machines) < plan.nodes}
     with plan.group(stage, shards=groups, supervise=False, **where, **SPREAD) as target:
         callers = keys_of_callers(target.records, groups)
-        puts = [lambda keys=keys: target.witness.put_many(target.handle, keys)() for keys in callers]
+        puts = [lambda keys=keys: target.verifier.put_many(target.handle, keys)() for keys in callers]
         gets = [partial(target.handle.get_many, [key_name(key) for key in keys]) for keys in callers]
         with stage.phase("Puts and reads"):
             in_threads(puts, plan.seconds / 2)  # warm-up: the machines are still starting up
@@ -100,7 +102,7 @@ def keys_of_callers(records: int, groups: int) -> list[list[int]]:
 # --- resharding -------------------------------------------------------------------------------------------------------
 
 
-def reshard(plan: Plan, stage: Stage) -> Results:
+def reshard(plan: Plan, stage: ProgressDisplay) -> Results:
     """Doubling the number of shards under write load."""
     groups, keys = max(1, plan.shards // 2), max(plan.snapshot_keys, plan.put_records)
     with plan.group(stage, shards=groups, supervise=False, **SPREAD) as target:
@@ -108,7 +110,7 @@ def reshard(plan: Plan, stage: Stage) -> Results:
         parts = handle.options(in_parts=True)
         for first in stage.track(f"Loading {keys:,} keys", range(target.records, keys, LOADED)):
             parts.put_many({f"other-{number}": number for number in range(first, min(first + LOADED, keys))})
-        load = target.puts(Style.CLOSED, WRITERS, seconds=plan.seconds)
+        load = target.put_load(ClientStyle.CLOSED, WRITERS, seconds=plan.seconds)
         before = target.run("Puts", load)
 
         def move() -> float:
@@ -117,7 +119,7 @@ def reshard(plan: Plan, stage: Stage) -> Results:
             return clock() - begun
 
         with stage.phase("Puts during resharding"):
-            during, took = run_beside(handle, replace(load, seconds=3600.0), target.witness, move)
+            during, took = run_with_action(handle, replace(load, seconds=3600.0), target.verifier, move)
         missing, verification = keys - handle.count(), target.verify()
     waits = [Latency.of(result.latencies()) for result in (before, during)]
     return of_move(groups, keys, took, (before.rate, during.rate), waits, missing, verification)
@@ -137,7 +139,11 @@ def of_move(
     for name, figure, longest, per_second, latency in zip(
         ("before", "during"), ("before", "during"), ("", "longest"), rates, waits, strict=True
     ):
-        cells = {"ops/s": rate(figure, per_second), **latency.ends(), "max latency": seconds(longest, latency.max)}
+        cells = {
+            "ops/s": rate(figure, per_second),
+            **latency.p50_p99_cells(),
+            "max latency": seconds(longest, latency.max),
+        }
         rows.append(Row(name, cells))
     rows.append(Row("resharding", {"duration": seconds("took", took)}))
     lost = f"acknowledged writes lost: {verification.lost}; keys missing: {missing}"

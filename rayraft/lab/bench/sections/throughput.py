@@ -10,14 +10,14 @@ from itertools import product
 from typing import Final
 
 from rayraft.console import format_size
-from rayraft.lab.bench import floor
-from rayraft.lab.bench.figures import Figure, Latency, amount, rate, share
-from rayraft.lab.bench.load import BATCHES, Load, LoadResult, Style
-from rayraft.lab.bench.plan import PUT_BYTES, Plan, SharedGroup, Target
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench import baselines
+from rayraft.lab.bench.load import BATCHED_STYLES, ClientStyle, Load, LoadResult
+from rayraft.lab.bench.metrics import Latency, Metric, quantity, rate, throughput_ratio
+from rayraft.lab.bench.plan import PUT_BYTES, GroupUnderTest, Plan, SharedGroup
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_load
-from rayraft.lab.bench.witness import Verification
+from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT, VALUE_SIZE, Workload, key_name
 from rayraft.machine.calls import encode_call
 
@@ -59,10 +59,10 @@ class Throughput:
     @property
     def how(self) -> str:
         return {
-            Style.CLOSED.value: f"{self.width} threads, closed loop",
-            Style.AWAITED.value: f"{self.width} coroutines, closed loop",
-            Style.PIPELINED.value: f"one client, {self.width} calls in flight",
-            Style.PACKED.value: f"batches of {self.batch}, {self.width} in flight",
+            ClientStyle.CLOSED.value: f"{self.width} threads, closed loop",
+            ClientStyle.AWAITED.value: f"{self.width} coroutines, closed loop",
+            ClientStyle.PIPELINED.value: f"one client, {self.width} calls in flight",
+            ClientStyle.PACKED.value: f"batches of {self.batch}, {self.width} in flight",
         }[self.style]
 
     def results(self) -> Results:
@@ -70,8 +70,8 @@ class Throughput:
         notes = [f"acknowledged writes lost: {self.lost}", f"history linearizable: {self.verification.history}"]
         if self.pipe is not None:
             rows.append(Row("baseline: pipe", {"ops/s": rate("pipe", self.pipe)}))
-            rows.append(Row("puts / pipe", {"ops/s": share("of_pipe", self.rate / self.pipe)}))
-            notes += [floor.FLOOR, f"{floor.PIPE} (same call size)"]
+            rows.append(Row("puts / pipe", {"ops/s": throughput_ratio("of_pipe", self.rate / self.pipe)}))
+            notes += [baselines.BASELINE_NOTE, f"{baselines.PIPE_NOTE} (same call size)"]
         title = f"Put throughput, {self.value_size}-byte values: {self.how}"
         return Results(title, rows, notes, details=asdict(self), intact=self.intact)
 
@@ -80,15 +80,19 @@ class Throughput:
         for kind, latency in self.latency.items():
             yield Row(indent + kind, {"ops/s": rate("", latency.count / self.seconds), **latency.cells(prefix + kind)})
         for error, number in self.errors.items():
-            yield Row(f"{indent}failed: {error}", {"ops/s": amount(number)})
+            yield Row(f"{indent}failed: {error}", {"ops/s": quantity(number)})
 
-    def of_puts(self, name: str) -> dict[str, Figure | str]:
+    def of_puts(self, name: str) -> dict[str, Metric | str]:
         """Return the table cells for batched puts."""
-        cells = {"ops/s": rate(f"{name}.rate", self.rate), **self.latency["update"].ends(name)}
-        return {**cells, "puts / pipe": share(f"{name}.of_pipe", self.rate / self.pipe)} if self.pipe else cells
+        cells = {"ops/s": rate(f"{name}.rate", self.rate), **self.latency["update"].p50_p99_cells(name)}
+        return (
+            {**cells, "puts / pipe": throughput_ratio(f"{name}.of_pipe", self.rate / self.pipe)} if self.pipe else cells
+        )
 
 
-def measure(plan: Plan, stage: Stage, load: Load, title: str, packed: tuple[int, int] | None = None) -> Throughput:
+def measure(
+    plan: Plan, stage: ProgressDisplay, load: Load, title: str, packed: tuple[int, int] | None = None
+) -> Throughput:
     """Run a load on a shared group, then verify every key.
 
     If ``packed`` is given as (commands per call, calls in flight), also measure a pipe baseline of that shape.
@@ -100,7 +104,7 @@ def measure(plan: Plan, stage: Stage, load: Load, title: str, packed: tuple[int,
         load.workload.name,
         load.style.value,
         load.width,
-        load.batch if load.style in BATCHES else 1,
+        load.batch if load.style in BATCHED_STYLES else 1,
         plan.put_bytes,
         load.records,
         result.operations,
@@ -116,20 +120,20 @@ def measure(plan: Plan, stage: Stage, load: Load, title: str, packed: tuple[int,
 
 
 def _beside_pipe(
-    plan: Plan, target: Target, load: Load, title: str, commands: int, calls: int
+    plan: Plan, target: GroupUnderTest, load: Load, title: str, commands: int, calls: int
 ) -> tuple[LoadResult, float]:
     """Run a load. Also return the pipe's ops/s, averaged before and after the load because machine speed drifts."""
     payload, stage = commands * _put_size(plan), target.stage
     with (
         plan.disks.directory() as directory,
-        floor.pipe(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
+        baselines.pipe(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
     ):
         with stage.phase("Pipe baseline"):
             pipe.put(bytes(payload))  # wait for the actors to start
-            before = pipe.flow(payload, calls, plan.seconds / 4)
+            before = pipe.throughput(payload, calls, plan.seconds / 4)
         result = target.run(title, load)
         with stage.phase("Pipe baseline"):
-            return result, commands * (before + pipe.flow(payload, calls, plan.seconds / 4)) / 2
+            return result, commands * (before + pipe.throughput(payload, calls, plan.seconds / 4)) / 2
 
 
 def _put_size(plan: Plan) -> int:
@@ -137,48 +141,48 @@ def _put_size(plan: Plan) -> int:
     return len(encode_call("put", (key_name(0), bytes(plan.put_bytes)), {}))
 
 
-def _puts(plan: Plan, style: Style, width: int) -> Load:
+def _puts(plan: Plan, style: ClientStyle, width: int) -> Load:
     return Load(PUT, plan.put_records, style, width, plan.batch, plan.seconds, seed=plan.seed)
 
 
-def _packed(plan: Plan, stage: Stage, *, pipe: bool = True) -> Throughput:
-    load, shape = _puts(plan, Style.PACKED, plan.in_flight), (plan.batch, plan.in_flight)
+def _packed(plan: Plan, stage: ProgressDisplay, *, pipe: bool = True) -> Throughput:
+    load, shape = _puts(plan, ClientStyle.PACKED, plan.in_flight), (plan.batch, plan.in_flight)
     return measure(plan, stage, load, f"Puts in batches of {plan.batch:,}", shape if pipe else None)
 
 
-def packed(plan: Plan, stage: Stage) -> Results:
+def packed(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput of explicitly batched puts."""
     return _packed(plan, stage).results()
 
 
-def single(plan: Plan, stage: Stage) -> Results:
+def single(plan: Plan, stage: ProgressDisplay) -> Results:
     """Pipelined puts from one thread, batched by the client."""
     client, each = plan.settings.client, _put_size(plan)
     together = max(1, min(client.packet_bytes // each, client.packet_calls, plan.outstanding))
     shape = (together, max(1, min(client.max_window, plan.outstanding // together)))
-    load, title = _puts(plan, Style.PIPELINED, plan.outstanding), "Pipelined puts, batched by the client"
+    load, title = _puts(plan, ClientStyle.PIPELINED, plan.outstanding), "Pipelined puts, batched by the client"
     return measure(plan, stage, load, title, shape).results()
 
 
-def callers(plan: Plan, stage: Stage) -> Results:
+def callers(plan: Plan, stage: ProgressDisplay) -> Results:
     """Closed-loop puts from many threads."""
     title = f"{plan.callers} threads, closed loop"
-    return measure(plan, stage, _puts(plan, Style.CLOSED, plan.callers), title).results()
+    return measure(plan, stage, _puts(plan, ClientStyle.CLOSED, plan.callers), title).results()
 
 
-def coroutines(plan: Plan, stage: Stage) -> Results:
+def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
     """Closed-loop puts from many coroutines in one event loop.
 
     Waking a coroutine is much cheaper in Python than waking a thread.
     """
     title = f"{plan.callers} coroutines, closed loop"
-    return measure(plan, stage, _puts(plan, Style.AWAITED, plan.callers), title).results()
+    return measure(plan, stage, _puts(plan, ClientStyle.AWAITED, plan.callers), title).results()
 
 
 # --- parameter sweeps -------------------------------------------------------------------------------------------------
 
 
-def sizes(plan: Plan, stage: Stage) -> Results:
+def sizes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput with values from 16 bytes to 1 MiB."""
     found = [
         _packed(replace(plan, value_size=size, batch=max(1, min(plan.batch, CALL_BYTES // size))), stage)
@@ -186,16 +190,16 @@ def sizes(plan: Plan, stage: Stage) -> Results:
     ]
     rows = []
     for one in found:
-        cells = {"batch": amount(one.batch), **one.of_puts(f"{one.value_size}")}
+        cells = {"batch": quantity(one.batch), **one.of_puts(f"{one.value_size}")}
         rows.append(
             Row(format_size(one.value_size), {**cells, "bandwidth": f"{format_size(one.rate * one.value_size)}/s"})
         )
     intact = all(one.intact for one in found)
     title = "Batched puts by value size"
-    return Results(title, rows, (floor.PIPE,), "value size", details={"rows": found}, intact=intact)
+    return Results(title, rows, (baselines.PIPE_NOTE,), "value size", details={"rows": found}, intact=intact)
 
 
-def nodes(plan: Plan, stage: Stage) -> Results:
+def nodes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput of groups with 1, 3, 5 and 7 nodes."""
     plan.release()
     alone = replace(plan, shared=None)  # use only new groups, because a warm group is faster
@@ -209,15 +213,17 @@ def by_nodes(found: dict[int, Throughput]) -> Results:
     for count, one in found.items():
         cells = one.of_puts(f"{count}")
         if base is not None:  # above 1, this group writes more bytes per second in total
-            cells[written] = share(f"{count}.per_byte" if one is not base else "", one.rate * count / (base.rate * 3))
+            cells[written] = throughput_ratio(
+                f"{count}.per_byte" if one is not base else "", one.rate * count / (base.rate * 3)
+            )
         rows.append(Row(f"{count}", cells))
-    notes = (floor.PIPE, f"{written}: bytes/s written by all nodes, relative to a three-node group")
+    notes = (baselines.PIPE_NOTE, f"{written}: bytes/s written by all nodes, relative to a three-node group")
     intact = all(one.intact for one in found.values())
     title = "Batched puts by group size"
     return Results(title, rows, notes, "nodes", details={"rows": found}, intact=intact)
 
 
-def workload(plan: Plan, stage: Stage) -> Results:
+def workload(plan: Plan, stage: ProgressDisplay) -> Results:
     """YCSB read/write mixes; see --workload.
 
     Each workload continues with the previous one's records, so a workload that inserts should run last, as YCSB
@@ -227,8 +233,8 @@ def workload(plan: Plan, stage: Stage) -> Results:
         return by_workload({one.name: _workload(replace(plan, shared=shared), stage, one) for one in plan.workloads})
 
 
-def _workload(plan: Plan, stage: Stage, chosen: Workload) -> Throughput:
-    style, width = (Style.CLOSED, plan.clients) if plan.clients else (Style.PIPELINED, plan.outstanding)
+def _workload(plan: Plan, stage: ProgressDisplay, chosen: Workload) -> Throughput:
+    style, width = (ClientStyle.CLOSED, plan.clients) if plan.clients else (ClientStyle.PIPELINED, plan.outstanding)
     plan = replace(plan, value_size=plan.value_size or (PUT_BYTES if chosen.name == PUT.name else VALUE_SIZE))
     load = Load(chosen, plan.put_records, style, width, seconds=plan.seconds, seed=plan.seed)
     return measure(plan, stage, load, f"Workload {chosen.name}: {chosen.description}")
@@ -249,7 +255,7 @@ def by_workload(found: dict[str, Throughput]) -> Results:
     return Results(title, rows, notes, details={"rows": found}, intact=intact)
 
 
-def links(plan: Plan, stage: Stage) -> Results:
+def links(plan: Plan, stage: ProgressDisplay) -> Results:
     """Puts over links compared with Ray remote calls.
 
     Two groups are measured in alternating rounds, so drift in machine speed affects both equally.
@@ -264,8 +270,8 @@ def links(plan: Plan, stage: Stage) -> Results:
         targets = dict(zip(WAYS, (linked, unlinked), strict=True))
         for turn, (name, width) in stage.track("Alternating rounds", [*product(range(TURNS), latencies)]):
             target = targets[name]
-            load = target.puts(Style.CLOSED, width, seconds=plan.seconds / TURNS, seed=turn)
-            result = run_load(target.handle, load, target.witness)
+            load = target.put_load(ClientStyle.CLOSED, width, seconds=plan.seconds / TURNS, seed=turn)
+            result = run_load(target.handle, load, target.verifier)
             latencies[name, width] += result.latencies()
             seconds[name, width] += result.seconds
         intact = linked.verify().intact and unlinked.verify().intact
@@ -273,9 +279,9 @@ def links(plan: Plan, stage: Stage) -> Results:
     for name in WAYS:
         one, many = (Latency.of(latencies[name, width]) for width in (1, plan.callers))
         per_second, figure = many.count / seconds[name, plan.callers], name.replace(" ", "_")
-        cells = {**one.ends(f"{figure}.one", "1 thread "),
+        cells = {**one.p50_p99_cells(f"{figure}.one", "1 thread "),
                  f"{plan.callers} threads ops/s": rate(f"{figure}.many.rate", per_second),
-                 **many.ends(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip
+                 **many.p50_p99_cells(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip
         rows.append(Row(WAYS[name], cells))
         found.append({"name": name, "one": one, "many": many, "rate": per_second})
     details = {"value_size": plan.put_bytes, "callers": plan.callers, "rows": found, "whole": intact}

@@ -15,11 +15,11 @@ from rayraft import Coordinator, Flow, step
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.dbos_peer import Engine, dbos
-from rayraft.lab.bench.figures import Figure, cost, rate, seconds, share
-from rayraft.lab.bench.loops import WARM_UP
+from rayraft.lab.bench.loops import WARM_UP_CALLS
+from rayraft.lab.bench.metrics import Metric, latency_ratio, rate, seconds, throughput_ratio
 from rayraft.lab.bench.peer_processes import MEMBERS, NotInstalled
 from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import Stage
+from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.stats import clock
 
@@ -58,7 +58,7 @@ def _runs(coord: Handle, count: int) -> tuple[float, list[int]]:
     return clock() - begin, results
 
 
-def workflows(plan: Plan, stage: Stage) -> Results:
+def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
     """Workflow latency and throughput, next to DBOS on Postgres.
 
     rayraft uses three replicas with fsync, regardless of the plan.
@@ -74,7 +74,7 @@ def workflows(plan: Plan, stage: Stage) -> Results:
         p50s, rates = ({name: list[float]() for name in engines} for _ in range(2))
         for _ in stage.track("Steps of one workflow, in alternating rounds", range(STEP_ROUNDS)):
             for name, engine in engines.items():
-                times = engine.steps(WARM_UP + plan.sequential // STEP_ROUNDS)[WARM_UP:]
+                times = engine.steps(WARM_UP_CALLS + plan.sequential // STEP_ROUNDS)[WARM_UP_CALLS:]
                 p50s[name].append(median(later - earlier for earlier, later in pairwise(times)))
         # The first round is discarded: one worker can finish a warm-up while the other is still starting.
         for number in stage.track(f"{plan.runs:,} started runs, in alternating rounds", range(1 + RUN_ROUNDS)):
@@ -103,10 +103,10 @@ def of_rounds(
     """
     rows = []
     for title, key, rounds, figure, ratio in (
-        ("no-op step, p50", "step_p50", p50s, seconds, cost),
-        (f"{runs:,} runs of 3 steps, runs/s", "rate", rates, rate, share),
+        ("no-op step, p50", "step_p50", p50s, seconds, latency_ratio),
+        (f"{runs:,} runs of 3 steps, runs/s", "rate", rates, rate, throughput_ratio),
     ):
-        cells: dict[str, Figure | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}
+        cells: dict[str, Metric | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}
         if PEER in rounds:
             ratios = (ours / theirs for ours, theirs in zip(rounds[OURS], rounds[PEER], strict=True))
             cells[RATIO] = ratio(f"of_dbos.{key}", median(ratios))

@@ -20,13 +20,13 @@ from rayraft.lab.bench.ycsb import key_name
 from rayraft.lab.history import History, Kind, Limits, Operation, Report, Verdict, check
 from rayraft.lab.history.models import Register
 
-BENCH_EVERY: Final = 16
+HISTORY_SAMPLE_INTERVAL: Final = 16
 # A few seconds of search. A hot key with many indeterminate writes may need more.
 LIMITS: Final = Limits(steps=100_000)
 ABSENT: Final = -1  # the version of a key that does not exist
 CHUNK_BYTES: Final = 64 << 10
 CHUNKS_IN_FLIGHT: Final = 4
-SHIFTS: Final = 2  # a key alternates among this many value suffixes, so consecutive versions differ throughout
+SUFFIX_VARIANTS: Final = 2  # a key alternates among this many value suffixes, so consecutive versions differ throughout
 _HEADER: Final = struct.Struct("<qQ")  # version, key
 VERSION: Final = struct.Struct("<q")
 _POOL_BYTES: Final = 1 << 20
@@ -48,7 +48,7 @@ class Verification:
         return not self.lost and not self.damaged and self.history.verdict is not Verdict.VIOLATED
 
 
-class Witness:
+class WriteVerifier:
     """Tracks the expected contents of the store. Safe to share between threads.
 
     Every value contains its key and version, so a read identifies the write that produced it.
@@ -66,8 +66,8 @@ class Witness:
                 f"values need at least {_HEADER.size} bytes to hold the key and version, not {value_size}"
             )
         self.value_size, self.every = value_size, every
-        self.value = _values(value_size, seed)
-        self.notes: list[Operation] = []
+        self.value = _value_factory(value_size, seed)
+        self.operations: list[Operation] = []
         self._issued: dict[int, int] = {}
         self._acknowledged: dict[int, int] = {}
 
@@ -92,26 +92,28 @@ class Witness:
         """Record that these keys' latest writes were acknowledged. The caller adds them to ``operations``."""
         self._acknowledged.update(dict.fromkeys(keys, version))
 
-    def wrote(self, key: int, version: int, begin: float) -> None:
+    def record_write(self, key: int, version: int, begin: float) -> None:
         """Record an acknowledged write that was sent after ``begin``, a `clock` timestamp."""
         if version > self.acknowledged(key):
             self._acknowledged[key] = version
-        self._note(Kind.WRITE, key, version, None, begin, clock())
+        self._record(Kind.WRITE, key, version, None, begin, clock())
 
-    def unsure(self, key: int, version: int, begin: float, error: Exception) -> None:
+    def record_failed_write(self, key: int, version: int, begin: float, error: Exception) -> None:
         """Record a failed write. It may still take effect unless the error rules that out."""
         if not (isinstance(error, Overloaded) or (isinstance(error, CommandTimeout) and error.outcome_known)):
-            self._note(Kind.WRITE, key, version, None, begin, None)
+            self._record(Kind.WRITE, key, version, None, begin, None)
 
-    def saw(self, key: int, read: bytes | None, begin: float) -> int:
+    def record_read(self, key: int, read: bytes | None, begin: float) -> int:
         """Record the result of a read and return the version it saw."""
         version = version_of(read)
-        self._note(Kind.READ, key, None, None if read is None else version, begin, clock())
+        self._record(Kind.READ, key, None, None if read is None else version, begin, clock())
         return version
 
-    def _note(self, kind: Kind, key: int, given: int | None, read: int | None, begin: float, end: float | None) -> None:
+    def _record(
+        self, kind: Kind, key: int, given: int | None, read: int | None, begin: float, end: float | None
+    ) -> None:
         if key % self.every == 0:
-            self.notes.append(Operation("load", kind, key_name(key), given, read, begin, end))
+            self.operations.append(Operation("load", kind, key_name(key), given, read, begin, end))
 
     # --- bulk operations ----------------------------------------------------------------------------------------------
 
@@ -124,7 +126,7 @@ class Witness:
         def wait() -> None:
             result.result()
             for key, (version, _) in made.items():
-                self.wrote(key, version, begin)
+                self.record_write(key, version, begin)
 
         return wait
 
@@ -136,14 +138,14 @@ class Witness:
 
     def verify(self, handle: Any, on_progress: Callable[[int], None] = lambda keys: None) -> Verification:
         """Read back every key ever written and check the history. No writes may run concurrently."""
-        found, chunks = Verification(len(self._issued)), self._chunks([*self._issued], on_progress)
+        verification, chunks = Verification(len(self._issued)), self._chunks([*self._issued], on_progress)
         sent = ((keys, clock(), handle.get_many.remote([*map(key_name, keys)])) for keys in chunks)
         for keys, begin, result in pipelined(sent, CHUNKS_IN_FLIGHT):
             values = result.result()
             for key in keys:
-                self._check(found, key, values.get(key_name(key)), begin)
-        found.history = self.check_history()
-        return found
+                self._check(verification, key, values.get(key_name(key)), begin)
+        verification.history = self.check_history()
+        return verification
 
     def _chunks(self, keys: Sequence[int], on_progress: Callable[[int], None]) -> Iterator[Sequence[int]]:
         size = max(1, CHUNK_BYTES // self.value_size)
@@ -151,30 +153,30 @@ class Witness:
             on_progress(start)
             yield keys[start : start + size]
 
-    def _check(self, found: Verification, key: int, read: bytes | None, begin: float) -> None:
-        version, acknowledged = self.saw(key, read, begin), self.acknowledged(key)
+    def _check(self, verification: Verification, key: int, read: bytes | None, begin: float) -> None:
+        version, acknowledged = self.record_read(key, read, begin), self.acknowledged(key)
         if read is not None and (version > self._issued[key] or read != self.value(key, version)):
-            found.damaged += 1
+            verification.damaged += 1
             problem = "holds a value that was never written"
         elif version < acknowledged:
-            found.lost += acknowledged - version
+            verification.lost += acknowledged - version
             problem = f"is at version {version}, but version {acknowledged} was acknowledged"
         else:
             return
-        if len(found.examples) < 5:
-            found.examples.append(f"{key_name(key)} {problem}")
+        if len(verification.examples) < 5:
+            verification.examples.append(f"{key_name(key)} {problem}")
 
     def check_history(self) -> Report:
-        return check(History(self.notes), Register(), LIMITS)
+        return check(History(self.operations), Register(), LIMITS)
 
 
-def _values(size: int, seed: int) -> Callable[[int, int], bytes]:
+def _value_factory(size: int, seed: int) -> Callable[[int, int], bytes]:
     """Return a function that maps (key, version) to a value. Every write calls it, so it must be fast."""
     filling, pack = size - _HEADER.size, _HEADER.pack
     pool = random.Random(seed).randbytes(_POOL_BYTES + filling)  # random, so values are incompressible
 
     def make(key: int, version: int) -> bytes:
-        start = (key * 7919 + version % SHIFTS * 104729) % _POOL_BYTES
+        start = (key * 7919 + version % SUFFIX_VARIANTS * 104729) % _POOL_BYTES
         return pack(version, key) + pool[start : start + filling]
 
     return make

@@ -23,7 +23,7 @@ from rayraft.lab.bench.stats import percentile
 from rayraft.ray.process.priority import NICENESS
 
 WORKER_NICENESS: Final = "RAY_worker_niceness"
-RAYS_NICENESS: Final = 15
+RAY_DEFAULT_NICENESS: Final = 15
 # The percentiles stored for each latency distribution.
 QUANTILES: Final = (0, 1, 5, *range(10, 100, 10), 95, 98, 99, 99.5, 99.9, 99.99, 100)
 
@@ -33,10 +33,10 @@ class Unit(str, enum.Enum):
     SECONDS = "s"
     BYTES = "B"
     RATIO = "x"
-    PART = "%"
+    FRACTION = "%"
     COUNT = ""
 
-    def show(self, value: float) -> str:
+    def display(self, value: float) -> str:
         return "-" if value != value else FORMATS[self](value)
 
 
@@ -45,13 +45,13 @@ FORMATS: Final[dict[Unit, Callable[[float], str]]] = {
     Unit.SECONDS: format_duration,
     Unit.BYTES: format_size,
     Unit.RATIO: "{:.2f} x".format,
-    Unit.PART: "{:.1%}".format,
+    Unit.FRACTION: "{:.1%}".format,
     Unit.COUNT: "{:,.0f}".format,
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Figure:
+class Metric:
     """One measured value. Its name is the key for comparing runs; an unnamed metric is only displayed."""
 
     name: str
@@ -60,37 +60,37 @@ class Figure:
     more_is_better: bool
 
     def __str__(self) -> str:
-        return self.unit.show(self.value)
+        return self.unit.display(self.value)
 
 
-def rate(name: str, per_second: float) -> Figure:
-    return Figure(name, per_second, Unit.PER_SECOND, True)
+def rate(name: str, per_second: float) -> Metric:
+    return Metric(name, per_second, Unit.PER_SECOND, True)
 
 
-def seconds(name: str, duration: float) -> Figure:
-    return Figure(name, duration, Unit.SECONDS, False)
+def seconds(name: str, duration: float) -> Metric:
+    return Metric(name, duration, Unit.SECONDS, False)
 
 
-def size(name: str, in_bytes: float) -> Figure:
-    return Figure(name, in_bytes, Unit.BYTES, False)
+def size(name: str, in_bytes: float) -> Metric:
+    return Metric(name, in_bytes, Unit.BYTES, False)
 
 
-def cost(name: str, times: float) -> Figure:
+def latency_ratio(name: str, times: float) -> Metric:
     """Return a ratio to a baseline or another metric, where lower is better."""
-    return Figure(name, times, Unit.RATIO, False)
+    return Metric(name, times, Unit.RATIO, False)
 
 
-def share(name: str, times: float) -> Figure:
+def throughput_ratio(name: str, times: float) -> Metric:
     """Return a ratio to a baseline or another system, where higher is better."""
-    return Figure(name, times, Unit.RATIO, True)
+    return Metric(name, times, Unit.RATIO, True)
 
 
-def part(of_one: float) -> Figure:
-    return Figure("", of_one, Unit.PART, False)
+def fraction(value: float) -> Metric:
+    return Metric("", value, Unit.FRACTION, False)
 
 
-def amount(number: float) -> Figure:
-    return Figure("", number, Unit.COUNT, False)
+def quantity(number: float) -> Metric:
+    return Metric("", number, Unit.COUNT, False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,13 +106,15 @@ class Series:
         return median(self.values)
 
     @property
-    def shown(self) -> str:
-        return self.unit.show(self.median)
+    def formatted_median(self) -> str:
+        return self.unit.display(self.median)
 
     def __str__(self) -> str:
         if len(self.values) == 1:
-            return self.shown
-        return f"{self.shown} ({self.unit.show(min(self.values))} to {self.unit.show(max(self.values))})"
+            return self.formatted_median
+        return (
+            f"{self.formatted_median} ({self.unit.display(min(self.values))} to {self.unit.display(max(self.values))})"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,30 +138,33 @@ class Latency:
         return cls(len(ordered), mean, p50, p95, p99, highest, curve)
 
     @classmethod
-    def median(cls, found: Sequence[Latency]) -> Latency:
+    def median(cls, samples: Sequence[Latency]) -> Latency:
         """Return the median of each statistic, but the highest of the maxima."""
-        found = [latency for latency in found if latency.count] or found
-        mean, p50, p95, p99 = (median(getattr(one, name) for one in found) for name in ("mean", "p50", "p95", "p99"))
-        quantiles = zip(*(one.distribution for one in found), strict=False)
+        samples = [latency for latency in samples if latency.count] or samples
+        mean, p50, p95, p99 = (median(getattr(one, name) for one in samples) for name in ("mean", "p50", "p95", "p99"))
+        quantiles = zip(*(one.distribution for one in samples), strict=False)
         curve = tuple((median(at for at, _ in points), points[0][1]) for points in quantiles)
-        return cls(sum(one.count for one in found), mean, p50, p95, p99, max(one.max for one in found), curve)
+        return cls(sum(one.count for one in samples), mean, p50, p95, p99, max(one.max for one in samples), curve)
 
-    def cells(self, name: str = "") -> dict[str, Figure | str]:
+    def cells(self, name: str = "") -> dict[str, Metric | str]:
         """Return p50, p95, p99 and max as table cells. ``name`` prefixes the metrics used to compare runs."""
         named = {"p50": f"{name}.p50" if name else "", "p95": "", "p99": f"{name}.p99" if name else "", "max": ""}
         return {column: seconds(figure, getattr(self, column)) for column, figure in named.items()}
 
-    def against(self, other: Latency, name: str) -> dict[str, Figure | str]:
+    def ratios_to(self, other: Latency, name: str) -> dict[str, Metric | str]:
         """Return the p50 and p99 ratios to a baseline. Only the p50 ratio is used to compare runs."""
-        return {"p50": cost(f"{name}.p50", self.p50 / other.p50), "p99": cost("", self.p99 / other.p99)}
+        return {
+            "p50": latency_ratio(f"{name}.p50", self.p50 / other.p50),
+            "p99": latency_ratio("", self.p99 / other.p99),
+        }
 
-    def ends(self, name: str = "", heading: str = "") -> dict[str, Figure | str]:
+    def p50_p99_cells(self, name: str = "", heading: str = "") -> dict[str, Metric | str]:
         """Return only the p50 and p99 cells, with ``heading`` as a prefix of the column names."""
         cells = self.cells(name)
         return {f"{heading}{column}": cells[column] for column in ("p50", "p99")}
 
 
-def surroundings() -> dict[str, Any]:
+def environment() -> dict[str, Any]:
     """Return the software versions and hardware details that affect the results."""
     return {
         "rayraft": version("rayraft"),
@@ -172,13 +177,13 @@ def surroundings() -> dict[str, Any]:
         "memory_bytes": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         "load_average": round(os.getloadavg()[0], 2),
         "niceness": niceness(),
-        WORKER_NICENESS: os.environ.get(WORKER_NICENESS, f"{RAYS_NICENESS} (Ray's default)"),
+        WORKER_NICENESS: os.environ.get(WORKER_NICENESS, f"{RAY_DEFAULT_NICENESS} (Ray's default)"),
         "commit": commit(),
         "command": shlex.join([os.path.basename(sys.argv[0]), *sys.argv[1:]]),
     }
 
 
-def processor_ticks() -> tuple[int, int]:
+def cpu_ticks() -> tuple[int, int]:
     """Return this machine's steal time and total CPU time since boot, in clock ticks."""
     try:
         ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
@@ -200,7 +205,7 @@ def niceness() -> int:
     """Return the niceness that nodes get on this system. Baselines and peers run at the same niceness."""
     tried = subprocess.run(["nice", "-n", str(NICENESS - os.nice(0)), "nice"], capture_output=True, text=True)
     taken = tried.stdout.strip() == str(NICENESS)
-    return NICENESS if taken else int(os.environ.get(WORKER_NICENESS, RAYS_NICENESS))
+    return NICENESS if taken else int(os.environ.get(WORKER_NICENESS, RAY_DEFAULT_NICENESS))
 
 
 def commit() -> str:

@@ -13,17 +13,17 @@ from pathlib import Path
 from string import Template
 from typing import Final
 
-from rayraft.lab.bench import floor
-from rayraft.lab.bench.aims import summary
+from rayraft.lab.bench import baselines
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.figures import Series, share
-from rayraft.lab.bench.pictures import Picture, pictures
+from rayraft.lab.bench.metrics import Series, throughput_ratio
+from rayraft.lab.bench.plots import Plot, plots
 from rayraft.lab.bench.report import Report, without_options
 from rayraft.lab.bench.results import Results, Row, as_html
+from rayraft.lab.bench.targets import targets_table
 
-MOST_SENTENCES: Final = 4  # not counting the line that describes the setup
+MAX_HIGHLIGHTS: Final = 4  # not counting the line that describes the setup
 # Highlights in order of priority. Each entry lists alternatives; the first whose metrics were all measured is used.
-SENTENCES: Final[Sequence[Sequence[str]]] = (
+HIGHLIGHTS: Final[Sequence[Sequence[str]]] = (
     ("Median latency is {sequential.commit.p50} for a put and {sequential.read.p50} for a linearizable read.",
      "Median put latency is {anatomy.alone.p50}."),
     ("Put throughput is {single.rate} ops/s pipelined from one thread and {packed.rate} ops/s in batches.",
@@ -44,7 +44,7 @@ SENTENCES: Final[Sequence[Sequence[str]]] = (
     ("Node memory grows by {memory.growth} in the second half of the run.",),
 )  # fmt: skip
 # The comparison table. Each row maps a peer or baseline to the metric that holds rayraft's ratio to it.
-COMPARED: Final[Mapping[str, Mapping[str, str]]] = {
+COMPARISON_METRICS: Final[Mapping[str, Mapping[str, str]]] = {
     "put latency, p50": {
         "etcd": "peers.sequential.etcd.ours_p50",
         "relay": "sequential.of_relay.p50",
@@ -66,39 +66,39 @@ COMPARED: Final[Mapping[str, Mapping[str, str]]] = {
 def write_report(report: Report, directory: Path) -> Path:
     """Write ``report.html``, ``report.json`` and one PNG per plot. Return the path of the HTML file."""
     report.save(directory / "report.json")  # Save the JSON first: it holds all results, and plotting may fail.
-    drawn = list(pictures(report))
+    drawn = list(plots(report))
     for picture in drawn:
         (directory / f"{picture.name}.png").write_bytes(picture.png)
     page = directory / "report.html"
-    page.write_text(page_of(report, drawn))
+    page.write_text(render_page(report, drawn))
     return page
 
 
-def fragment(report: Report) -> str:
+def render_fragment(report: Report) -> str:
     """Return the tables and plots as an HTML fragment for a notebook."""
     try:
-        drawn, missing = list(pictures(report)), ""
+        drawn, missing = list(plots(report)), ""
     except ImportError as error:
         drawn, missing = [], f"<p>{escape(str(error))}</p>"
     return "".join([*_warnings(report), *(_section(report, name, drawn) for name in report.sections), missing])
 
 
-def page_of(report: Report, drawn: list[Picture]) -> str:
+def render_page(report: Report, drawn: list[Plot]) -> str:
     figures, commands, versions = report.figures(), [report.surroundings["command"]], list[tuple[str, str]]()
     if (peers := report.sections.get("peers")) is not None:
         commands += peers.details["commands"]
         versions += [(name, version) for name, version in peers.details["versions"].items() if name != "rayraft"]
         versions += [(name, f"not measured: {why}") for name, why in peers.details["left_out"].items()]
-    about = "".join(f"<li>{escape(line)}</li>" for line in [report.about, *sentences(figures)])
+    about = "".join(f"<li>{escape(line)}</li>" for line in [report.about, *highlights(figures)])
     parts = [*_warnings(report), f"<ul>{about}</ul>"]
-    judged = summary(report, only_measured=True)
-    parts += [as_html(table) for table in (compared(figures).table(), judged) if table.row_count]
+    targets = targets_table(report, only_measured=True)
+    parts += [as_html(table) for table in (comparison_results(figures).table(), targets) if table.row_count]
     for name in report.sections:
-        command = _command_of(report, name)
+        command = _section_command(report, name)
         parts.append(
             f'<h2 id="{escape(name)}">{escape(section_label(name))}</h2><pre><code>{escape(command)}</code></pre>'
         )
-        parts += [_section(report, name, drawn), _to_copy(report, name, command)]
+        parts += [_section(report, name, drawn), _copyable_metrics(report, name, command)]
     settings = "".join(f"<tr><td>{escape(a)}</td><td>{escape(b)}</td></tr>" for a, b in [*report.heading(), *versions])
     return Template((files(__package__) / "report.html").read_text()).substitute(
         commit=escape(str(report.surroundings["commit"])),
@@ -110,25 +110,27 @@ def page_of(report: Report, drawn: list[Picture]) -> str:
     )
 
 
-def sentences(figures: Mapping[str, Series]) -> list[str]:
+def highlights(figures: Mapping[str, Series]) -> list[str]:
     """Return the top highlights whose metrics were measured, filled in with the medians over the repeats."""
 
     def filled(text: str) -> str:
         if any(name not in figures for name in re.findall(r"{(.*?)}", text)):
             return ""
-        return re.sub(r"{(.*?)}", lambda found: figures[found[1]].shown.removesuffix("/s"), text)
+        return re.sub(r"{(.*?)}", lambda value: figures[value[1]].formatted_median.removesuffix("/s"), text)
 
-    found = (next(filter(None, map(filled, variants)), "") for variants in SENTENCES)
-    return [*filter(None, found)][:MOST_SENTENCES]
+    value = (next(filter(None, map(filled, variants)), "") for variants in HIGHLIGHTS)
+    return [*filter(None, value)][:MAX_HIGHLIGHTS]
 
 
-def compared(figures: Mapping[str, Series]) -> Results:
+def comparison_results(figures: Mapping[str, Series]) -> Results:
     """Return rayraft's ratios to peers and baselines."""
     rows = []
-    for what, others in COMPARED.items():
-        cells = {name: share("", figures[figure].median) for name, figure in others.items() if figure in figures}
+    for what, others in COMPARISON_METRICS.items():
+        cells = {
+            name: throughput_ratio("", figures[figure].median) for name, figure in others.items() if figure in figures
+        }
         rows += [Row(what, cells)] * bool(cells)
-    floors = {"relay": floor.RELAY, "call": floor.CALL, "pipe": floor.PIPE}
+    floors = {"relay": baselines.RELAY_NOTE, "call": baselines.CALL_NOTE, "pipe": baselines.PIPE_NOTE}
     notes = [text for name, text in floors.items() if any(name in row.cells for row in rows)]
     return Results(
         "rayraft relative to peers and baselines",
@@ -137,7 +139,7 @@ def compared(figures: Mapping[str, Series]) -> Results:
     )
 
 
-def _command_of(report: Report, section: str) -> str:
+def _section_command(report: Report, section: str) -> str:
     """Return the command that runs only this section, with the same options as the original run."""
     words = without_options(shlex.split(report.surroundings["command"]), "--only", "--json", "--html")
     return shlex.join([*(word for word in words if word != "--memory"), "--only", section_label(section)])
@@ -148,7 +150,7 @@ def _warnings(report: Report) -> Iterator[str]:
         yield f'<p style="color: #c62828; font-weight: bold">{escape(line)}</p>'
 
 
-def _section(report: Report, name: str, drawn: Iterable[Picture]) -> str:
+def _section(report: Report, name: str, drawn: Iterable[Plot]) -> str:
     images = "".join(
         f'<img alt="{escape(picture.caption)}" title="{escape(picture.caption)}" style="max-width: 100%" '
         f'src="data:image/png;base64,{base64.b64encode(picture.png).decode()}">'
@@ -158,10 +160,10 @@ def _section(report: Report, name: str, drawn: Iterable[Picture]) -> str:
     return f"{as_html(report.results(name).table())}<p>{images}</p>"
 
 
-def _to_copy(report: Report, name: str, command: str) -> str:
+def _copyable_metrics(report: Report, name: str, command: str) -> str:
     """Return one click-to-select line per metric, with its range, the versions and the command."""
-    of = report.surroundings
-    origin = f"rayraft {of['rayraft']}, commit {of['commit']}, Ray {of['ray']}, {of['cores']} cores: {command}"
+    host = report.surroundings
+    origin = f"rayraft {host['rayraft']}, commit {host['commit']}, Ray {host['ray']}, {host['cores']} cores: {command}"
     own = {figure: series for figure, series in report.figures().items() if figure.startswith(f"{name}.")}
     lines = "".join(f"<code>{escape(f'{figure}: {series} ({origin})')}</code>" for figure, series in own.items())
     return f'<details class="copy"><summary>Metrics to copy ({len(own)})</summary>{lines}</details>'

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import cycle, islice
 
 from rayraft.lab.bench.load import Recorder
-from rayraft.lab.bench.witness import SHIFTS, VERSION, Witness
+from rayraft.lab.bench.verifier import SUFFIX_VARIANTS, VERSION, WriteVerifier
 from rayraft.lab.bench.ycsb import Operation, key_name
 from rayraft.lab.history import Kind
 from rayraft.lab.history import Operation as Note
@@ -18,24 +18,26 @@ from rayraft.lab.history import Operation as Note
 class KeySet:
     """Keys that are always written together, with their names and precomputed value suffixes."""
 
-    def __init__(self, witness: Witness, keys: Sequence[int]) -> None:
-        self.witness, self.keys, self.names = witness, keys, [key_name(key) for key in keys]
-        self.ends = [[witness.value(key, version)[VERSION.size :] for key in keys] for version in range(SHIFTS)]
-        self.noted = [at for at, key in enumerate(keys) if key % witness.every == 0]
+    def __init__(self, verifier: WriteVerifier, keys: Sequence[int]) -> None:
+        self.verifier, self.keys, self.names = verifier, keys, [key_name(key) for key in keys]
+        self.suffixes = [
+            [verifier.value(key, version)[VERSION.size :] for key in keys] for version in range(SUFFIX_VARIANTS)
+        ]
+        self.sampled_indexes = [at for at, key in enumerate(keys) if key % verifier.every == 0]
 
-    def puts(self, version: int, count: int) -> Puts:
+    def puts(self, version: int, count: int) -> PreparedPuts:
         """Return puts for the first ``count`` keys."""
-        begin, ends = VERSION.pack(version), self.ends[version % SHIFTS]
+        begin, ends = VERSION.pack(version), self.suffixes[version % SUFFIX_VARIANTS]
         if count < len(ends):
-            return Puts(self, version, self.names[:count], [begin + end for end in ends[:count]])
-        return Puts(self, version, self.names, [begin + end for end in ends])
+            return PreparedPuts(self, version, self.names[:count], [begin + end for end in ends[:count]])
+        return PreparedPuts(self, version, self.names, [begin + end for end in ends])
 
 
 @dataclass(slots=True)
-class Puts:
+class PreparedPuts:
     """Puts that write one version to the leading keys of a set."""
 
-    of: KeySet
+    key_set: KeySet
     version: int
     names: Sequence[str]
     values: Sequence[bytes]
@@ -43,29 +45,31 @@ class Puts:
     begins: Sequence[float] = ()
     ends: Sequence[float] = ()
 
-    def end(self, begins: Sequence[float], ends: Sequence[float]) -> None:
+    def set_timestamps(self, begins: Sequence[float], ends: Sequence[float]) -> None:
         """Store the timestamps of the sent puts. Free the values, since this object lives until the load ends."""
         self.begins, self.ends, self.values = array("d", begins), array("d", ends), ()
 
-    def book(self, recorder: Recorder) -> None:
+    def record(self, recorder: Recorder) -> None:
         """Report the puts to the verifier and ``recorder``. A set's puts must be recorded in version order."""
         begins, ends, failed, names = self.begins, self.ends, self.failed, self.names
-        keys, witness, version = self.of.keys[: len(ends)], self.of.witness, self.version
-        witness.issue(keys, version)
-        noted = [at for at in self.of.noted if at < len(ends) and at not in failed]
-        witness.notes += [Note("load", Kind.WRITE, names[at], version, None, begins[at], ends[at]) for at in noted]
+        keys, verifier, version = self.key_set.keys[: len(ends)], self.key_set.verifier, self.version
+        verifier.issue(keys, version)
+        sampled = [at for at in self.key_set.sampled_indexes if at < len(ends) and at not in failed]
+        verifier.operations += [
+            Note("load", Kind.WRITE, names[at], version, None, begins[at], ends[at]) for at in sampled
+        ]
         for at, error in failed.items():
             recorder.errors[type(error).__name__] += 1
-            witness.unsure(keys[at], version, begins[at], error)
+            verifier.record_failed_write(keys[at], version, begins[at], error)
         if failed:
-            fine = [at for at in range(len(ends)) if at not in failed]
-            keys = [keys[at] for at in fine]
-            begins, ends = ([times[at] for at in fine] for times in (begins, ends))
-        witness.acknowledge(keys, version)
+            succeeded = [at for at in range(len(ends)) if at not in failed]
+            keys = [keys[at] for at in succeeded]
+            begins, ends = ([times[at] for at in succeeded] for times in (begins, ends))
+        verifier.acknowledge(keys, version)
         recorder.succeeded(Operation.UPDATE, begins, ends)
 
 
-class Rounds:
+class PutGenerator:
     """One writer's keys, shuffled and split into equal-sized sets that are written round-robin.
 
     1. A set contains each key once. If there are fewer keys than the set size, it contains all of them and repeats
@@ -74,15 +78,15 @@ class Rounds:
     3. Leftover keys that do not fill a set are never written.
     """
 
-    def __init__(self, witness: Witness, keys: Sequence[int], size: int, seed: int) -> None:
+    def __init__(self, verifier: WriteVerifier, keys: Sequence[int], size: int, seed: int) -> None:
         shuffled = random.Random(seed).sample(keys, len(keys))
         if len(shuffled) < size:
             shuffled = list(islice(cycle(shuffled), size))
         whole = range(0, len(shuffled) - size + 1, size)
-        self._sets = [KeySet(witness, shuffled[start : start + size]) for start in whole]
-        self._version = 1 + max(map(witness.issued, keys))
+        self._sets = [KeySet(verifier, shuffled[start : start + size]) for start in whole]
+        self._version = 1 + max(map(verifier.issued, keys))
 
-    def puts(self, total: int | None, is_over: Callable[[], bool]) -> Iterator[Puts]:
+    def puts(self, total: int | None, is_over: Callable[[], bool]) -> Iterator[PreparedPuts]:
         """Yield sets until ``is_over`` returns True or ``total`` puts are reached; the last set may be partial."""
         while True:
             for keys in self._sets:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from rayraft.client.trace import STEPS
 from rayraft.console import format_duration
-from rayraft.lab.bench.figures import Figure, Unit
+from rayraft.lab.bench.metrics import Metric, Unit
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.results import Results, Row
 from rayraft.machine.steps import OF_FOLLOWER
@@ -20,51 +20,59 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure as Drawing
 
-INK: Final = "#24292f"
-FAINT: Final = "#d0d7de"
-THROUGHPUT: Final = "#0969da"
-LATENCY: Final = "#8250df"
-EVENT_COLOURS: Final = ("#cf222e", "#1a7f37", "#9a6700", "#bf3989", "#57606a")
-COLOURS: Final = (THROUGHPUT, LATENCY, *EVENT_COLOURS)
-TITLE: Final[dict[str, Any]] = {"x": 0.01, "ha": "left", "fontsize": 12, "fontweight": "bold", "color": INK}
+TEXT_COLOR: Final = "#24292f"
+GRID_COLOR: Final = "#d0d7de"
+THROUGHPUT_COLOR: Final = "#0969da"
+LATENCY_COLOR: Final = "#8250df"
+EVENT_COLORS: Final = ("#cf222e", "#1a7f37", "#9a6700", "#bf3989", "#57606a")
+COLORS: Final = (THROUGHPUT_COLOR, LATENCY_COLOR, *EVENT_COLORS)
+TITLE_STYLE: Final[dict[str, Any]] = {
+    "x": 0.01,
+    "ha": "left",
+    "fontsize": 12,
+    "fontweight": "bold",
+    "color": TEXT_COLOR,
+}
 # The units that get their own panel, and the panel titles.
-DRAWN: Final = {
+PANEL_TITLES: Final = {
     Unit.SECONDS: "Latency: lower is better",
     Unit.PER_SECOND: "Throughput: higher is better",
     Unit.BYTES: "Size: lower is better",
 }
-WIDTH, ROW_HEIGHT, LETTERS = 6.4, 0.3, 34  # inches, inches, characters per line of a row label
+WIDTH, ROW_HEIGHT, LABEL_WIDTH = 6.4, 0.3, 34  # inches, inches, characters per line of a row label
 LEGEND_COLUMNS: Final = 4
-FAR: Final = 30  # use a log scale when the largest value exceeds the smallest by this factor
-STEP_COLOURS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # from matplotlib's default cycle
-WRITTEN_FROM: Final = 0.07  # fraction of the total; a narrower span is too small for its label
+LOG_SCALE_RATIO: Final = 30  # use a log scale when the largest value exceeds the smallest by this factor
+SPAN_COLORS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # from matplotlib's default cycle
+MIN_LABELED_FRACTION: Final = 0.07  # fraction of the total; a narrower span is too small for its label
 
 
-class Picture(NamedTuple):
+class Plot(NamedTuple):
     name: str
     caption: str
     png: bytes
 
 
-def pictures(report: Report) -> Iterator[Picture]:
+def plots(report: Report) -> Iterator[Plot]:
     """Plot the results of each section, plus a timeline for the sections that recorded one."""
     for name, last in report.sections.items():
         results = report.results(name)
         if name == "anatomy":
-            yield Picture(name, "Sequential put latency by span, averaged around each percentile.", draw_steps(results))
+            yield Plot(
+                name, "Sequential put latency by span, averaged around each percentile.", draw_breakdown(results)
+            )
         elif drawn := draw(results):
-            yield Picture(name, results.title, drawn)
+            yield Plot(name, results.title, drawn)
         if len(timeline := last.details.get("timeline", ())) > 1:
             near = [(time, rate) for time, rate in timeline if -0.5 <= time <= 2.0]
             events = [(time, event) for time, event in last.details["events"] if time <= 2.0]
             kill = draw_timeline(near, events, "Throughput during leader failover", "Time since the kill (s)")
-            yield Picture(f"{name}-timeline", "Sequential put throughput around the last leader kill.", kill)
+            yield Plot(f"{name}-timeline", "Sequential put throughput around the last leader kill.", kill)
 
 
 # --- shared helpers ---------------------------------------------------------------------------------------------------
 
 
-def new_drawing(width: float, height: float, title: str = "") -> Drawing:
+def new_figure(width: float, height: float, title: str = "") -> Drawing:
     """Return an empty matplotlib figure, sized in inches. Raises ImportError if matplotlib is missing."""
     try:
         import matplotlib  # noqa: F401
@@ -76,7 +84,7 @@ def new_drawing(width: float, height: float, title: str = "") -> Drawing:
     drawing = Figure(figsize=(width, height), facecolor="white", layout="constrained")
     FigureCanvasAgg(drawing)
     if title:
-        drawing.suptitle(title, **TITLE)
+        drawing.suptitle(title, **TITLE_STYLE)
     return drawing
 
 
@@ -86,23 +94,23 @@ def png(drawing: Drawing) -> bytes:
     return file.getvalue()
 
 
-def clean(axes: Axes, grid: Literal["x", "y"] = "y") -> None:
+def style_axes(axes: Axes, grid: Literal["x", "y"] = "y") -> None:
     """Apply the minimal axis style. ``grid`` selects the axis that gets grid lines."""
     axes.spines[["top", "right"]].set_visible(False)
-    axes.spines[["left", "bottom"]].set_color(FAINT)
-    axes.tick_params(colors=INK, labelsize=8, length=3)
-    axes.grid(axis=grid, color=FAINT, linewidth=0.6)
+    axes.spines[["left", "bottom"]].set_color(GRID_COLOR)
+    axes.tick_params(colors=TEXT_COLOR, labelsize=8, length=3)
+    axes.grid(axis=grid, color=GRID_COLOR, linewidth=0.6)
     axes.set_axisbelow(True)
 
 
-def _scale(axis: Any, unit: Unit) -> None:
+def _format_axis(axis: Any, unit: Unit) -> None:
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
     is_log, (low, high) = axis.get_scale() == "log", axis.get_view_interval()
-    steps = (1, 2, 5) if is_log and high < FAR * low else (1,)
+    steps = (1, 2, 5) if is_log and high < LOG_SCALE_RATIO * low else (1,)
     axis.set_major_locator(LogLocator(subs=steps, numticks=7) if is_log else MaxNLocator(5))
     axis.set_minor_formatter(NullFormatter())
-    axis.set_major_formatter(lambda value, _: unit.show(value) if value else "0")
+    axis.set_major_formatter(lambda value, _: unit.display(value) if value else "0")
 
 
 def _legend(axes: Axes) -> None:
@@ -118,24 +126,24 @@ def _legend(axes: Axes) -> None:
 def draw_rates(axes: Axes, rates: Sequence[tuple[float, float]], label: str) -> None:
     """Draw (time, throughput) points as a step plot."""
     times, heights = zip(*rates, strict=True)
-    axes.fill_between(times, heights, step="post", color=THROUGHPUT, alpha=0.15, linewidth=0)
-    axes.step(times, heights, where="post", color=THROUGHPUT, linewidth=1.4)
+    axes.fill_between(times, heights, step="post", color=THROUGHPUT_COLOR, alpha=0.15, linewidth=0)
+    axes.step(times, heights, where="post", color=THROUGHPUT_COLOR, linewidth=1.4)
     axes.set_ylim(0, max(heights) * 1.08 or 1)
-    axes.set_ylabel(label, color=INK)
+    axes.set_ylabel(label, color=TEXT_COLOR)
     axes.yaxis.set_major_formatter(lambda rate, _: f"{rate:,.0f}" if rate >= 10 or rate == int(rate) else f"{rate:g}")
 
 
 def draw_timeline(
-    rates: Sequence[tuple[float, float]], events: Sequence[tuple[float, str]], title: str, clock: str
+    rates: Sequence[tuple[float, float]], events: Sequence[tuple[float, str]], title: str, x_label: str
 ) -> bytes:
     """Return a PNG of (time, ops/s) points, with a vertical line for each event."""
-    drawing = new_drawing(10.0, 4.2, title)
+    drawing = new_figure(10.0, 4.2, title)
     axes: Axes = drawing.subplots()
-    clean(axes)
+    style_axes(axes)
     draw_rates(axes, rates, "Throughput (ops/s)")
-    for (time, event), colour in zip(events, cycle(EVENT_COLOURS), strict=False):
-        axes.axvline(time, color=colour, linewidth=1, linestyle=(0, (4, 2)), label=f"{event}, {time:.2f} s")
-    axes.set_xlabel(clock, color=INK)
+    for (time, event), color in zip(events, cycle(EVENT_COLORS), strict=False):
+        axes.axvline(time, color=color, linewidth=1, linestyle=(0, (4, 2)), label=f"{event}, {time:.2f} s")
+    axes.set_xlabel(x_label, color=TEXT_COLOR)
     if events:
         _legend(axes)
     return png(drawing)
@@ -147,25 +155,30 @@ def draw_timeline(
 def draw(results: Results) -> bytes | None:
     """Return a PNG with one bar panel per unit, or a line plot over ``x``. Return None if there is no data."""
     if results.x:
-        return _lines(results, results.x)
-    panels = [(unit, rows, columns) for unit in DRAWN if (found := _of(results, unit)) for rows, columns in [found]]
+        return _draw_lines(results, results.x)
+    panels = [
+        (unit, rows, columns)
+        for unit in PANEL_TITLES
+        if (selection := _rows_with_unit(results, unit))
+        for rows, columns in [selection]
+    ]
     if not panels:
         return None
     heights = [1 + sum(max(1, len(columns) * 0.55) for _ in rows) for _, rows, columns in panels]
-    drawing = new_drawing(WIDTH, 0.3 + 0.45 * len(panels) + ROW_HEIGHT * sum(heights))
+    drawing = new_figure(WIDTH, 0.3 + 0.45 * len(panels) + ROW_HEIGHT * sum(heights))
     every = drawing.subplots(len(panels), 1, squeeze=False, height_ratios=heights)
     for (axes,), panel in zip(every, panels, strict=True):
-        _bars(axes, *panel)
+        _draw_bars(axes, *panel)
     return png(drawing)
 
 
-def _of(results: Results, unit: Unit) -> tuple[list[tuple[str, Row]], list[str]] | None:
+def _rows_with_unit(results: Results, unit: Unit) -> tuple[list[tuple[str, Row]], list[str]] | None:
     """Return the rows (labeled with their headings) and the columns that have metrics in ``unit``."""
     heading, rows, columns = "", [], dict[str, None]()
     for row in results.rows:
         if not row.name.startswith(" "):
             heading = row.name.partition(" (")[0]
-        cells = [column for column, cell in row.cells.items() if isinstance(cell, Figure) and cell.unit is unit]
+        cells = [column for column, cell in row.cells.items() if isinstance(cell, Metric) and cell.unit is unit]
         cells = [column for column in cells if column not in ("p95", "min", "max")] or cells
         if cells:
             rows.append((f"{heading}: {row.name.strip()}" if row.name.startswith(" ") else row.name, row))
@@ -173,50 +186,52 @@ def _of(results: Results, unit: Unit) -> tuple[list[tuple[str, Row]], list[str]]
     return (rows, [*columns]) if rows else None
 
 
-def _bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns: Sequence[str]) -> None:
+def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns: Sequence[str]) -> None:
     width, seen = 0.84 / len(columns), list[float]()
-    for number, (column, colour) in enumerate(zip(columns, COLOURS, strict=False)):
-        found = [(at, row.cells.get(column)) for at, (_, row) in enumerate(rows)]
+    for number, (column, color) in enumerate(zip(columns, COLORS, strict=False)):
+        cells = [(at, row.cells.get(column)) for at, (_, row) in enumerate(rows)]
         shown = {
-            at: cell.value for at, cell in found if isinstance(cell, Figure) and cell.unit is unit and cell.value > 0
+            at: cell.value for at, cell in cells if isinstance(cell, Metric) and cell.unit is unit and cell.value > 0
         }
         if shown:
             seen += shown.values()
-            ats = [at + (number - (len(columns) - 1) / 2) * width for at in shown]
-            bars = axes.barh(ats, [*shown.values()], width * 0.9, color=colour, label=column)
-            axes.bar_label(bars, [*map(unit.show, shown.values())], fontsize=7, color=INK, padding=2)
+            positions = [at + (number - (len(columns) - 1) / 2) * width for at in shown]
+            bars = axes.barh(positions, [*shown.values()], width * 0.9, color=color, label=column)
+            axes.bar_label(bars, [*map(unit.display, shown.values())], fontsize=7, color=TEXT_COLOR, padding=2)
     if not seen:
         return
-    if max(seen) > FAR * min(seen):
+    if max(seen) > LOG_SCALE_RATIO * min(seen):
         axes.set_xscale("log")
         axes.set_xlim(min(seen) / 2, max(seen) * 6)
     else:
         axes.set_xlim(0, max(seen) * 1.25)
-    labels = [textwrap.fill(name, LETTERS, break_long_words=False, break_on_hyphens=False) for name, _ in rows]
+    labels = [textwrap.fill(name, LABEL_WIDTH, break_long_words=False, break_on_hyphens=False) for name, _ in rows]
     axes.set_yticks(range(len(rows)), labels)
     axes.invert_yaxis()
-    _scale(axes.xaxis, unit)
-    clean(axes, grid="x")
+    _format_axis(axes.xaxis, unit)
+    style_axes(axes, grid="x")
     legend_rows = math.ceil(len(columns) / LEGEND_COLUMNS) if len(columns) > 1 else 0
-    axes.set_title(DRAWN[unit], loc="left", fontsize=9, color=INK, pad=6 + 14 * legend_rows)  # above the legend
+    axes.set_title(
+        PANEL_TITLES[unit], loc="left", fontsize=9, color=TEXT_COLOR, pad=6 + 14 * legend_rows
+    )  # above the legend
     if len(columns) > 1:
         _legend(axes)
 
 
-def _lines(results: Results, x: str) -> bytes:
+def _draw_lines(results: Results, x: str) -> bytes:
     """Plot p50 and p99 against column ``x``."""
-    drawing = new_drawing(WIDTH, 3.8)
+    drawing = new_figure(WIDTH, 3.8)
     axes: Axes = drawing.subplots()
-    for column, colour in (("p50", THROUGHPUT), ("p99", LATENCY)):
+    for column, color in (("p50", THROUGHPUT_COLOR), ("p99", LATENCY_COLOR)):
         pairs = [(row.cells.get(x), row.cells.get(column)) for row in results.rows]
-        points = sorted((a.value, b.value) for a, b in pairs if isinstance(a, Figure) and isinstance(b, Figure))
-        axes.plot(*zip(*points, strict=True), color=colour, marker="o", markersize=3, label=column)
+        points = sorted((a.value, b.value) for a, b in pairs if isinstance(a, Metric) and isinstance(b, Metric))
+        axes.plot(*zip(*points, strict=True), color=color, marker="o", markersize=3, label=column)
     axes.set_yscale("log")
-    clean(axes)
-    _scale(axes.yaxis, Unit.SECONDS)
+    style_axes(axes)
+    _format_axis(axes.yaxis, Unit.SECONDS)
     axes.xaxis.set_major_formatter(lambda rate, _: f"{rate:,.0f}")
-    axes.set_ylabel(DRAWN[Unit.SECONDS], color=INK)
-    axes.set_xlabel("Achieved throughput (ops/s)", color=INK)
+    axes.set_ylabel(PANEL_TITLES[Unit.SECONDS], color=TEXT_COLOR)
+    axes.set_xlabel("Achieved throughput (ops/s)", color=TEXT_COLOR)
     _legend(axes)
     return png(drawing)
 
@@ -224,37 +239,39 @@ def _lines(results: Results, x: str) -> bytes:
 # --- latency breakdown ------------------------------------------------------------------------------------------------
 
 
-def draw_steps(anatomy: Results) -> bytes:
+def draw_breakdown(anatomy: Results) -> bytes:
     """Return a PNG of the leader and follower spans of sequential puts, next to untraced and etcd totals."""
-    drawing = new_drawing(10, 5.2, "Put latency breakdown")
+    drawing = new_figure(10, 5.2, "Put latency breakdown")
     for axes, percentile in zip(drawing.subplots(2, 1), ("p50", "p99"), strict=True):
-        found: dict[str, float] = {}
+        durations: dict[str, float] = {}
         for row in anatomy.rows:  # the rows for sequential puts come first
-            if isinstance(cell := row.cells.get(percentile), Figure):
-                found.setdefault(row.name.strip(), cell.value)
-        leader = {step: found[step] for step in STEPS}
-        lanes: dict[str, Mapping[str, float]] = {f"traced, {format_duration(found['total'])}": leader}
-        follower = {step: found[name] for step in OF_FOLLOWER if (name := f"follower, in parallel: {step}") in found}
+            if isinstance(cell := row.cells.get(percentile), Metric):
+                durations.setdefault(row.name.strip(), cell.value)
+        leader = {span: durations[span] for span in STEPS}
+        lanes: dict[str, Mapping[str, float]] = {f"traced, {format_duration(durations['total'])}": leader}
+        follower = {
+            span: durations[name] for span in OF_FOLLOWER if (name := f"follower, in parallel: {span}") in durations
+        }
         begins = [0.0]
         if follower:  # the follower's lane ends when the leader starts to apply the entry
             lanes["follower, in parallel"] = follower
-            before = [step for step in STEPS if step not in ("apply", "answer")]
-            begins.append(max(0.0, sum(leader[step] for step in before) - sum(follower.values())))
+            before = [span for span in STEPS if span not in ("apply", "answer")]
+            begins.append(max(0.0, sum(leader[span] for span in before) - sum(follower.values())))
         for who, name in (("untraced", "rayraft, untraced"), ("etcd", "etcd, sequential")):
-            if name in found:
-                lanes[f"{who}, {format_duration(found[name])}"] = {"": found[name]}
+            if name in durations:
+                lanes[f"{who}, {format_duration(durations[name])}"] = {"": durations[name]}
                 begins.append(0.0)
-        for lane, (begin, steps) in enumerate(zip(begins, lanes.values(), strict=True)):
-            for name, seconds in steps.items():
-                colour, label = STEP_COLOURS.get(name, FAINT), name if lane == 0 else ""
-                axes.barh(lane, seconds, 0.62, begin, color=colour, alpha=0.6, edgecolor="white", label=label)
-                if seconds > WRITTEN_FROM * found["total"]:
-                    axes.text(begin + seconds / 2, lane, name, ha="center", va="center", fontsize=8, color=INK)
+        for lane, (begin, spans) in enumerate(zip(begins, lanes.values(), strict=True)):
+            for name, seconds in spans.items():
+                color, label = SPAN_COLORS.get(name, GRID_COLOR), name if lane == 0 else ""
+                axes.barh(lane, seconds, 0.62, begin, color=color, alpha=0.6, edgecolor="white", label=label)
+                if seconds > MIN_LABELED_FRACTION * durations["total"]:
+                    axes.text(begin + seconds / 2, lane, name, ha="center", va="center", fontsize=8, color=TEXT_COLOR)
                 begin += seconds
         axes.set_yticks(range(len(lanes)), [*lanes])
         axes.invert_yaxis()
-        axes.set_title(f"{percentile} latency: lower is better", loc="left", fontsize=10, color=INK)
-        clean(axes, grid="x")
-        _scale(axes.xaxis, Unit.SECONDS)
+        axes.set_title(f"{percentile} latency: lower is better", loc="left", fontsize=10, color=TEXT_COLOR)
+        style_axes(axes, grid="x")
+        _format_axis(axes.xaxis, Unit.SECONDS)
     drawing.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(STEPS), fontsize=8)
     return png(drawing)

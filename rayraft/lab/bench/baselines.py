@@ -22,17 +22,17 @@ from typing import Any, NamedTuple
 import ray
 from rocksdict import Options, Rdict, WriteOptions
 
-from rayraft.lab.bench.loops import flow
+from rayraft.lab.bench.loops import pipelined_throughput
 from rayraft.raft.quorum import majority
 from rayraft.ray.process.priority import NICENESS, set_niceness
 from rayraft.ray.wire import join, split
 from rayraft.storage.rocks_open import options
 
 # Definitions printed below the tables that use these terms.
-FLOOR = "baseline: the same I/O without rayraft, using plain Ray calls and synced writes"
-CALL = "call: a Ray round trip from the driver to a no-op actor"
-RELAY = "relay: a Ray round trip from the driver through one no-op actor to a second"
-PIPE = "pipe: the Ray calls of a replicated write, with a synced RocksDB write on each node, but without Raft"
+BASELINE_NOTE = "baseline: the same I/O without rayraft, using plain Ray calls and synced writes"
+CALL_NOTE = "call: a Ray round trip from the driver to a no-op actor"
+RELAY_NOTE = "relay: a Ray round trip from the driver through one no-op actor to a second"
+PIPE_NOTE = "pipe: the Ray calls of a replicated write, with a synced RocksDB write on each node, but without Raft"
 
 
 @contextlib.contextmanager
@@ -76,11 +76,11 @@ def call() -> Iterator[Callable[[bytes], Any]]:
         yield lambda payload: ray.get(actor.echo.remote(payload))
 
 
-def answers(size: int, in_flight: int, seconds: float) -> float:
+def large_reply_throughput(size: int, in_flight: int, seconds: float) -> float:
     """Return the calls per second of an actor that replies with ``size`` bytes: the baseline for large queries."""
     with _actor(Echo, threads=in_flight) as actor:
         ray.get(actor.echo.remote(b""))  # wait for the actor to start
-        return flow(lambda: actor.answer.remote(size), ray.get, in_flight, seconds)
+        return pipelined_throughput(lambda: actor.answer.remote(size), ray.get, in_flight, seconds)
 
 
 @contextlib.contextmanager
@@ -138,10 +138,10 @@ class Pipe(NamedTuple):
     def put(self, payload: bytes) -> None:
         ray.get(self.leader.submit.remote(*split(payload)))
 
-    def flow(self, size: int, in_flight: int, seconds: float) -> float:
+    def throughput(self, size: int, in_flight: int, seconds: float) -> float:
         """Return the throughput, in calls per second, for payloads of this size."""
         parts = split(os.urandom(size))
-        return flow(lambda: self.leader.submit.remote(*parts), ray.get, in_flight, seconds)
+        return pipelined_throughput(lambda: self.leader.submit.remote(*parts), ray.get, in_flight, seconds)
 
 
 @contextlib.contextmanager

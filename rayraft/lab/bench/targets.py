@@ -1,0 +1,180 @@
+"""Performance targets, most of them ratios to a baseline or to another system.
+
+`rayraft bench quick` measures the targets and prints which are met. A target is evaluated only at the settings it is
+defined for: a result from a five-node group, or with fsync off, does not count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from operator import ge, le
+from statistics import median
+from typing import Any, Final, TypeAlias
+
+from rich.table import Table
+
+from rayraft.console import table
+from rayraft.lab.bench import baselines
+from rayraft.lab.bench.metrics import Unit
+from rayraft.lab.bench.plan import PUT_BYTES, Plan, SharedGroup
+from rayraft.lab.bench.report import Report
+
+# The sections that the targets need, ordered so that as many as possible share a group. Together they take about five
+# minutes on two cores.
+QUICK_SECTIONS: Final = (
+    "sequential", "single", "callers", "coroutines", "peers", "nodes", "reads", "sizes", "snapshots", "recovery",
+    "memory", "coordination", "workflows",
+)  # fmt: skip
+TARGET_NOTE: Final = (
+    "target: the value rayraft should reach; a / b is the ratio of two results from this run"  # printed below the table
+)
+
+
+def quick_plan(plan: Plan) -> Plan:
+    """Return ``plan`` without the measurements that no target uses."""
+    return replace(
+        plan,
+        value_sizes=(1 << 20,),
+        group_sizes=(3, 5, 7),
+        group_pipes=False,
+        read_kinds=("linearizable", "lease"),
+        recovery_parts=(0.02, 1.0),
+        snapshots=1,
+        turns=1,
+        shared=SharedGroup(),
+    )
+
+
+# --- preconditions of the targets -------------------------------------------------------------------------------------
+
+Condition: TypeAlias = tuple[str, Callable[[dict[str, Any]], bool]]  # description, and a predicate on a run's settings
+
+
+def _exactly(name: str, setting: str, *values: Any) -> Condition:
+    return name, lambda settings: settings[setting] in values
+
+
+def _at_least(minimum: int, what: str, setting: str) -> Condition:
+    return f"{minimum:,} {what} or more", lambda settings: settings[setting] >= minimum
+
+
+LINKS: Final[Condition] = "links", lambda settings: settings["settings"]["links"] and settings["settings"]["channels"]
+SYNCED: Final[Condition] = "synced writes", lambda settings: settings["settings"]["fsync"]
+THREE_NODES: Final = _exactly("3 nodes", "nodes", 3)
+STANDARD_VALUE_SIZE: Final = _exactly(f"{PUT_BYTES}-byte values", "value_size", None, PUT_BYTES)
+CALLERS: Final = _exactly("64 callers", "callers", 64)
+OUTSTANDING: Final = _exactly("10,000 calls in flight", "outstanding", 10_000)
+BATCHES: Final[Condition] = "8 batches of 2,000", lambda found: (found["in_flight"], found["batch"]) == (8, 2_000)
+MIN_RECORDS: Final = _at_least(16_000, "records", "records")  # fewer records make the batches smaller
+GROUP_SIZES: Final[Condition] = "groups of 3, 5 and 7 nodes", lambda settings: {3, 5, 7} <= {*settings["group_sizes"]}
+MIN_DURATION: Final = _at_least(2, "seconds", "seconds")
+STANDARD_GROUP: Final = (LINKS, THREE_NODES, SYNCED, STANDARD_VALUE_SIZE)
+THROUGHPUT_CONDITIONS: Final = (*STANDARD_GROUP, MIN_DURATION)
+PEER_CONDITIONS: Final = (
+    LINKS,
+    STANDARD_VALUE_SIZE,
+    MIN_DURATION,
+    MIN_RECORDS,
+)  # this section always uses three nodes with fsync
+PEAK_CONDITIONS: Final = (*PEER_CONDITIONS, BATCHES)
+LATENCY_CONDITIONS: Final = (*STANDARD_GROUP, _at_least(600, "commands", "sequential"))
+
+
+@dataclass(frozen=True, slots=True)
+class PerformanceTarget:
+    label: str  # label; names in braces are filled in from the run's settings
+    comparator: Callable[[float, float], bool]  # `le` or `ge`, applied to the result and the bound
+    bound: float
+    unit: Unit
+    metric: str  # a metric name, "a / b" for a ratio, or "a, b" for the lower of two
+    preconditions: Sequence[Condition] = STANDARD_GROUP
+    peer: str = ""  # the system that rayraft is compared with
+
+    def measure(self, report: Report) -> float | None:
+        """Return the median over the repeats, or None if the section did not run or its peer is missing."""
+        figures = report.figures()
+        if " / " in self.metric:
+            ours, theirs = (figures[name].values if name in figures else [] for name in self.metric.split(" / "))
+            ratios = [mine / their for mine, their in zip(ours, theirs, strict=False) if mine and their]
+            return median(ratios) if ratios else None
+        return min((figures[name].median for name in self.metric.split(", ") if name in figures), default=None)
+
+    def why_not_measured(self, report: Report) -> str:
+        section, peers = (report.sections.get(name) for name in (self.metric.partition(".")[0], "peers"))
+        if section is not None and self.peer in ("ZooKeeper", "DBOS"):
+            return str(section.details["peer"])
+        return f"{self.peer} is not installed" if peers is not None and self.peer in peers.details["left_out"] else ""
+
+    def verdict(self, measured: float, report: Report) -> str:
+        # Peers must share the same cores.
+        missing = [] if len(report.surroundings.get("machines", ())) <= 1 else ["one machine"]
+        missing += [name for name, holds in self.preconditions if not holds(report.settings)]
+        if missing:
+            return f"[yellow]not evaluated: requires {', '.join(missing)}[/]"
+        return "[green]yes[/]" if self.comparator(measured, self.bound) else "[bold red]no[/]"
+
+
+RATIO, PER_SECOND, SECONDS = Unit.RATIO, Unit.PER_SECOND, Unit.SECONDS
+ETCD_PIPELINED_METRIC: Final = "peers.1000_singly.etcd.rate"
+TARGETS: Final = (
+    PerformanceTarget("sequential put, p50 / etcd", le, 0.6, RATIO, "peers.sequential.etcd.ours_p50", PEER_CONDITIONS, "etcd"),
+    PerformanceTarget("sequential put, p99 / etcd", le, 0.4, RATIO, "peers.sequential.etcd.ours_p99", PEER_CONDITIONS, "etcd"),
+    PerformanceTarget("pipelined puts / etcd with 1,000 clients", ge, 12, RATIO, "peers.best_singly.etcd.ours",
+        (*PEER_CONDITIONS, OUTSTANDING), "etcd"),
+    PerformanceTarget("batches of 120 puts / etcd", ge, 4.5, RATIO, "peers.batches_of_120.etcd.ours", PEER_CONDITIONS, "etcd"),
+    PerformanceTarget("peak batched puts / etcd peak", ge, 6, RATIO, "peers.best_of_etcd", PEAK_CONDITIONS, "etcd"),
+    PerformanceTarget("peak batched puts / etcd with 1,000 clients", ge, 15, RATIO, f"peers.best_batch.rayraft.rate / {ETCD_PIPELINED_METRIC}", PEAK_CONDITIONS,
+        "etcd"),
+    PerformanceTarget("peak batched puts / PySyncObj peak", ge, 12, RATIO, "peers.best_of_PySyncObj", PEAK_CONDITIONS, "PySyncObj"),
+    PerformanceTarget("pipelined puts from one thread", ge, 50_000, PER_SECOND, "single.rate", (*THROUGHPUT_CONDITIONS, OUTSTANDING)),
+    PerformanceTarget("pipelined puts from one thread / pipe", ge, 0.7, RATIO, "single.of_pipe", (*THROUGHPUT_CONDITIONS, OUTSTANDING)),
+    PerformanceTarget("sequential put, p50 / relay", le, 1.25, RATIO, "sequential.of_relay.p50", LATENCY_CONDITIONS),
+    PerformanceTarget("sequential put, p99 / relay", le, 2, RATIO, "sequential.of_relay.p99", LATENCY_CONDITIONS),
+    PerformanceTarget("puts from {callers} threads, closed loop", ge, 10_000, PER_SECOND, "callers.rate", (*THROUGHPUT_CONDITIONS, CALLERS)),
+    PerformanceTarget("puts from {callers} coroutines, closed loop", ge, 10_000, PER_SECOND, "coroutines.rate",
+        (*THROUGHPUT_CONDITIONS, CALLERS)),
+    PerformanceTarget("{callers} coroutines / etcd with 1,000 clients", ge, 1, RATIO, f"peers.callers.rayraft.rate / {ETCD_PIPELINED_METRIC}",
+        (*PEER_CONDITIONS, CALLERS), "etcd"),
+    PerformanceTarget("batched linearizable reads / batched puts", ge, 5, RATIO, "reads.linearizable.of_puts",
+        (*THROUGHPUT_CONDITIONS, BATCHES, MIN_RECORDS)),
+    PerformanceTarget("lease read, p50 / call", le, 1.15, RATIO, "reads.lease.of_call.p50", LATENCY_CONDITIONS),
+    PerformanceTarget("1 MiB values / pipe", ge, 0.5, RATIO, "sizes.1048576.of_pipe", (LINKS, THREE_NODES, SYNCED, MIN_DURATION)),
+    PerformanceTarget("write bandwidth, 5 and 7 nodes / 3 nodes", ge, 1, RATIO, "nodes.5.per_byte, nodes.7.per_byte",
+        (LINKS, SYNCED, STANDARD_VALUE_SIZE, MIN_DURATION, BATCHES, GROUP_SIZES)),
+    PerformanceTarget("commit pause during a snapshot of {snapshot_keys:,} keys", le, 0.05, SECONDS, "snapshots.pause",
+        (*STANDARD_GROUP, _at_least(50_000, "keys", "snapshot_keys"))),
+    PerformanceTarget("log replay after a restart, {recovery_commands:,} commands", ge, 200_000, PER_SECOND, "recovery.replay",
+        (*STANDARD_GROUP, _at_least(200_000, "commands", "recovery_commands"))),
+    PerformanceTarget("node memory growth over the second half of {memory_commands:,} commands", le, 64 << 20,
+        Unit.BYTES, "memory.growth", (*STANDARD_GROUP, _at_least(100_000, "commands", "memory_commands"))),
+    PerformanceTarget("lock and unlock / put", le, 2, RATIO, "coordination.lock_of_put.p50", LATENCY_CONDITIONS),
+    PerformanceTarget("lock and unlock / kazoo on ZooKeeper", le, 0.5, RATIO, "coordination.lock_of_kazoo.p50", LATENCY_CONDITIONS,
+        "ZooKeeper"),
+    PerformanceTarget("lock handoff after the holder is killed", le, 0.05, SECONDS, "coordination.kill.p50"),
+    PerformanceTarget("queue throughput with 16 workers", ge, 5_000, PER_SECOND, "coordination.jobs"),
+    PerformanceTarget("watch latency / put", le, 1.5, RATIO, "coordination.change_of_put.p50", LATENCY_CONDITIONS),
+    PerformanceTarget("workflow step / put", le, 1.5, RATIO, "coordination.step_of_put.p50", LATENCY_CONDITIONS),
+    PerformanceTarget("workflow failover to a running worker", le, 0.1, SECONDS,
+        "coordination.step_after_kill.p50"),
+    PerformanceTarget("workflow failover to a newly started worker", le, 2, SECONDS, "coordination.step_after_restart"),
+    PerformanceTarget("resuming a 10,000-step run", le, 1, SECONDS, "coordination.again"),
+    PerformanceTarget("no-op workflow step, p50 / DBOS", le, 0.6, RATIO, "workflows.of_dbos.step_p50",
+        (LINKS, _at_least(600, "commands", "sequential")), "DBOS"),
+    PerformanceTarget("3-step workflows, runs/s / DBOS", ge, 3, RATIO, "workflows.of_dbos.rate",
+        (LINKS, _exactly("500 runs", "runs", 500)), "DBOS"),
+)  # fmt: skip
+
+
+def targets_table(report: Report, *, only_measured: bool = False) -> Table:
+    """Return a table of the targets and whether each is met, based on the median over the repeats."""
+    output = table("Performance targets", "", "target", "measured", "met")
+    output.caption = f"{TARGET_NOTE}\n{baselines.RELAY_NOTE}\n{baselines.CALL_NOTE}\n{baselines.PIPE_NOTE}"
+    for target in TARGETS:
+        what, measured = target.label.format_map(report.settings), target.measure(report)
+        bound = f"{'≥' if target.comparator is ge else '≤'} {target.unit.display(target.bound)}"
+        if measured is not None:
+            output.add_row(what, bound, target.unit.display(measured), target.verdict(measured, report))
+        elif not only_measured:
+            output.add_row(what, bound, "not measured", target.why_not_measured(report))
+    return output
