@@ -57,8 +57,8 @@ def main() -> None:
     DBOS.launch()
     print(json.dumps(True), flush=True)
     loads = {"steps": timed_steps, "runs": started_runs}
-    for asked in map(json.loads, sys.stdin):
-        print(json.dumps(loads[asked["load"]](asked["count"])), flush=True)
+    for request in map(json.loads, sys.stdin):
+        print(json.dumps(loads[request["load"]](request["count"])), flush=True)
     DBOS.destroy()
 
 

@@ -37,12 +37,12 @@ def load(store: Store, outstanding: int, seconds: float, value_size: int, record
     # By default, puts are batched per 50 ms tick. That is faster with many in flight, but a lone put waits two ticks:
     # 0.1 s instead of 0.4 ms.
     store.settings.appendEntriesUseBatch = outstanding > 1
-    dice, latencies, errors = random.Random(0), list[float](), list[int]()
-    lock, over = threading.Lock(), threading.Event()
+    rng, latencies, errors = random.Random(0), list[float](), list[int]()
+    lock, finished = threading.Lock(), threading.Event()
     begin = time.perf_counter()
 
     def send() -> None:
-        key, value = f"user{dice.randrange(records):012d}", os.urandom(value_size)
+        key, value = f"user{rng.randrange(records):012d}", os.urandom(value_size)
         sent = time.perf_counter()
         store.put(key, value, callback=lambda _, error: answered(sent, error))
 
@@ -54,24 +54,26 @@ def load(store: Store, outstanding: int, seconds: float, value_size: int, record
                 latencies.append(now - sent)
             else:
                 errors.append(error)
-            going_on = now < begin + seconds
-            outstanding -= not going_on
+            running = now < begin + seconds
+            outstanding -= not running
             if not outstanding:
-                over.set()
-        if going_on:
+                finished.set()
+        if running:
             send()
 
     for _ in range(outstanding):
         send()
-    over.wait(60 + seconds)
+    finished.wait(60 + seconds)
     return {"seconds": time.perf_counter() - begin, "errors": len(errors), "latencies": latencies}
 
 
 def main(journal: str, own: str, *members: str) -> None:
     """Reply to each request with its load's results, or to an empty request with whether this is the leader."""
     store = Store(own, [member for member in members if member != own], journal)
-    for asked in map(json.loads, sys.stdin):
-        print(json.dumps(load(store, **asked) if asked else bool(store.isReady() and store._isLeader())), flush=True)
+    for request in map(json.loads, sys.stdin):
+        print(
+            json.dumps(load(store, **request) if request else bool(store.isReady() and store._isLeader())), flush=True
+        )
     os._exit(0)  # PySyncObj's thread would keep the process alive
 
 
