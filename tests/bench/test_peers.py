@@ -21,7 +21,7 @@ from rayraft.lab.bench.peers import LoadShape, build_client, etcd_leader, run_et
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import Plan
-from rayraft.lab.bench.sections.contests import Entrant, contests, of_entrants, peers
+from rayraft.lab.bench.sections.peer_comparison import SystemResult, peers, results_by_system, scenarios
 from rayraft.lab.bench.targets import TARGETS, quick_plan
 from rayraft.ray.settings import Settings
 from tests.bench.test_sections import text
@@ -46,7 +46,7 @@ def test_a_transaction_larger_than_the_keys_is_refused(client: Path, monkeypatch
 
 def test_the_quick_bench_has_all_contests() -> None:
     many = ["batches of 120", "best batch", "1000 singly", "best singly", "callers"]
-    assert [*contests(quick_plan(Plan()))] == ["sequential", *many, "sequential reads"]
+    assert [*scenarios(quick_plan(Plan()))] == ["sequential", *many, "sequential reads"]
 
 
 class Status(BaseHTTPRequestHandler):
@@ -83,7 +83,7 @@ def test_etcd_is_asked_where_its_leader_is() -> None:
 
 
 def test_as_many_callers_as_calls_under_way_are_not_taken_for_each_other() -> None:
-    shapes = {name: shapes["rayraft"] for name, shapes in contests(Plan(callers=1000, outstanding=1000)).items()}
+    shapes = {name: shapes["rayraft"] for name, shapes in scenarios(Plan(callers=1000, outstanding=1000)).items()}
     assert shapes["callers"].awaited
     assert not shapes["1000 singly"].awaited
     assert not shapes["best singly"].awaited
@@ -94,10 +94,10 @@ def test_a_peer_that_answers_nothing_is_shown_with_its_errors() -> None:
     """etcd refuses requests above 1.5 MiB, so its rate is 0, and the report must not divide by it."""
     never = Latency(0, 0.0, *[float("nan")] * 4)
     entrants = [
-        Entrant("batches of 120", "rayraft", "8 x 120", [9e4], never, 0),
-        Entrant("batches of 120", "etcd", "8 x 120", [0.0], never, 17_160),
+        SystemResult("batches of 120", "rayraft", "8 x 120", [9e4], never, 0),
+        SystemResult("batches of 120", "etcd", "8 x 120", [0.0], never, 17_160),
     ]
-    found = of_entrants(16_384, entrants, {"rayraft": "this", "etcd": "3.4"}, {})
+    found = results_by_system(16_384, entrants, {"rayraft": "this", "etcd": "3.4"}, {})
     assert {"batches_of_120.etcd.rate"} <= {figure.name for figure in found.figures()}
     assert not [figure.name for figure in found.figures() if "ours" in figure.name or "best_of" in figure.name]
     assert "17,160" in text(found.table())
@@ -106,7 +106,7 @@ def test_a_peer_that_answers_nothing_is_shown_with_its_errors() -> None:
 
 def test_what_is_missing_is_named_with_how_to_install_it() -> None:
     why = "PySyncObj is not installed (pip install rayraft[peers])"
-    assert "rayraft[peers]" in text(of_entrants(256, [], {"rayraft": "this"}, {"PySyncObj": why}).table())
+    assert "rayraft[peers]" in text(results_by_system(256, [], {"rayraft": "this"}, {"PySyncObj": why}).table())
 
 
 def test_the_peers_have_three_members_and_so_has_rayraft(monkeypatch: pytest.MonkeyPatch) -> None:

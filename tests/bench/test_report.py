@@ -22,17 +22,30 @@ from rayraft.lab.bench.peers import LoadShape
 from rayraft.lab.bench.report import Report, settings_of
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.sections import SECTIONS, Plan
-from rayraft.lab.bench.sections.anatomy import Cut, cuts, of_cuts
-from rayraft.lab.bench.sections.contests import Entrant, contests, of_entrants
-from rayraft.lab.bench.sections.coordination import of_times
-from rayraft.lab.bench.sections.failures import Comeback, Kills, of_recovery, of_snapshots
-from rayraft.lab.bench.sections.flows import of_steps
-from rayraft.lab.bench.sections.latency import Kind, Step, by_kind, by_schedule, one_by_one
-from rayraft.lab.bench.sections.memory import Sample, of_samples
-from rayraft.lab.bench.sections.processes import Crowd, by_processes
-from rayraft.lab.bench.sections.spread import CALLERS, PART, Scale, by_machines, keys_of_callers, of_move
-from rayraft.lab.bench.sections.throughput import Throughput, by_nodes, by_workload
-from rayraft.lab.bench.sections.workflows import of_rounds
+from rayraft.lab.bench.sections.breakdown import SpanBreakdown, breakdown_results, span_breakdowns
+from rayraft.lab.bench.sections.coordination import coordination_results
+from rayraft.lab.bench.sections.failures import FailoverTimes, RecoverySample, recovery_results, snapshot_results
+from rayraft.lab.bench.sections.flows import workflow_rows
+from rayraft.lab.bench.sections.latency import (
+    LoadPoint,
+    ReadModeResult,
+    open_loop_results,
+    read_mode_results,
+    sequential_results,
+)
+from rayraft.lab.bench.sections.memory import Sample, memory_results
+from rayraft.lab.bench.sections.peer_comparison import SystemResult, results_by_system, scenarios
+from rayraft.lab.bench.sections.processes import CombinedResult, process_results
+from rayraft.lab.bench.sections.sharding import (
+    CALLERS_PER_SHARD,
+    KEYS_PER_CALL,
+    ScalingPoint,
+    keys_per_caller,
+    resharding_results,
+    scaling_results,
+)
+from rayraft.lab.bench.sections.throughput import Throughput, group_size_results, workload_results
+from rayraft.lab.bench.sections.workflows import workflow_results
 from rayraft.lab.bench.targets import TARGET_NOTE, TARGETS, targets_table
 from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import key_name
@@ -60,7 +73,7 @@ def throughput(rate: float, size: int = 256) -> Throughput:
 def kills(*gaps: float, lost: int = 0) -> Results:
     line = [(step / 50, 0.0 if 0 <= step < 5 else 400.0) for step in range(-25, 100)]
     events = [(0.0, "leader killed"), (0.1, "node 2 leads")]
-    return Kills([*gaps], [2.0] * len(gaps), 500, line, events).results(Verification(lost=lost))
+    return FailoverTimes([*gaps], [2.0] * len(gaps), 500, line, events).results(Verification(lost=lost))
 
 
 def plain(name: str, value: float, unit: Unit = Unit.SECONDS) -> Results:
@@ -68,9 +81,11 @@ def plain(name: str, value: float, unit: Unit = Unit.SECONDS) -> Results:
 
 
 def everything(speed: float) -> dict[str, Results]:
-    steps = [Step(load, min(load, 70_000), latency(0.005 * (1 + load / 30_000)), 0, {}) for load in (1e4, 5e4, 9e4)]
+    steps = [
+        LoadPoint(load, min(load, 70_000), latency(0.005 * (1 + load / 30_000)), 0, {}) for load in (1e4, 5e4, 9e4)
+    ]
     entrants = [
-        Entrant(
+        SystemResult(
             contest,
             system,
             str(shape),
@@ -80,45 +95,55 @@ def everything(speed: float) -> dict[str, Results]:
             [0.02],
             [0.04],
         )
-        for contest, shapes in contests(Plan()).items()
+        for contest, shapes in scenarios(Plan()).items()
         for system, shape in shapes.items()
     ]
-    kinds = [Kind(name, latency(0.002), 60_000, 300_000 * speed, 0) for name in Plan().read_kinds]
+    kinds = [ReadModeResult(name, latency(0.002), 60_000, 300_000 * speed, 0) for name in Plan().read_kinds]
     one, good, versions = latency(0.001), Verification(), {"rayraft": "this", "etcd": "3.4", "PySyncObj": "0.3"}
     cut = {name: factor * 0.0001 / speed for name, factor in (("p50", 1.0), ("p99", 4.0))}
     around = {
-        name: Cut({step: each * place for place, step in enumerate(STEPS, 1)}, dict.fromkeys(OF_FOLLOWER, each))
+        name: SpanBreakdown(
+            {step: each * place for place, step in enumerate(STEPS, 1)}, dict.fromkeys(OF_FOLLOWER, each)
+        )
         for name, each in cut.items()
     }
-    locks = of_times(
+    locks = coordination_results(
         one, one, latency(0.004), "ZooKeeper 3", one, [0.02], 0.003, 0.004, 6_000, 7_000, (0.2, 0.3), (0.1, 0.1)
     )
-    grown = [Scale(count, count // 3, speed * 5e3 * count, 1e4 * count, one, good) for count in (3, 12)]
+    grown = [ScalingPoint(count, count // 3, speed * 5e3 * count, 1e4 * count, one, good) for count in (3, 12)]
     return {
-        "sequential": one_by_one(256, [latency(0.0012 / speed), *[one] * 5]),
-        "anatomy": of_cuts(256, 64, {"alone": around, "busy": around}, one, latency(0.003)),
+        "sequential": sequential_results(256, [latency(0.0012 / speed), *[one] * 5]),
+        "anatomy": breakdown_results(256, 64, {"alone": around, "busy": around}, one, latency(0.003)),
         "links": plain("links.one.p50", 0.002 / speed),
         "packed": throughput(90_000 * speed).results(),
         "single": throughput(60_000 * speed).results(),
         "callers": throughput(9_000 * speed).results(),
         "coroutines": throughput(9_500 * speed).results(),
-        "offered": by_schedule(256, 70_000, one, steps, good),
-        "processes": by_processes(256, [Crowd(count, 1, 100, 1e4 * count, 9e3, one, 0) for count in (1, 4)]),
-        "sizes": Results("Sizes", [Row("1 MiB", throughput(300.0).of_puts("1048576"))], [baselines.PIPE_NOTE]),
-        "nodes": by_nodes({3: throughput(90_000), 5: throughput(60_000)}),
-        "shards": by_machines(256, grown),
-        "reshard": of_move(4, 1_000_000, 30.0, (3e3, 2e3), (one, one), 0, good),
+        "offered": open_loop_results(256, 70_000, one, steps, good),
+        "processes": process_results(
+            256, [CombinedResult(count, 1, 100, 1e4 * count, 9e3, one, 0) for count in (1, 4)]
+        ),
+        "sizes": Results("Sizes", [Row("1 MiB", throughput(300.0).put_cells("1048576"))], [baselines.PIPE_NOTE]),
+        "nodes": group_size_results({3: throughput(90_000), 5: throughput(60_000)}),
+        "shards": scaling_results(256, grown),
+        "reshard": resharding_results(4, 1_000_000, 30.0, (3e3, 2e3), (one, one), 0, good),
         "idle": plain("cores", 0.03 / speed),
-        "reads": by_kind(256, 100, latency(0.002), 60_000, 400_000, kinds),
-        "workload": by_workload({name: replace(throughput(speed * 5e4), workload=name) for name in ("A", "D", "put")}),
+        "reads": read_mode_results(256, 100, latency(0.002), 60_000, 400_000, kinds),
+        "workload": workload_results(
+            {name: replace(throughput(speed * 5e4), workload=name) for name in ("A", "D", "put")}
+        ),
         "writes": plain("packed.amplification", 1.1, Unit.BYTES),
-        "snapshots": of_snapshots(1000, 256, [1.0], [(0.03, 0.02)], 5e4, True),
-        "recovery": of_recovery(256, 100, [Comeback(1000, 2.0, 0.1), Comeback(401_000, 3.0, 1.1)]),
+        "snapshots": snapshot_results(1000, 256, [1.0], [(0.03, 0.02)], 5e4, True),
+        "recovery": recovery_results(256, 100, [RecoverySample(1000, 2.0, 0.1), RecoverySample(401_000, 3.0, 1.1)]),
         "kills": kills(0.1),
-        "memory": of_samples(256, 10, [Sample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]),
-        "peers": of_entrants(256, entrants, versions, {"Other": "is absent"}, commands=["etcd --name m0"]),
-        "coordination": replace(locks, rows=[*locks.rows, *of_steps([0.001], [0.001], [0.05], 0.5, 1.5)]),
-        "workflows": of_rounds(500, {"rayraft": [0.001], "DBOS": [0.002]}, {"rayraft": [400], "DBOS": [100]}, "DBOS 3"),
+        "memory": memory_results(
+            256, 10, [Sample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]
+        ),
+        "peers": results_by_system(256, entrants, versions, {"Other": "is absent"}, commands=["etcd --name m0"]),
+        "coordination": replace(locks, rows=[*locks.rows, *workflow_rows([0.001], [0.001], [0.05], 0.5, 1.5)]),
+        "workflows": workflow_results(
+            500, {"rayraft": [0.001], "DBOS": [0.002]}, {"rayraft": [400], "DBOS": [100]}, "DBOS 3"
+        ),
     }
 
 
@@ -239,17 +264,17 @@ def test_growth_is_told_against_the_fewest_machines(report: Report) -> None:
 
 def test_a_caller_has_the_keys_of_one_group() -> None:
     for groups in (1, 4):
-        callers = keys_of_callers(16_000, groups)
-        assert len(callers) == CALLERS * groups
+        callers = keys_per_caller(16_000, groups)
+        assert len(callers) == CALLERS_PER_SHARD * groups
         assert all(len({shard_of(key_name(key), groups) for key in keys}) == 1 for keys in callers)
-        assert len({key for keys in callers for key in keys}) == len(callers) * PART
+        assert len({key for keys in callers for key in keys}) == len(callers) * KEYS_PER_CALL
 
 
 def test_an_average_is_that_of_the_traces_around_a_percentile() -> None:
     traces = [Trace("put", *([0.0] * 8), answer=float(place)) for place in range(100, 0, -1)]
-    assert cuts(traces)["p50"].total == pytest.approx(50.5)
-    assert cuts(traces)["p99"].total == pytest.approx(99.5)
-    assert cuts(traces[:1])["p99"].total == pytest.approx(100)
+    assert span_breakdowns(traces)["p50"].total == pytest.approx(50.5)
+    assert span_breakdowns(traces)["p99"].total == pytest.approx(99.5)
+    assert span_breakdowns(traces[:1])["p99"].total == pytest.approx(100)
 
 
 def test_a_loss_is_said_first(report: Report) -> None:
@@ -265,7 +290,7 @@ def test_an_early_end_is_said_first(report: Report) -> None:
 
 def test_a_loss_under_one_workload_is_a_loss(report: Report) -> None:
     good = throughput(1.0)
-    lost = by_workload({"A": good, "D": replace(good, workload="D", verification=Verification(lost=3))})
+    lost = workload_results({"A": good, "D": replace(good, workload="D", verification=Verification(lost=3))})
     assert not lost.intact
     assert "3 of 100" in text(lost.table())
     assert {"A.rate", "D.rate", "D.update.p99"} <= {figure.name for figure in lost.figures()}
@@ -338,14 +363,16 @@ def test_an_aim_is_judged_by_the_median_of_the_repeats(report: Report) -> None:
 
 
 def test_an_aim_without_its_peer_says_so(report: Report) -> None:
-    report.repeats = [{"peers": of_entrants(256, [], {"rayraft": "this"}, {"etcd": "no etcd"})}]
+    report.repeats = [{"peers": results_by_system(256, [], {"rayraft": "this"}, {"etcd": "no etcd"})}]
     assert judgement(report, "peak batched puts / etcd peak") == "etcd is not installed"
     assert judgement(report, "peak batched puts / PySyncObj peak") == ""
     one, pair = latency(0.001), (0.1, 0.1)
-    times = of_times(one, one, None, "kazoo is not installed", one, [0.02], 1.0, 1.0, 1.0, 1.0, pair, pair)
+    times = coordination_results(one, one, None, "kazoo is not installed", one, [0.02], 1.0, 1.0, 1.0, 1.0, pair, pair)
     report.repeats = [{"coordination": times}]
     assert judgement(report, "lock and unlock / kazoo on ZooKeeper") == "kazoo is not installed"
-    report.repeats = [{"workflows": of_rounds(500, {"rayraft": [1.0]}, {"rayraft": [1.0]}, "DBOS is not installed")}]
+    report.repeats = [
+        {"workflows": workflow_results(500, {"rayraft": [1.0]}, {"rayraft": [1.0]}, "DBOS is not installed")}
+    ]
     assert judgement(report, "runs/s / DBOS") == "DBOS is not installed"
 
 
@@ -364,7 +391,7 @@ def test_the_words_of_the_floors_are_explained_where_they_are_printed(report: Re
 
 
 def test_the_same_shapes_for_all() -> None:
-    shapes = contests(Plan())
+    shapes = scenarios(Plan())
     assert set(shapes["batches of 120"].values()) == {LoadShape(8, 120)}
     assert shapes["best batch"]["rayraft"] == LoadShape(8, 2000)
     assert len(set(shapes["1000 singly"].values())) == 1

@@ -22,21 +22,21 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report import Report, settings_of
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import SECTIONS, Plan, failures
-from rayraft.lab.bench.sections.failures import Kills, of_snapshots, pauses_of, recovery
-from rayraft.lab.bench.sections.latency import Step, by_schedule
-from rayraft.lab.bench.sections.memory import Sample, of_samples
-from rayraft.lab.bench.sections.processes import Crowd, Part
+from rayraft.lab.bench.sections.failures import FailoverTimes, longest_pauses, recovery, snapshot_results
+from rayraft.lab.bench.sections.latency import LoadPoint, open_loop_results
+from rayraft.lab.bench.sections.memory import Sample, memory_results
+from rayraft.lab.bench.sections.processes import CombinedResult, Part
 from rayraft.lab.bench.suite import run
 from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import PUT, WORKLOADS
 
-GAPS = Kills([0.1, 0.3, 0.2], [1.0, 2.0, 3.0], 500)
+GAPS = FailoverTimes([0.1, 0.3, 0.2], [1.0, 2.0, 3.0], 500)
 FAILOVER = GAPS.results(Verification(keys=10))
 
 
 def memory_of(*sizes: int) -> Results:
     """Return measurements in which node 1 has these sizes, and node 2 always the same."""
-    return of_samples(256, 10, [Sample(step * 100, {1: size, 2: 50}, 0, 0) for step, size in enumerate(sizes)])
+    return memory_results(256, 10, [Sample(step * 100, {1: size, 2: 50}, 0, 0) for step, size in enumerate(sizes)])
 
 
 def named(results: Results) -> dict[str, float]:
@@ -74,7 +74,7 @@ def test_a_report_as_json(tmp_path: Path) -> None:
     report = Report(
         {"cores": 2},
         settings_of(Plan(workloads=(WORKLOADS["B"], PUT))),
-        [{"kills": FAILOVER}, {"kills": Kills([0.4], [1.0], 500).results(Verification())}],
+        [{"kills": FAILOVER}, {"kills": FailoverTimes([0.4], [1.0], 500).results(Verification())}],
     )
     report.save(tmp_path / "new" / "bench.json")
     found = json.loads((tmp_path / "new" / "bench.json").read_text())
@@ -106,7 +106,7 @@ def test_progress_on_a_terminal_is_a_bar(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_snapshots_without_a_load_before_them_are_reported_all_the_same() -> None:
     """One figure cannot be computed then. This must not spoil the whole report."""
-    found, quiet = (of_snapshots(1000, 256, [1.0], [(0.03, before)], 5e4, True) for before in (0.0, 0.02))
+    found, quiet = (snapshot_results(1000, 256, [1.0], [(0.03, before)], 5e4, True) for before in (0.0, 0.02))
     assert named(found).keys() == {"pause", "quiet_pause", "took", "rate"}
     assert "commit pause during the snapshot" in text(found.table())
     assert named(quiet)["pause_of_quiet"] == pytest.approx(1.5)
@@ -114,9 +114,9 @@ def test_snapshots_without_a_load_before_them_are_reported_all_the_same() -> Non
 
 def test_the_end_of_the_load_is_no_pause() -> None:
     times = [1.0, 1.5, 1.9, 2.1, 2.4, 2.9, 3.4, 3.6, 9.0]
-    assert pauses_of(times, 2.0, 3.5) == (pytest.approx(0.5), pytest.approx(0.5))
-    assert pauses_of(times, 1.8, 9.0)[0] == pytest.approx(5.4)
-    assert pauses_of([], 2.0, 4.0) == (2.0, 0.0)
+    assert longest_pauses(times, 2.0, 3.5) == (pytest.approx(0.5), pytest.approx(0.5))
+    assert longest_pauses(times, 1.8, 9.0)[0] == pytest.approx(5.4)
+    assert longest_pauses([], 2.0, 4.0) == (2.0, 0.0)
 
 
 @pytest.mark.parametrize("error", [OSError("no room"), KeyboardInterrupt()])
@@ -168,7 +168,7 @@ def test_a_plan_names_the_section_that_has_too_few_records() -> None:
 def test_client_processes_that_begin_apart_are_not_added_up() -> None:
     took = array("d", [0.002] * 1000)
     parts = [Part(10.0 + late, 12.0 + late, took, Verification()) for late in (0.0, 0.5, 2.0)]
-    crowd = Crowd.of(parts, machines=1, outstanding=10)
+    crowd = CombinedResult.of(parts, machines=1, outstanding=10)
     assert crowd.rate == pytest.approx(3000 / 4.0)
     assert crowd.slowest == pytest.approx(500)
 
@@ -184,7 +184,9 @@ def test_the_slope_of_replay_is_of_points_that_lie_apart(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(Plan, "group", group)
     monkeypatch.setattr(GroupUnderTest, "run", lambda target, title, load: made.append(load.operations))
-    monkeypatch.setattr(failures, "_come_back", lambda cluster: (1.0, sum(map(int, filter(None, made))) / 200_000))
+    monkeypatch.setattr(
+        failures, "_measure_recovery", lambda cluster: (1.0, sum(map(int, filter(None, made))) / 200_000)
+    )
     found = recovery(Plan(records=40_000, recovery_commands=1_000), ProgressDisplay(Console(file=io.StringIO())))
     assert made == [50, 200, 250, 500]
     assert named(found)["replay"] == pytest.approx(200_000)
@@ -193,6 +195,6 @@ def test_the_slope_of_replay_is_of_points_that_lie_apart(monkeypatch: pytest.Mon
 
 def test_offered_loads_are_taken_in_order_and_what_is_in_no_latency_is_shown() -> None:
     one = Latency(10, 0.01, 0.01, 0.02, 0.03, 0.04)
-    steps = [Step(1e3, 1e3, one, 0, {}), Step(2e3, 1.5e3, one, 77, {"CommandTimeout": 5, "Overloaded": 1})]
-    shown = text(by_schedule(256, 2e3, one, steps, Verification()).table())
+    steps = [LoadPoint(1e3, 1e3, one, 0, {}), LoadPoint(2e3, 1.5e3, one, 77, {"CommandTimeout": 5, "Overloaded": 1})]
+    shown = text(open_loop_results(256, 2e3, one, steps, Verification()).table())
     assert any("83" in line.split() for line in shown.splitlines())  # 77 were not sent, 6 failed

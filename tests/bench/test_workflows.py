@@ -19,7 +19,7 @@ from rayraft.lab.bench.peer_processes import NotInstalled
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results
 from rayraft.lab.bench.sections import Plan
-from rayraft.lab.bench.sections.workflows import of_rounds, throughput, workflows
+from rayraft.lab.bench.sections.workflows import throughput, workflow_results, workflows
 from rayraft.lab.bench.session import Disks
 from tests.bench.test_sections import named, text
 
@@ -102,7 +102,7 @@ def test_the_newest_complete_postgres_is_found(tmp_path: Path, monkeypatch: pyte
 
 def test_a_ratio_is_the_median_of_the_per_round_ratios() -> None:
     rounds = {"rayraft": [1.0, 2.0, 9.0], "DBOS": [4.0, 1.0, 3.0]}
-    found = named(of_rounds(500, rounds, rounds, "DBOS 3"))
+    found = named(workflow_results(500, rounds, rounds, "DBOS 3"))
     assert (found["rayraft.rate"], found["DBOS.rate"], found["of_dbos.rate"]) == (2.0, 3.0, 2.0)
 
 

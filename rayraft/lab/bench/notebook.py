@@ -15,7 +15,7 @@ from rayraft.lab.bench.html_report import render_fragment
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.sections import SECTIONS, Measure, Plan
-from rayraft.lab.bench.sections.own import own
+from rayraft.lab.bench.sections.user_methods import method_section
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_sections, run
 
@@ -35,7 +35,7 @@ def measure(
             chosen |= {name: SECTIONS[name] for name in check_sections([each])}
         elif hasattr(each, "remote") and hasattr(each, "_name"):
             method_arguments = arguments.get(each._name, ()) if isinstance(arguments, dict) else arguments
-            chosen[each._name if each._name not in chosen else f"{each._name} {len(chosen) + 1}"] = own(
+            chosen[each._name if each._name not in chosen else f"{each._name} {len(chosen) + 1}"] = method_section(
                 each, method_arguments
             )
         else:

@@ -11,14 +11,14 @@ from typing import Final, TypeAlias
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results
-from rayraft.lab.bench.sections.anatomy import anatomy
-from rayraft.lab.bench.sections.contests import peers
+from rayraft.lab.bench.sections.breakdown import anatomy
 from rayraft.lab.bench.sections.coordination import coordination
 from rayraft.lab.bench.sections.failures import kills, recovery, snapshots
 from rayraft.lab.bench.sections.latency import offered, reads, sequential
 from rayraft.lab.bench.sections.memory import idle, memory, writes
+from rayraft.lab.bench.sections.peer_comparison import peers
 from rayraft.lab.bench.sections.processes import processes
-from rayraft.lab.bench.sections.spread import reshard, shards
+from rayraft.lab.bench.sections.sharding import reshard, shards
 from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes, workload
 from rayraft.lab.bench.sections.workflows import workflows
 

@@ -20,9 +20,9 @@ CLIENTS: Final = 2_000
 class Clients:
     """The clients in one process. Each writes one key in a closed loop."""
 
-    def __init__(self, group: str, keys: Sequence[int], witness: WriteVerifier) -> None:
+    def __init__(self, group: str, keys: Sequence[int], verifier: WriteVerifier) -> None:
         raise_limit()  # each client has a link to every node
-        self.witness = witness
+        self.verifier = verifier
         self._handles = {key: rayraft.connect(group) for key in keys}
         self.run(0.0)  # the first call opens the session and the links
 
@@ -32,11 +32,11 @@ class Clients:
 
         async def write(key: int, handle: rayraft.Handle) -> None:
             while True:
-                version, value = self.witness.next_value(key)
+                version, value = self.verifier.next_value(key)
                 begin = clock()
                 await handle.put.remote(key_name(key), value)
                 latencies.append(clock() - begin)
-                self.witness.record_write(key, version, begin)
+                self.verifier.record_write(key, version, begin)
                 if time.monotonic() >= end:
                     return
 

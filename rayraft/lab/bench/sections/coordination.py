@@ -37,35 +37,40 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import pack
 
 BLOCKS: Final = 10
-TURNS: Final = 3
+ROUNDS: Final = 3
 WORKERS: Final = 16  # coroutines that consume jobs
-FEW, MANY = 10, 1000  # coroutines that wait for one lock
-NAMED: Final = 100_000
+FEW_WAITERS, MANY_WAITERS = 10, 1000  # coroutines that wait for one lock
+SNAPSHOT_ITEMS: Final = 100_000
 WAIT_SECONDS: Final = 60.0
 
 
 def coordination(plan: Plan, stage: ProgressDisplay) -> Results:
     """Locks (next to ZooKeeper), queues, watches and workflows."""
     with plan.start(stage, Coordinator) as coord, plan.start(stage) as kv:
-        found = _alone(plan, stage, coord, kv)
-        found["kills"] = [_kill(coord) for _ in stage.track("Killing lock holders", range(plan.kills))]
+        measured = _measure_uncontended(plan, stage, coord, kv)
+        measured["kills"] = [
+            _measure_holder_kill(coord) for _ in stage.track("Killing lock holders", range(plan.kills))
+        ]
         with stage.phase("Lock handoffs"):
-            turns = [[asyncio.run(_hand_on(coord, waiting)) for waiting in (FEW, MANY)] for _ in range(TURNS)]
-            found["few"], found["many"] = (median(times) for times in zip(*turns, strict=True))
+            turns = [
+                [asyncio.run(_measure_handoff(coord, waiting)) for waiting in (FEW_WAITERS, MANY_WAITERS)]
+                for _ in range(ROUNDS)
+            ]
+            measured["few"], measured["many"] = (median(times) for times in zip(*turns, strict=True))
         with stage.phase("Draining a queue"):
-            span, value, jobs, puts = plan.seconds / TURNS, bytes(plan.put_bytes), list[float](), list[float]()
-            for _ in range(TURNS):
-                jobs.append(asyncio.run(_work_off(coord, span)))
+            span, value, jobs, puts = plan.seconds / ROUNDS, bytes(plan.put_bytes), list[float](), list[float]()
+            for _ in range(ROUNDS):
+                jobs.append(asyncio.run(_measure_queue(coord, span)))
                 puts.append(in_coroutines(lambda number: kv.put.remote(f"key {number}", value), WORKERS, span).rate)
-            found["jobs"], found["puts"] = median(jobs), median(puts)
+            measured["jobs"], measured["puts"] = median(jobs), median(puts)
         runs = flows.measure(coord, kv, value, plan.kills, stage)
-    with stage.phase(f"Saving {NAMED:,} locks and keys"):
-        found["named"], found["keys"] = _save_named()
-    results = of_times(**found)
+    with stage.phase(f"Saving {SNAPSHOT_ITEMS:,} locks and keys"):
+        measured["named"], measured["keys"] = _measure_snapshots()
+    results = coordination_results(**measured)
     return replace(results, rows=[*results.rows, *runs])
 
 
-def of_times(
+def coordination_results(
     put: Latency,
     lock: Latency,
     kazoo: Latency | None,
@@ -103,21 +108,21 @@ def of_times(
         rows.append(Row("lock and unlock / kazoo", {"p50": latency_ratio("lock_of_kazoo.p50", lock.p50 / kazoo.p50)}))
     for name, figure in (
         ("watch latency / put", latency_ratio("change_of_put.p50", change.p50 / put.p50)),
-        (f"lock handoff, {FEW} waiters", seconds("", few)),
-        (f"lock handoff, {MANY:,} waiters", seconds("", many)),
-        (f"{MANY:,} waiters / {FEW} waiters", latency_ratio("many_of_few", many / few)),
+        (f"lock handoff, {FEW_WAITERS} waiters", seconds("", few)),
+        (f"lock handoff, {MANY_WAITERS:,} waiters", seconds("", many)),
+        (f"{MANY_WAITERS:,} waiters / {FEW_WAITERS} waiters", latency_ratio("many_of_few", many / few)),
         (f"queue throughput, {WORKERS} workers", rate("jobs", jobs)),
         (f"put throughput, {WORKERS} coroutines", rate("", puts)),
         ("queue / put throughput", throughput_ratio("jobs_of_puts", jobs / puts)),
-        (f"save and load {NAMED:,} held locks", seconds("", sum(named))),
-        (f"save and load {NAMED:,} keys", seconds("", sum(keys))),
+        (f"save and load {SNAPSHOT_ITEMS:,} held locks", seconds("", sum(named))),
+        (f"save and load {SNAPSHOT_ITEMS:,} keys", seconds("", sum(keys))),
         ("locks / keys", latency_ratio("named_of_keys", sum(named) / sum(keys))),
     ):
         rows.append(Row(name, {"p50" if figure.name.endswith(".p50") else "value": figure}))
     return Results("Locks, queues, watches and workflows", rows, (peer,), details=details)
 
 
-def _alone(plan: Plan, stage: ProgressDisplay, coord: Handle, kv: Handle) -> dict[str, Any]:
+def _measure_uncontended(plan: Plan, stage: ProgressDisplay, coord: Handle, kv: Handle) -> dict[str, Any]:
     """Measure uncontended latencies from a single client, interleaved."""
     value, lock = bytes(plan.put_bytes), Lock(coord, "alone")
     changes = watch(kv, key="watched")
@@ -139,8 +144,8 @@ def _alone(plan: Plan, stage: ProgressDisplay, coord: Handle, kv: Handle) -> dic
         except NotInstalled as missing:
             peer = str(missing)
         with stage.phase("Sequential locks, puts and watches", plan.sequential) as phase:
-            found = interleave([*calls.values()], plan.sequential, BLOCKS, phase)
-    return {"kazoo": None, **dict(zip(calls, found, strict=True)), "peer": peer}
+            latencies = interleave([*calls.values()], plan.sequential, BLOCKS, phase)
+    return {"kazoo": None, **dict(zip(calls, latencies, strict=True)), "peer": peer}
 
 
 class Holder:
@@ -151,7 +156,7 @@ class Holder:
         return os.getpid()
 
 
-def _kill(coord: Handle) -> float:
+def _measure_holder_kill(coord: Handle) -> float:
     """Return the seconds from killing a lock's holder until this process acquires the lock."""
     lock = Lock(coord, "deadly")
     holder = ray.remote(num_cpus=0)(Holder).remote()
@@ -176,13 +181,13 @@ def _kill(coord: Handle) -> float:
     return taken[0] - begin
 
 
-async def _hand_on(coord: Handle, waiting: int) -> float:
+async def _measure_handoff(coord: Handle, waiting: int) -> float:
     """Return the median lock handoff time in seconds, with ``waiting`` waiters."""
     lock, times = Lock(coord, f"busy {waiting}"), list[float]()
-    enough = 300
+    samples = 300
 
     async def work() -> None:
-        while len(times) < enough:
+        while len(times) < samples:
             async with lock:
                 times.append(clock())
 
@@ -192,16 +197,16 @@ async def _hand_on(coord: Handle, waiting: int) -> float:
         await asyncio.sleep(0.01)
     assert held is not None
     held.release()
-    while len(times) < enough:
+    while len(times) < samples:
         await asyncio.sleep(0.01)
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
     gaps = [later - earlier for earlier, later in pairwise(times)]
-    return median(gaps[:enough])
+    return median(gaps[:samples])
 
 
-async def _work_off(coord: Handle, seconds: float) -> float:
+async def _measure_queue(coord: Handle, seconds: float) -> float:
     """Return the number of jobs enqueued, taken and acknowledged per second."""
     jobs, done = Queue(coord, "jobs"), 0
     until = clock() + seconds
@@ -227,21 +232,21 @@ async def _work_off(coord: Handle, seconds: float) -> float:
     return done / (clock() - begin)
 
 
-def _save_named() -> tuple[tuple[float, float], tuple[float, float]]:
+def _measure_snapshots() -> tuple[tuple[float, float], tuple[float, float]]:
     """Return the save and load times for a coordinator with many locks and for a store with as many keys."""
     before, MOMENT.time = MOMENT.time, 0
     try:
         locks, store = ObjectMachine(Coordinator), ObjectMachine(KeyValue)
-        for number in range(NAMED):
+        for number in range(SNAPSHOT_ITEMS):
             ticket = f"machine/{number % 100}/0123456789#{number}"
             locks.apply(pack([encode_call("acquire", (f"lock/{number}", ticket), {})]))
             store.apply(pack([encode_call("put", (f"lock/{number}", ticket), {})]))
-        return _save(locks, Coordinator), _save(store, KeyValue)
+        return _time_save_and_load(locks, Coordinator), _time_save_and_load(store, KeyValue)
     finally:
         MOMENT.time = before
 
 
-def _save(machine: ObjectMachine, cls: type) -> tuple[float, float]:
+def _time_save_and_load(machine: ObjectMachine, cls: type) -> tuple[float, float]:
     stream, other = io.BytesIO(), ObjectMachine(cls)
     begin = clock()
     machine.save(stream)

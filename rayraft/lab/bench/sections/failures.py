@@ -24,14 +24,14 @@ from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport
 
 KILL_WINDOW_SECONDS: Final = 3.0  # downtime is measured within this window after a kill
-PICTURE_SECONDS: Final = 0.02  # bucket width in the timeline plot
-ON_DEMAND: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}  # disables automatic snapshots
+TIMELINE_BUCKET_SECONDS: Final = 0.02  # bucket width in the timeline plot
+MANUAL_SNAPSHOTS: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}  # disables automatic snapshots
 WAIT_SECONDS: Final = 600.0  # timeout for a snapshot or a node's recovery
 POLL_SECONDS: Final = 0.01
 CALLERS: Final = 8  # threads that generate load during snapshots
 
 
-def _each(times: Sequence[float]) -> str:
+def _format_samples(times: Sequence[float]) -> str:
     return " ".join(f"{one * 1e3:,.0f}" for one in times)
 
 
@@ -39,7 +39,7 @@ def _each(times: Sequence[float]) -> str:
 
 
 @dataclass(slots=True)
-class Kills:
+class FailoverTimes:
     """Failover times in seconds, one per leader kill."""
 
     without_service: list[float] = field(default_factory=list)
@@ -55,8 +55,8 @@ class Kills:
             ("downtime", self.without_service, "without_service.p50", "without_service.max"),
             ("recovery of the killed node", self.node_back, "node_back.p50", ""),
         ):
-            found = {"p50": seconds(figure, median(times)), "max": seconds(longest, max(times))}
-            rows.append(Row(name, {**found, "samples (ms)": _each(times)}))
+            cells = {"p50": seconds(figure, median(times)), "max": seconds(longest, max(times))}
+            rows.append(Row(name, {**cells, "samples (ms)": _format_samples(times)}))
         lost = f"acknowledged writes lost: {verification.lost + verification.damaged} of {self.commands:,}"
         details = {**asdict(self), "verification": verification}
         title = f"Leader failover (n={len(self.without_service)})"
@@ -68,7 +68,7 @@ def kills(plan: Plan, stage: ProgressDisplay) -> Results:
 
     One client writes continuously in a closed loop.
     """
-    found = Kills()
+    failovers = FailoverTimes()
     with plan.group(stage) as target:
         cluster = target.handle.cluster
         with stage.phase(f"Killing the leader ({plan.kills} x)", plan.kills) as phase:
@@ -79,14 +79,14 @@ def kills(plan: Plan, stage: ProgressDisplay) -> Results:
                     target.handle, load, target.verifier, lambda: kill_leader(cluster), after=0.5, to_the_end=True
                 )
                 times, end = result.recorder.times, result.started_at + result.seconds
-                found.without_service.append(longest_gap(times, kill.at, max(kill.at, end))[0])
-                found.node_back.append(kill.recovered_after or clock() - kill.at)
-                found.commands += result.commands
-                found.timeline = rates(times, kill.at, PICTURE_SECONDS)
-                found.events = [(after, event) for after, event in kill.events if kill.at + after < end]
-                phase.advance(count + 1, found.commands)
+                failovers.without_service.append(longest_gap(times, kill.at, max(kill.at, end))[0])
+                failovers.node_back.append(kill.recovered_after or clock() - kill.at)
+                failovers.commands += result.commands
+                failovers.timeline = rates(times, kill.at, TIMELINE_BUCKET_SECONDS)
+                failovers.events = [(after, event) for after, event in kill.events if kill.at + after < end]
+                phase.advance(count + 1, failovers.commands)
         wait_until_caught_up(cluster)
-        return found.results(target.verify())
+        return failovers.results(target.verify())
 
 
 # --- snapshots under load ---------------------------------------------------------------------------------------------
@@ -97,7 +97,7 @@ def _replicas(cluster: Cluster) -> dict[int, Any]:
     return {node: report.replica for node, report in reports.items() if isinstance(report, NodeReport)}
 
 
-def _take_snapshots(cluster: Cluster, rest: float) -> tuple[float, float, float]:
+def _take_snapshots(cluster: Cluster, settle_seconds: float) -> tuple[float, float, float]:
     """Snapshot every node. Return when the snapshots were requested, were done, and the wait ``rest`` ended."""
     before = {node: replica.snapshot for node, replica in _replicas(cluster).items()}
     asked = clock()
@@ -106,13 +106,13 @@ def _take_snapshots(cluster: Cluster, rest: float) -> tuple[float, float, float]
         now = _replicas(cluster)
         if all(node in now and now[node].snapshot > index for node, index in before.items()):
             done = clock()
-            time.sleep(rest)  # the nodes compact their logs
+            time.sleep(settle_seconds)  # the nodes compact their logs
             return asked, done, clock()
         time.sleep(POLL_SECONDS)
     raise TimeoutError(f"the snapshots did not finish within {WAIT_SECONDS} s")
 
 
-def pauses_of(times: Sequence[float], asked: float, ended: float) -> tuple[float, float]:
+def longest_pauses(times: Sequence[float], asked: float, ended: float) -> tuple[float, float]:
     """Return the longest pause, in seconds, during the snapshot and log compaction, and before them.
 
     Later pauses are ignored: at the end of the load, the clients take 30 to 80 ms to free a million puts.
@@ -123,32 +123,32 @@ def pauses_of(times: Sequence[float], asked: float, ended: float) -> tuple[float
 
 def snapshots(plan: Plan, stage: ProgressDisplay) -> Results:
     """Commit pauses during snapshots."""
-    keys, calm = plan.snapshot_keys, plan.seconds / 2
+    keys, lead_in = plan.snapshot_keys, plan.seconds / 2
     took, pauses, per_second = list[float](), list[tuple[float, float]](), list[float]()
-    with plan.with_settings(**ON_DEMAND).group(stage, keys) as target:
+    with plan.with_settings(**MANUAL_SNAPSHOTS).group(stage, keys) as target:
         cluster = target.handle.cluster
         for count in range(plan.snapshots):
             # Use a closed loop: if one reply covered many commands, pauses between replies would be hidden.
             load = target.put_load(ClientStyle.CLOSED, CALLERS, seconds=WAIT_SECONDS, seed=count)
             with stage.phase(f"Snapshot {count + 1} of {plan.snapshots} under load") as phase:
                 result, (asked, done, ended) = run_with_action(
-                    target.handle, load, target.verifier, lambda: _take_snapshots(cluster, calm / 4), after=calm,
+                    target.handle, load, target.verifier, lambda: _take_snapshots(cluster, lead_in / 4), after=lead_in,
                     on_tick=phase.advance,
                 )  # fmt: skip
             took.append(done - asked)
-            pauses.append(pauses_of(result.recorder.times, asked, ended))
+            pauses.append(longest_pauses(result.recorder.times, asked, ended))
             per_second.append(result.rate)
         intact = target.verify().intact
-    return of_snapshots(keys, plan.put_bytes, took, pauses, fmean(per_second), intact)
+    return snapshot_results(keys, plan.put_bytes, took, pauses, fmean(per_second), intact)
 
 
-def of_snapshots(
+def snapshot_results(
     keys: int, size: int, took: list[float], pauses: list[tuple[float, float]], per_second: float, intact: bool
 ) -> Results:
     """Build the results from each snapshot's duration and the longest commit pauses during and before it."""
     during, before = [list(each) for each in zip(*pauses, strict=True)]
     rows = [
-        Row(name, {"max": seconds(figure, max(times)), "samples (ms)": _each(times)})
+        Row(name, {"max": seconds(figure, max(times)), "samples (ms)": _format_samples(times)})
         for name, figure, times in (
             ("snapshot duration, all nodes", "took", took),
             ("commit pause during the snapshot", "pause", during),
@@ -167,7 +167,7 @@ def of_snapshots(
 
 
 @dataclass(frozen=True, slots=True)
-class Comeback:
+class RecoverySample:
     """A killed follower's recovery time for a given number of commands since its last snapshot."""
 
     commands: int  # sent since the records were loaded
@@ -177,8 +177,8 @@ class Comeback:
 
 def recovery(plan: Plan, stage: ProgressDisplay) -> Results:
     """Recovery time of a killed node, by log length."""
-    points, written = list[Comeback](), 0
-    with plan.with_settings(**ON_DEMAND).group(stage) as target:
+    points, written = list[RecoverySample](), 0
+    with plan.with_settings(**MANUAL_SNAPSHOTS).group(stage) as target:
         for part in plan.recovery_parts:
             more = max(1, round(part * plan.recovery_commands) - written)
             batch = min(plan.batch, more)
@@ -186,11 +186,11 @@ def recovery(plan: Plan, stage: ProgressDisplay) -> Results:
             target.run(f"Writing {more:,} more commands", load)
             written += more
             with stage.phase("Killing a follower and waiting for it to recover"):
-                points.append(Comeback(written, *_come_back(target.handle.cluster)))
-        return of_recovery(plan.put_bytes, plan.batch, points, target.verify().intact)
+                points.append(RecoverySample(written, *_measure_recovery(target.handle.cluster)))
+        return recovery_results(plan.put_bytes, plan.batch, points, target.verify().intact)
 
 
-def of_recovery(size: int, batch: int, points: Sequence[Comeback], intact: bool = True) -> Results:
+def recovery_results(size: int, batch: int, points: Sequence[RecoverySample], intact: bool = True) -> Results:
     """Build the results. Replay throughput comes from a regression slope, which excludes opening storage."""
     rows, replay = [], "open and replay"
     for point in points:
@@ -205,7 +205,7 @@ def of_recovery(size: int, batch: int, points: Sequence[Comeback], intact: bool 
     return Results(title, rows, first_header="commands since the last snapshot", details=details, intact=intact)
 
 
-def _come_back(cluster: Cluster) -> tuple[float, float]:
+def _measure_recovery(cluster: Cluster) -> tuple[float, float]:
     """Kill a follower. Return its recovery time in seconds, and the part spent opening and replaying its log."""
     wait_until_caught_up(cluster, WAIT_SECONDS)
     leader = cluster.leader()

@@ -26,11 +26,11 @@ from rayraft.lab.bench.stats import clock
 from rayraft.ray.names import NAMESPACE
 from rayraft.ray.workflows.actors import live_workers
 
-TURNS: Final = 10  # alternating rounds of steps and puts
-STEPS: Final = 10_000  # length of the run that is resumed
-WORKER_STEPS: Final = 20  # steps before a worker is killed
+ROUNDS: Final = 10  # alternating rounds of steps and puts
+LONG_RUN_STEPS: Final = 10_000  # length of the run that is resumed
+STEPS_BEFORE_KILL: Final = 20  # steps before a worker is killed
 RESTARTS: Final = 3  # times that the whole worker pool is killed
-SLEEPERS, QUIET_SECONDS = 1000, 2.0
+SLEEPING_RUNS, QUIET_SECONDS = 1000, 2.0
 
 
 @step
@@ -65,25 +65,28 @@ class Contender:
 
 def measure(coord: Handle, kv: Handle, value: bytes, kills: int, stage: ProgressDisplay) -> list[Row]:
     """Measure step latency, worker failover, and the time to resume a long run."""
-    per_turn, steps, puts = STEPS // TURNS, list[float](), list[float]()
-    for turn in stage.track(f"Running {STEPS:,} workflow steps, alternating with puts", range(1, TURNS + 1)):
-        steps.append(median(later - earlier for earlier, later in pairwise(_go_on(coord, turn * per_turn))))
-        puts.append(median(_timed(lambda: kv.put("alone", value)) for _ in range(per_turn // TURNS)))
-    gaps = [_kill(coord, f"deadly {number}") for number in stage.track("Killing workflow workers", range(kills))]
+    per_turn, steps, puts = LONG_RUN_STEPS // ROUNDS, list[float](), list[float]()
+    for turn in stage.track(f"Running {LONG_RUN_STEPS:,} workflow steps, alternating with puts", range(1, ROUNDS + 1)):
+        steps.append(median(later - earlier for earlier, later in pairwise(_resume_run(coord, turn * per_turn))))
+        puts.append(median(_timed(lambda: kv.put("alone", value)) for _ in range(per_turn // ROUNDS)))
+    gaps = [
+        _measure_worker_kill(coord, f"deadly {number}")
+        for number in stage.track("Killing workflow workers", range(kills))
+    ]
     begin = clock()
-    again = _go_on(coord, STEPS + 1)[-1] - begin
+    again = _resume_run(coord, LONG_RUN_STEPS + 1)[-1] - begin
     with stage.phase("Killing the whole worker pool"):
-        restart = median(_restart(coord, number) for number in range(min(kills, RESTARTS)))
-    with stage.phase(f"Starting {SLEEPERS:,} sleeping runs"):
-        threads, entries = _let_sleep(coord)
+        restart = median(_measure_pool_restart(coord, number) for number in range(min(kills, RESTARTS)))
+    with stage.phase(f"Starting {SLEEPING_RUNS:,} sleeping runs"):
+        threads, entries = _measure_sleeping_runs(coord)
     return [
-        *of_steps(steps, puts, gaps, again, restart),
-        Row(f"{SLEEPERS:,} sleeping runs: threads", {"value": quantity(threads)}),
-        Row(f"{SLEEPERS:,} sleeping runs: log entries in {QUIET_SECONDS:g} s", {"value": quantity(entries)}),
+        *workflow_rows(steps, puts, gaps, again, restart),
+        Row(f"{SLEEPING_RUNS:,} sleeping runs: threads", {"value": quantity(threads)}),
+        Row(f"{SLEEPING_RUNS:,} sleeping runs: log entries in {QUIET_SECONDS:g} s", {"value": quantity(entries)}),
     ]
 
 
-def of_steps(steps: list[float], puts: list[float], gaps: list[float], again: float, restart: float) -> list[Row]:
+def workflow_rows(steps: list[float], puts: list[float], gaps: list[float], again: float, restart: float) -> list[Row]:
     """Return the rows for step and put latency, worker failover, and resuming a long run."""
     ratio = latency_ratio("step_of_put.p50", median(step / put for step, put in zip(steps, puts, strict=True)))
     dead = {"p50": seconds("step_after_kill.p50", median(gaps)), "max": seconds("", max(gaps))}
@@ -92,11 +95,11 @@ def of_steps(steps: list[float], puts: list[float], gaps: list[float], again: fl
         Row("workflow step / put", {"p50": ratio}),
         Row(f"workflow failover to a running worker (n={len(gaps)})", dead),
         Row("workflow failover to a newly started worker", {"p50": seconds("step_after_restart", restart)}),
-        Row(f"resuming a {STEPS:,}-step run", {"value": seconds("again", again)}),
+        Row(f"resuming a {LONG_RUN_STEPS:,}-step run", {"value": seconds("again", again)}),
     ]
 
 
-def _go_on(coord: Handle, count: int) -> list[float]:
+def _resume_run(coord: Handle, count: int) -> list[float]:
     """Resume the run up to step ``count``. Return the timestamps of the newly executed steps."""
     begin = clock()
     run = Flow(coord, "long", _until, count)
@@ -121,7 +124,7 @@ def _timed(call: Any) -> float:
     return clock() - begin
 
 
-def _kill(coord: Handle, name: str) -> float:
+def _measure_worker_kill(coord: Handle, name: str) -> float:
     """Return the seconds from killing a run's worker until this process has taken over and run the next step."""
     worker = ray.remote(num_cpus=0, max_concurrency=2)(Contender).remote()
     worker.work.remote(coord, name)
@@ -131,7 +134,7 @@ def _kill(coord: Handle, name: str) -> float:
 
 
 def _wait_for_steps(run: Flow) -> None:
-    while run.status().get("steps", 0) < WORKER_STEPS:
+    while run.status().get("steps", 0) < STEPS_BEFORE_KILL:
         time.sleep(0.01)
 
 
@@ -139,7 +142,7 @@ def _in_workers(coord: Handle, function: Any) -> list[Any]:
     return [ray.get_actor(name, NAMESPACE).__ray_call__.remote(function) for name in live_workers(coord.name)]
 
 
-def _restart(coord: Handle, number: int) -> float:
+def _measure_pool_restart(coord: Handle, number: int) -> float:
     """Return the gap between steps, in seconds, when no other worker is ready to take over."""
     _wait_for_steps(run := Flow(coord, f"kept {number}", do_work).start())
     while any(call.future().exception() for call in _in_workers(coord, id)):  # a worker is still starting
@@ -148,11 +151,11 @@ def _restart(coord: Handle, number: int) -> float:
     return float(run.result())
 
 
-def _let_sleep(coord: Handle) -> tuple[int, int]:
+def _measure_sleeping_runs(coord: Handle) -> tuple[int, int]:
     """Return the worker threads used by sleeping runs, and the log entries written while they sleep."""
-    for number in range(SLEEPERS):
+    for number in range(SLEEPING_RUNS):
         Flow(coord, f"asleep {number}", sleep, days=3).start()
-    while any(run["state"] != "resting" for run in coord.runs("asleep", SLEEPERS).values()):
+    while any(run["state"] != "resting" for run in coord.runs("asleep", SLEEPING_RUNS).values()):
         time.sleep(0.1)
 
     def last_index() -> int:

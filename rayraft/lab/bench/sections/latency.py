@@ -22,7 +22,7 @@ from rayraft.lab.bench.verifier import Verification, version_of
 from rayraft.lab.bench.ycsb import WORKLOADS, Distribution, key_name
 
 BLOCKS: Final = 20
-RELAYS: Final = 100
+RELAY_SAMPLES: Final = 100
 STALENESS_SECONDS: Final = 10.0
 CLOCK_DRIFT: Final = 0.01  # lease reads require a drift bound
 GET: Final = replace(WORKLOADS["C"], name="get", description="gets", distribution=Distribution.UNIFORM)
@@ -40,14 +40,16 @@ def sequential(plan: Plan, stage: ProgressDisplay) -> Results:
         baselines.pipe(directory, plan.nodes, threads=1, fsync=plan.settings.fsync) as pipe,
     ):
         put, get = partial(target.handle.put, "sequential", value), partial(target.handle.get, "sequential")
-        floors = [partial(each, value) for each in (relay, call, write, pipe.put)]
+        baseline_calls = [partial(each, value) for each in (relay, call, write, pipe.put)]
         with stage.phase("Sequential calls, interleaved with baselines", plan.sequential) as phase:
-            return one_by_one(plan.put_bytes, interleave([put, get, *floors], plan.sequential, BLOCKS, phase))
+            return sequential_results(
+                plan.put_bytes, interleave([put, get, *baseline_calls], plan.sequential, BLOCKS, phase)
+            )
 
 
-def one_by_one(value_size: int, found: Sequence[Latency]) -> Results:
+def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results:
     """Build the results from the put and read latencies and the baselines: relay, call, synced write, pipe."""
-    put, read, relay, call, write, pipe = found
+    put, read, relay, call, write, pipe = latencies
     rows = [
         Row(f"put, {value_size} bytes", put.cells("commit")),
         Row("linearizable read", read.cells("read")),
@@ -64,7 +66,7 @@ def one_by_one(value_size: int, found: Sequence[Latency]) -> Results:
         Row("read / call", read.ratios_to(call, "read_of_call")),
     ]
     names = ("commit", "read", "relay", "call", "synced_write", "pipe")
-    details = {"value_size": value_size, **dict(zip(names, found, strict=True))}
+    details = {"value_size": value_size, **dict(zip(names, latencies, strict=True))}
     notes = (baselines.BASELINE_NOTE, baselines.RELAY_NOTE, baselines.CALL_NOTE, baselines.PIPE_NOTE)
     return Results("Sequential latency, one client", rows, notes, details=details)
 
@@ -73,7 +75,7 @@ def one_by_one(value_size: int, found: Sequence[Latency]) -> Results:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class LoadPoint:
     """The results at one offered load."""
 
     offered: float  # commands per second
@@ -91,33 +93,35 @@ def offered(plan: Plan, stage: ProgressDisplay) -> Results:
     """Open-loop latency at increasing load, up to saturation."""
     size, each = plan.put_bytes, plan.seconds / 2
     with plan.group(stage) as target:
-        with baselines.relay() as relay, stage.phase("Relay baseline", RELAYS) as phase:
-            [relayed] = interleave([partial(relay, bytes(size))], RELAYS, 1, phase)
+        with baselines.relay() as relay, stage.phase("Relay baseline", RELAY_SAMPLES) as phase:
+            [relayed] = interleave([partial(relay, bytes(size))], RELAY_SAMPLES, 1, phase)
         top = target.run(
             "Finding the peak throughput", target.put_load(ClientStyle.PIPELINED, plan.outstanding, seconds=each)
         ).rate
-        steps = []
+        points = []
         for part in sorted(plan.offered):
             with stage.phase(f"Offering {format_rate(part * top)}", each) as phase:
-                steps.append(_offer(target, part * top, each, phase))
-        return by_schedule(size, top, relayed, steps, target.verify())
+                points.append(_run_open_loop(target, part * top, each, phase))
+        return open_loop_results(size, top, relayed, points, target.verify())
 
 
-def by_schedule(size: int, top: float, relay: Latency, steps: Sequence[Step], verification: Verification) -> Results:
+def open_loop_results(
+    size: int, top: float, relay: Latency, points: Sequence[LoadPoint], verification: Verification
+) -> Results:
     """Build the results for offered loads, given as fractions of ``top``, the closed-loop throughput.
 
     The *knee* is the load that maximizes power: throughput / mean latency (Kleinrock, 1979).
     """
     rows = []
-    for number, step in enumerate(steps):
-        ratio = latency_ratio("" if number else "lightest_of_relay.p50", step.latency.p50 / relay.p50)
-        failed = quantity(step.late + sum(step.errors.values()))  # excluded from the latencies
-        cells = {"offered": rate("", step.offered), "achieved": rate("", step.achieved)}
-        latency = step.latency.cells("" if number else "lightest")
-        rows.append(Row(f"{step.offered / top:.0%}", {**cells, **latency, "p50 / relay": ratio, "failed": failed}))
-    knee = max(steps, key=lambda step: step.power)
+    for number, point in enumerate(points):
+        ratio = latency_ratio("" if number else "lightest_of_relay.p50", point.latency.p50 / relay.p50)
+        failed = quantity(point.late + sum(point.errors.values()))  # excluded from the latencies
+        cells = {"offered": rate("", point.offered), "achieved": rate("", point.achieved)}
+        latency = point.latency.cells("" if number else "lightest")
+        rows.append(Row(f"{point.offered / top:.0%}", {**cells, **latency, "p50 / relay": ratio, "failed": failed}))
+    knee = max(points, key=lambda point: point.power)
     rows.append(Row("knee", {"achieved": rate("knee", knee.achieved), **knee.latency.cells("knee")}))
-    rows.append(Row("peak", {"achieved": rate("saturation", max(step.achieved for step in steps))}))
+    rows.append(Row("peak", {"achieved": rate("saturation", max(point.achieved for point in points))}))
     notes = (
         "load: percentage of the peak throughput of a pipelining client",
         "offered, achieved: ops/s scheduled and completed; failed: errors, and commands not sent in time",
@@ -125,44 +129,44 @@ def by_schedule(size: int, top: float, relay: Latency, steps: Sequence[Step], ve
         "delay",
         baselines.RELAY_NOTE,
     )
-    details = {"value_size": size, "closed_rate": top, "relay": relay, "steps": steps, "verification": verification}
+    details = {"value_size": size, "closed_rate": top, "relay": relay, "steps": points, "verification": verification}
     title = f"Open-loop puts, {size}-byte values"
     return Results(title, rows, notes, "load", x="achieved", details=details, intact=verification.intact)
 
 
-def _offer(target: GroupUnderTest, rate: float, seconds: float, phase: Phase) -> Step:
-    put, witness = target.handle.put, target.verifier
+def _run_open_loop(target: GroupUnderTest, rate: float, seconds: float, phase: Phase) -> LoadPoint:
+    put, verifier = target.handle.put, target.verifier
 
-    def send(dice: random.Random) -> Call:
-        key = int(target.records * dice.random())
-        version, value = witness.next_value(key)
+    def send(rng: random.Random) -> Call:
+        key = int(target.records * rng.random())
+        version, value = verifier.next_value(key)
         sent = clock()
         try:
             result = put.remote(key_name(key), value)
         except Exception as error:
-            witness.record_failed_write(key, version, sent, error)
+            verifier.record_failed_write(key, version, sent, error)
             raise
 
         def wait() -> None:
             try:
                 result.result()
             except Exception as error:
-                witness.record_failed_write(key, version, sent, error)
+                verifier.record_failed_write(key, version, sent, error)
                 raise
-            witness.record_write(key, version, sent)
+            verifier.record_write(key, version, sent)
 
         return wait
 
     calls = open_loop(send, rate, seconds, target.seed, phase)
     late = calls.errors.pop(LATE, 0)
-    return Step(rate, calls.rate, calls.latency, late, calls.errors)
+    return LoadPoint(rate, calls.rate, calls.latency, late, calls.errors)
 
 
 # --- read modes -------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class ReadModeResult:
     """The results for one read mode. Throughput is in keys per second."""
 
     name: str
@@ -176,7 +180,10 @@ def reads(plan: Plan, stage: ProgressDisplay) -> Results:
     """Linearizable, lease, follower and stale reads."""
     size, each, count = plan.put_bytes, plan.seconds / 2, plan.sequential
     with plan.with_settings(max_clock_drift=CLOCK_DRIFT).group(stage) as target:
-        batch, readers = min(plan.batch, target.records), {kind: _reading(target, kind) for kind in plan.read_kinds}
+        batch, readers = (
+            min(plan.batch, target.records),
+            {kind: _with_read_mode(target, kind) for kind in plan.read_kinds},
+        )
         gets = [partial(reader.handle.get, key_name(0)) for reader in readers.values()]
         with baselines.call() as plain, stage.phase("Sequential reads, interleaved with plain calls", count) as phase:
             call, *ones = interleave([partial(plain, bytes(size)), *gets], count, BLOCKS, phase)
@@ -192,12 +199,14 @@ def reads(plan: Plan, stage: ProgressDisplay) -> Results:
         for one, (name, reader) in zip(ones, readers.items(), strict=True):
             single = reader.run(f"{name} reads", load)
             with stage.phase(f"{name} reads, {batch:,} keys per query"):
-                packed, stale = _packed(reader, batch, plan.in_flight, each)
-            kinds.append(Kind(name, one, single.rate, packed, stale + single.recorder.stale_reads))
-    return by_kind(size, batch, call, puts, answered, kinds)
+                packed, stale = _measure_multi_key_reads(reader, batch, plan.in_flight, each)
+            kinds.append(ReadModeResult(name, one, single.rate, packed, stale + single.recorder.stale_reads))
+    return read_mode_results(size, batch, call, puts, answered, kinds)
 
 
-def by_kind(size: int, batch: int, call: Latency, puts: float, answers: float, kinds: Sequence[Kind]) -> Results:
+def read_mode_results(
+    size: int, batch: int, call: Latency, puts: float, answers: float, kinds: Sequence[ReadModeResult]
+) -> Results:
     """Build the results, with plain calls, batched puts and calls with equally large replies for reference."""
     packed = f"{batch} keys per query"
     ends: dict[str, Metric | str] = {"p50 / call": "", "pipelined": "", packed: rate("", answers)}
@@ -223,23 +232,23 @@ def by_kind(size: int, batch: int, call: Latency, puts: float, answers: float, k
     return Results(f"Read modes, {size}-byte values", rows, notes, details=details, intact=intact)
 
 
-def _reading(target: GroupUnderTest, kind: str) -> GroupUnderTest:
+def _with_read_mode(target: GroupUnderTest, kind: str) -> GroupUnderTest:
     staleness = STALENESS_SECONDS if kind == "stale" else None
     return replace(target, handle=target.handle.options(read=kind, max_staleness_s=staleness))
 
 
-def _packed(target: GroupUnderTest, batch: int, in_flight: int, seconds: float) -> tuple[float, int]:
+def _measure_multi_key_reads(target: GroupUnderTest, batch: int, in_flight: int, seconds: float) -> tuple[float, int]:
     """Return (keys per second, stale values). No writes run concurrently, so every value must be the latest.
 
     Queries and expected results are prepared before the clock starts.
     """
-    dice, get_many = random.Random(0), target.handle.get_many
-    questions = []
+    rng, get_many = random.Random(0), target.handle.get_many
+    queries = []
     for _ in range(2 * in_flight):
-        keys = {key_name(key): target.verifier.acknowledged(key) for key in dice.sample(range(target.records), batch)}
-        questions.append(([*keys], keys, get_many([*keys])))
-    stale = sum(_stale(newest, keys) for _, keys, newest in questions)
-    turns = cycle(questions)
+        keys = {key_name(key): target.verifier.acknowledged(key) for key in rng.sample(range(target.records), batch)}
+        queries.append(([*keys], keys, get_many([*keys])))
+    stale = sum(_count_stale(newest, keys) for _, keys, newest in queries)
+    turns = cycle(queries)
 
     def send() -> tuple[dict[str, int], Any, Any]:
         names, keys, newest = next(turns)
@@ -249,10 +258,10 @@ def _packed(target: GroupUnderTest, batch: int, in_flight: int, seconds: float) 
         nonlocal stale
         keys, newest, result = sent
         if (values := result.result()) != newest:
-            stale += _stale(values, keys)
+            stale += _count_stale(values, keys)
 
     return pipelined_throughput(send, wait, in_flight, seconds) * batch, stale
 
 
-def _stale(values: dict[str, Any], versions: dict[str, int]) -> int:
+def _count_stale(values: dict[str, Any], versions: dict[str, int]) -> int:
     return sum(version_of(values.get(name)) < version for name, version in versions.items())

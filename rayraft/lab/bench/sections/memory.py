@@ -20,18 +20,18 @@ from rayraft.lab.bench.metrics import fraction, latency_ratio, quantity, rate, s
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
-from rayraft.lab.bench.sections.spread import SPREAD
+from rayraft.lab.bench.sections.sharding import SHARDED_TIMEOUTS
 from rayraft.lab.bench.session import call_on_node_host, node_reports, submit_task_at
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.ray.names import find_supervisor
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 from rayraft.ray.spec import NodeReport
 
-STEPS: Final = 8
+SAMPLES: Final = 8
 SETTLE_SECONDS: Final = 20.0  # new groups first compare their states, and become idle a few seconds later
-LEAST_SECONDS: Final = 30.0  # long enough to include periodic work
+MIN_IDLE_SECONDS: Final = 30.0  # long enough to include periodic work
 STYLE_LABELS: Final = {"sequential": "sequential", "single": "pipelined", "packed": "batched"}  # by JSON key
-OURS: Final = ("ray::Host", "ray::Node", "ray::Supervisor")  # process titles of the actors
+ACTOR_PROCESS_TITLES: Final = ("ray::Host", "ray::Node", "ray::Supervisor")  # process titles of the actors
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,19 +54,19 @@ class Sample:
 
 def memory(plan: Plan, stage: ProgressDisplay) -> Results:
     """Memory and disk usage under sustained writes."""
-    each = max(1, plan.memory_commands // STEPS)
+    each = max(1, plan.memory_commands // SAMPLES)
     batch = min(plan.batch, each)
     with plan.group(stage) as target:
         samples = [Sample.of(target.handle, 0)]
-        for step in range(1, STEPS + 1):
-            load = target.put_load(ClientStyle.PACKED, plan.in_flight, batch, operations=each, seed=step)
-            target.run(f"Writing {each:,} commands ({step} of {STEPS})", load)
+        for number in range(1, SAMPLES + 1):
+            load = target.put_load(ClientStyle.PACKED, plan.in_flight, batch, operations=each, seed=number)
+            target.run(f"Writing {each:,} commands ({number} of {SAMPLES})", load)
             wait_until_caught_up(target.handle.cluster)
-            samples.append(Sample.of(target.handle, step * each))
-        return of_samples(plan.put_bytes, batch, samples, target.verify().intact)
+            samples.append(Sample.of(target.handle, number * each))
+        return memory_results(plan.put_bytes, batch, samples, target.verify().intact)
 
 
-def of_samples(value_size: int, batch: int, samples: Sequence[Sample], intact: bool = True) -> Results:
+def memory_results(value_size: int, batch: int, samples: Sequence[Sample], intact: bool = True) -> Results:
     """Build the results. Records are overwritten, so only the log grows."""
     rows = []
     for sample in samples:
@@ -92,7 +92,7 @@ def writes(plan: Plan, stage: ProgressDisplay) -> Results:
 
     The kernel's per-process counter covers everything that reaches the disk: log, tables, compaction and snapshots.
     """
-    payload, rows, found = plan.put_bytes + len(key_name(0)), [], []
+    payload, rows, records = plan.put_bytes + len(key_name(0)), [], []
     with plan.group(stage) as target:
         for shape, style, width in (
             ("sequential", ClientStyle.CLOSED, 1),
@@ -100,27 +100,27 @@ def writes(plan: Plan, stage: ProgressDisplay) -> Results:
             ("packed", ClientStyle.PACKED, plan.in_flight),
         ):
             wait_until_caught_up(target.handle.cluster)
-            before = _written(target.handle)
+            before = _bytes_written(target.handle)
             load = target.put_load(style, width, plan.batch, seconds=plan.seconds / 2)
             result = target.run(f"Bytes written: {STYLE_LABELS[shape]} puts", load)
             wait_until_caught_up(target.handle.cluster)
-            after = _written(target.handle)
+            after = _bytes_written(target.handle)
             each = [(after[node] - before[node]) / max(1, result.commands) for node in before.keys() & after.keys()]
             mean = fmean(each) if each else float("nan")
             amplification = latency_ratio(f"{shape}.amplification", mean / payload)
             cells = {"commands": quantity(result.commands), "ops/s": rate("", result.rate), "bytes/put": quantity(mean)}
             rows.append(Row(STYLE_LABELS[shape], {**cells, "amplification": amplification}))
-            found.append({"shape": shape, "commands": result.commands, "rate": result.rate, "node_bytes": mean,
+            records.append({"shape": shape, "commands": result.commands, "rate": result.rate, "node_bytes": mean,
                           "amplification": amplification.value})  # fmt: skip
         intact = target.verify().intact
-    details = {"value_size": plan.put_bytes, "payload": payload, "rows": found}
+    details = {"value_size": plan.put_bytes, "payload": payload, "rows": records}
     return Results(f"Disk bytes written per node for each {payload}-byte put", rows, details=details, intact=intact)
 
 
-def _written(handle: Handle) -> dict[int, int]:
+def _bytes_written(handle: Handle) -> dict[int, int]:
     """Return the bytes that each node's process has written to disk, according to its kernel."""
-    found = {report.node_id: call_on_node_host(report, _written_by, report.pid) for report in node_reports(handle)}
-    return {node: count for node, count in found.items() if count is not None}
+    counts = {report.node_id: call_on_node_host(report, _written_by, report.pid) for report in node_reports(handle)}
+    return {node: count for node, count in counts.items() if count is not None}
 
 
 def _written_by(pid: int) -> int | None:
@@ -147,7 +147,7 @@ class Cost:
 
 def idle(plan: Plan, stage: ProgressDisplay) -> Results:
     """CPU and memory usage of idle groups."""
-    with plan.start(stage, shards=plan.shards, **SPREAD) as handle:
+    with plan.start(stage, shards=plan.shards, **SHARDED_TIMEOUTS) as handle:
         groups = handle.cluster.status().values()
         reports = [report for group in groups for report in group.values() if isinstance(report, NodeReport)]
         actor = find_supervisor(handle.name)
@@ -156,7 +156,7 @@ def idle(plan: Plan, stage: ProgressDisplay) -> Results:
         handle.close()
         with stage.phase("Idling"):
             time.sleep(SETTLE_SECONDS)
-            seconds = max(plan.seconds, LEAST_SECONDS)
+            seconds = max(plan.seconds, MIN_IDLE_SECONDS)
             tasks = []
             for machine in machines_of(ray.nodes(), MACHINE_LABEL):
                 nodes = [report.pid for report in reports if machine.is_at(report.home)]
@@ -166,39 +166,39 @@ def idle(plan: Plan, stage: ProgressDisplay) -> Results:
     for one in costs:
         cells = {"nodes": quantity(one.nodes), "CPU": fraction(one.cores), "memory": size("", one.memory)}
         rows.append(Row(one.machine, cells))
-    most = (latency_ratio("cores", max(one.cores for one in costs)), size("memory", max(one.memory for one in costs)))
+    maxima = (latency_ratio("cores", max(one.cores for one in costs)), size("memory", max(one.memory for one in costs)))
     note = "CPU: percentage of one core; includes the node processes, their hosts and the supervisor (on one machine)"
     details = {"groups": plan.shards, "machines": costs}
-    return Results(f"Resource usage of {plan.shards} idle groups", rows, (note,), "machine", most, details=details)
+    return Results(f"Resource usage of {plan.shards} idle groups", rows, (note,), "machine", maxima, details=details)
 
 
 def _cost_here(machine: str, nodes: list[int], supervisor: int, seconds: float) -> Cost:
-    processes = {supervisor} if _command(supervisor).startswith(OURS[-1]) else set()
+    processes = {supervisor} if _cmdline(supervisor).startswith(ACTOR_PROCESS_TITLES[-1]) else set()
     for process in nodes:
-        processes |= _up_to_the_actor(process)
-    before, begin = sum(map(_processor_time, processes)), time.monotonic()
+        processes |= _process_chain(process)
+    before, begin = sum(map(_cpu_seconds, processes)), time.monotonic()
     time.sleep(seconds)
-    cores = (sum(map(_processor_time, processes)) - before) / (time.monotonic() - begin)
+    cores = (sum(map(_cpu_seconds, processes)) - before) / (time.monotonic() - begin)
     return Cost(machine, len(nodes), cores, sum(_counter(pid, "smaps_rollup", "Pss:") << 10 for pid in processes))
 
 
-def _up_to_the_actor(process: int) -> set[int]:
+def _process_chain(process: int) -> set[int]:
     """Return the node's process and its ancestors up to the actor's process."""
-    found = {process}
-    while process > 1 and not _command(process).startswith(OURS):
+    chain = {process}
+    while process > 1 and not _cmdline(process).startswith(ACTOR_PROCESS_TITLES):
         process = int(Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1])
-        found.add(process)
-    return found
+        chain.add(process)
+    return chain
 
 
-def _command(process: int) -> str:
+def _cmdline(process: int) -> str:
     try:
         return Path(f"/proc/{process}/cmdline").read_text()
     except OSError:
         return ""
 
 
-def _processor_time(process: int) -> float:
+def _cpu_seconds(process: int) -> float:
     """Return the CPU time that a process has used, in seconds."""
     threads = os.listdir(f"/proc/{process}/task")
     return sum(int(Path(f"/proc/{process}/task/{one}/schedstat").read_text().split()[0]) for one in threads) / 1e9

@@ -51,28 +51,28 @@ class Loader:
         run_load(self._handle, replace(load, operations=load.width), WriteVerifier(16, load.seed))
 
     def run(self, load: Load, value_size: int) -> Part:
-        witness = WriteVerifier(value_size, load.seed, HISTORY_SAMPLE_INTERVAL)
-        result = run_load(self._handle, load, witness)
+        verifier = WriteVerifier(value_size, load.seed, HISTORY_SAMPLE_INTERVAL)
+        result = run_load(self._handle, load, verifier)
         ended = time.time()
-        return Part(ended - result.seconds, ended, result.latencies(), witness.verify(self._handle))
+        return Part(ended - result.seconds, ended, result.latencies(), verifier.verify(self._handle))
 
     def connect_clients(self, keys: Sequence[int], value_size: int, seed: int) -> None:
         self._clients = Clients(self._handle.name, keys, WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL))
 
     def run_clients(self, seconds: float) -> Part:
         began, latencies = time.time(), self._clients.run(seconds)
-        return Part(began, time.time(), latencies, self._clients.witness.verify(self._handle))
+        return Part(began, time.time(), latencies, self._clients.verifier.verify(self._handle))
 
 
 def processes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Puts from many client processes, and from 2,000 clients."""
-    most, crowds = max(plan.processes), []
-    records = max(plan.put_records, 16 * most)
+    max_processes, crowds = max(plan.processes), []
+    records = max(plan.put_records, 16 * max_processes)
     with plan.group(stage, records) as target:
         actor = ray.remote(num_cpus=0)(Loader).options(scheduling_strategy="SPREAD")
-        loaders = [actor.remote(target.handle.name) for _ in range(most)]
+        loaders = [actor.remote(target.handle.name) for _ in range(max_processes)]
         try:
-            with stage.phase(f"Starting {most} client processes", most):
+            with stage.phase(f"Starting {max_processes} client processes", max_processes):
                 hosts: list[str] = ray.get([loader.host.remote() for loader in loaders])
             for count in plan.processes:
                 each = max(1, plan.outstanding // count)
@@ -81,22 +81,22 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
                 )
                 with stage.phase(f"{count} client processes"):
                     parts = _run(loaders[:count], load, plan.put_bytes)
-                crowds.append(Crowd.of(parts, len(set(hosts[:count])), each))
+                crowds.append(CombinedResult.of(parts, len(set(hosts[:count])), each))
             count = min(CLIENTS, plan.outstanding)
             parts = _run_clients(plan, stage, loaders[:count], range(records, records + count))
             links = max(report.callers for report in node_reports(target.handle))
-            crowds.append(replace(Crowd.of(parts, len(set(hosts[:count])), 1), clients=count, links=links))
+            crowds.append(replace(CombinedResult.of(parts, len(set(hosts[:count])), 1), clients=count, links=links))
         finally:
             for loader in loaders:
                 ray.kill(loader)
-    return by_processes(plan.put_bytes, crowds)
+    return process_results(plan.put_bytes, crowds)
 
 
 def _run(loaders: list[Any], load: Load, value_size: int) -> list[Part]:
     loads = [replace(load, first=number) for number in range(len(loaders))]
     ray.get([loader.warm_up.remote(own) for loader, own in zip(loaders, loads, strict=True)])
-    found: list[Part] = ray.get([one.run.remote(own, value_size) for one, own in zip(loaders, loads, strict=True)])
-    return found
+    parts: list[Part] = ray.get([one.run.remote(own, value_size) for one, own in zip(loaders, loads, strict=True)])
+    return parts
 
 
 def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: range) -> list[Part]:
@@ -110,12 +110,12 @@ def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: r
             ]
         )
     with stage.phase(f"{len(keys):,} clients"):
-        found: list[Part] = ray.get([loader.run_clients.remote(plan.seconds) for loader in loaders])
-    return found
+        parts: list[Part] = ray.get([loader.run_clients.remote(plan.seconds) for loader in loaders])
+    return parts
 
 
 @dataclass(frozen=True, slots=True)
-class Crowd:
+class CombinedResult:
     """The combined results of several client processes."""
 
     processes: int
@@ -129,16 +129,16 @@ class Crowd:
     links: int = 0  # highest count on any node; set only with ``clients``
 
     @classmethod
-    def of(cls, parts: Sequence[Part], machines: int, outstanding: int) -> Crowd:
+    def of(cls, parts: Sequence[Part], machines: int, outstanding: int) -> CombinedResult:
         latency = Latency.of(took for part in parts for took in part.latencies)
         span = max(part.ended for part in parts) - min(part.began for part in parts)
-        found = [part.verification for part in parts]
-        lost = sum(each.lost + each.damaged + (not each.intact) for each in found)
+        verifications = [part.verification for part in parts]
+        lost = sum(each.lost + each.damaged + (not each.intact) for each in verifications)
         slowest = min(part.rate for part in parts)
         return cls(len(parts), machines, outstanding, latency.count / span, slowest, latency, lost)
 
 
-def by_processes(value_size: int, crowds: Sequence[Crowd]) -> Results:
+def process_results(value_size: int, crowds: Sequence[CombinedResult]) -> Results:
     rows, lost = [], sum(crowd.lost for crowd in crowds)
     for crowd in crowds:
         name = f"clients_{crowd.clients}" if crowd.clients else f"{crowd.processes}"

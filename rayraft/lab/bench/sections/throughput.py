@@ -21,9 +21,9 @@ from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import ALL_WORKLOADS, PUT, VALUE_SIZE, Workload, key_name
 from rayraft.machine.calls import encode_call
 
-CALL_BYTES: Final = 512 << 10  # cap on value bytes per call, so large values use smaller batches
-WAYS: Final = {"links": "links", "remote calls alone": "Ray remote calls"}  # JSON key: display name
-TURNS: Final = 4  # alternating rounds per transport
+MAX_CALL_BYTES: Final = 512 << 10  # cap on value bytes per call, so large values use smaller batches
+TRANSPORTS: Final = {"links": "links", "remote calls alone": "Ray remote calls"}  # JSON key: display name
+ROUNDS: Final = 4  # alternating rounds per transport
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Throughput:
         return f"{lost} of {self.commands:,}"
 
     @property
-    def how(self) -> str:
+    def client_description(self) -> str:
         return {
             ClientStyle.CLOSED.value: f"{self.width} threads, closed loop",
             ClientStyle.AWAITED.value: f"{self.width} coroutines, closed loop",
@@ -66,23 +66,23 @@ class Throughput:
         }[self.style]
 
     def results(self) -> Results:
-        rows = [Row("all operations", {"ops/s": rate("rate", self.rate)}), *self.kinds()]
+        rows = [Row("all operations", {"ops/s": rate("rate", self.rate)}), *self.operation_rows()]
         notes = [f"acknowledged writes lost: {self.lost}", f"history linearizable: {self.verification.history}"]
         if self.pipe is not None:
             rows.append(Row("baseline: pipe", {"ops/s": rate("pipe", self.pipe)}))
             rows.append(Row("puts / pipe", {"ops/s": throughput_ratio("of_pipe", self.rate / self.pipe)}))
             notes += [baselines.BASELINE_NOTE, f"{baselines.PIPE_NOTE} (same call size)"]
-        title = f"Put throughput, {self.value_size}-byte values: {self.how}"
+        title = f"Put throughput, {self.value_size}-byte values: {self.client_description}"
         return Results(title, rows, notes, details=asdict(self), intact=self.intact)
 
-    def kinds(self, prefix: str = "", indent: str = "") -> Iterator[Row]:
+    def operation_rows(self, prefix: str = "", indent: str = "") -> Iterator[Row]:
         """Yield one row per operation type, then one per error type."""
         for kind, latency in self.latency.items():
             yield Row(indent + kind, {"ops/s": rate("", latency.count / self.seconds), **latency.cells(prefix + kind)})
         for error, number in self.errors.items():
             yield Row(f"{indent}failed: {error}", {"ops/s": quantity(number)})
 
-    def of_puts(self, name: str) -> dict[str, Metric | str]:
+    def put_cells(self, name: str) -> dict[str, Metric | str]:
         """Return the table cells for batched puts."""
         cells = {"ops/s": rate(f"{name}.rate", self.rate), **self.latency["update"].p50_p99_cells(name)}
         return (
@@ -98,8 +98,10 @@ def measure(
     If ``packed`` is given as (commands per call, calls in flight), also measure a pipe baseline of that shape.
     """
     with plan.shared_group(stage) as target:
-        result, pipe = _beside_pipe(plan, target, load, title, *packed) if packed else (target.run(title, load), None)
-        verification, found = target.verify(), result.recorder
+        result, pipe = (
+            _run_with_pipe_baseline(plan, target, load, title, *packed) if packed else (target.run(title, load), None)
+        )
+        verification, recorder = target.verify(), result.recorder
     return Throughput(
         load.workload.name,
         load.style.value,
@@ -111,15 +113,15 @@ def measure(
         result.commands,
         result.seconds,
         result.rate,
-        {kind.value: Latency.of(latencies) for kind, latencies in found.latencies.items()},
-        dict(found.errors),
-        found.stale_reads,
+        {kind.value: Latency.of(latencies) for kind, latencies in recorder.latencies.items()},
+        dict(recorder.errors),
+        recorder.stale_reads,
         verification,
         pipe,
     )
 
 
-def _beside_pipe(
+def _run_with_pipe_baseline(
     plan: Plan, target: GroupUnderTest, load: Load, title: str, commands: int, calls: int
 ) -> tuple[LoadResult, float]:
     """Run a load. Also return the pipe's ops/s, averaged before and after the load because machine speed drifts."""
@@ -141,18 +143,18 @@ def _put_size(plan: Plan) -> int:
     return len(encode_call("put", (key_name(0), bytes(plan.put_bytes)), {}))
 
 
-def _puts(plan: Plan, style: ClientStyle, width: int) -> Load:
+def _put_load(plan: Plan, style: ClientStyle, width: int) -> Load:
     return Load(PUT, plan.put_records, style, width, plan.batch, plan.seconds, seed=plan.seed)
 
 
-def _packed(plan: Plan, stage: ProgressDisplay, *, pipe: bool = True) -> Throughput:
-    load, shape = _puts(plan, ClientStyle.PACKED, plan.in_flight), (plan.batch, plan.in_flight)
+def _measure_batched(plan: Plan, stage: ProgressDisplay, *, pipe: bool = True) -> Throughput:
+    load, shape = _put_load(plan, ClientStyle.PACKED, plan.in_flight), (plan.batch, plan.in_flight)
     return measure(plan, stage, load, f"Puts in batches of {plan.batch:,}", shape if pipe else None)
 
 
 def packed(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput of explicitly batched puts."""
-    return _packed(plan, stage).results()
+    return _measure_batched(plan, stage).results()
 
 
 def single(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -160,14 +162,14 @@ def single(plan: Plan, stage: ProgressDisplay) -> Results:
     client, each = plan.settings.client, _put_size(plan)
     together = max(1, min(client.packet_bytes // each, client.packet_calls, plan.outstanding))
     shape = (together, max(1, min(client.max_window, plan.outstanding // together)))
-    load, title = _puts(plan, ClientStyle.PIPELINED, plan.outstanding), "Pipelined puts, batched by the client"
+    load, title = _put_load(plan, ClientStyle.PIPELINED, plan.outstanding), "Pipelined puts, batched by the client"
     return measure(plan, stage, load, title, shape).results()
 
 
 def callers(plan: Plan, stage: ProgressDisplay) -> Results:
     """Closed-loop puts from many threads."""
     title = f"{plan.callers} threads, closed loop"
-    return measure(plan, stage, _puts(plan, ClientStyle.CLOSED, plan.callers), title).results()
+    return measure(plan, stage, _put_load(plan, ClientStyle.CLOSED, plan.callers), title).results()
 
 
 def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -176,7 +178,7 @@ def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
     Waking a coroutine is much cheaper in Python than waking a thread.
     """
     title = f"{plan.callers} coroutines, closed loop"
-    return measure(plan, stage, _puts(plan, ClientStyle.AWAITED, plan.callers), title).results()
+    return measure(plan, stage, _put_load(plan, ClientStyle.AWAITED, plan.callers), title).results()
 
 
 # --- parameter sweeps -------------------------------------------------------------------------------------------------
@@ -184,43 +186,46 @@ def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
 
 def sizes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput with values from 16 bytes to 1 MiB."""
-    found = [
-        _packed(replace(plan, value_size=size, batch=max(1, min(plan.batch, CALL_BYTES // size))), stage)
+    measured = [
+        _measure_batched(replace(plan, value_size=size, batch=max(1, min(plan.batch, MAX_CALL_BYTES // size))), stage)
         for size in plan.value_sizes
     ]
     rows = []
-    for one in found:
-        cells = {"batch": quantity(one.batch), **one.of_puts(f"{one.value_size}")}
+    for one in measured:
+        cells = {"batch": quantity(one.batch), **one.put_cells(f"{one.value_size}")}
         rows.append(
             Row(format_size(one.value_size), {**cells, "bandwidth": f"{format_size(one.rate * one.value_size)}/s"})
         )
-    intact = all(one.intact for one in found)
+    intact = all(one.intact for one in measured)
     title = "Batched puts by value size"
-    return Results(title, rows, (baselines.PIPE_NOTE,), "value size", details={"rows": found}, intact=intact)
+    return Results(title, rows, (baselines.PIPE_NOTE,), "value size", details={"rows": measured}, intact=intact)
 
 
 def nodes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput of groups with 1, 3, 5 and 7 nodes."""
     plan.release()
     alone = replace(plan, shared=None)  # use only new groups, because a warm group is faster
-    return by_nodes(
-        {count: _packed(replace(alone, nodes=count), stage, pipe=plan.group_pipes) for count in plan.group_sizes}
+    return group_size_results(
+        {
+            count: _measure_batched(replace(alone, nodes=count), stage, pipe=plan.group_pipes)
+            for count in plan.group_sizes
+        }
     )
 
 
-def by_nodes(found: dict[int, Throughput]) -> Results:
-    rows, base, written = [], found.get(3), "write bandwidth"
-    for count, one in found.items():
-        cells = one.of_puts(f"{count}")
+def group_size_results(measured: dict[int, Throughput]) -> Results:
+    rows, base, written = [], measured.get(3), "write bandwidth"
+    for count, one in measured.items():
+        cells = one.put_cells(f"{count}")
         if base is not None:  # above 1, this group writes more bytes per second in total
             cells[written] = throughput_ratio(
                 f"{count}.per_byte" if one is not base else "", one.rate * count / (base.rate * 3)
             )
         rows.append(Row(f"{count}", cells))
     notes = (baselines.PIPE_NOTE, f"{written}: bytes/s written by all nodes, relative to a three-node group")
-    intact = all(one.intact for one in found.values())
+    intact = all(one.intact for one in measured.values())
     title = "Batched puts by group size"
-    return Results(title, rows, notes, "nodes", details={"rows": found}, intact=intact)
+    return Results(title, rows, notes, "nodes", details={"rows": measured}, intact=intact)
 
 
 def workload(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -230,7 +235,9 @@ def workload(plan: Plan, stage: ProgressDisplay) -> Results:
     advises.
     """
     with contextlib.nullcontext(plan.shared) if plan.shared else contextlib.closing(SharedGroup()) as shared:
-        return by_workload({one.name: _workload(replace(plan, shared=shared), stage, one) for one in plan.workloads})
+        return workload_results(
+            {one.name: _workload(replace(plan, shared=shared), stage, one) for one in plan.workloads}
+        )
 
 
 def _workload(plan: Plan, stage: ProgressDisplay, chosen: Workload) -> Throughput:
@@ -240,19 +247,19 @@ def _workload(plan: Plan, stage: ProgressDisplay, chosen: Workload) -> Throughpu
     return measure(plan, stage, load, f"Workload {chosen.name}: {chosen.description}")
 
 
-def by_workload(found: dict[str, Throughput]) -> Results:
+def workload_results(measured: dict[str, Throughput]) -> Results:
     rows = []
-    for name, one in found.items():
+    for name, one in measured.items():
         about = f"{name} ({ALL_WORKLOADS[name].description}), {one.value_size} bytes"
-        rows += [Row(about, {"ops/s": rate(f"{name}.rate", one.rate)}), *one.kinds(f"{name}.", "  ")]
+        rows += [Row(about, {"ops/s": rate(f"{name}.rate", one.rate)}), *one.operation_rows(f"{name}.", "  ")]
     notes = (
-        f"acknowledged writes lost: {', '.join(f'{name} {one.lost}' for name, one in found.items())}",
+        f"acknowledged writes lost: {', '.join(f'{name} {one.lost}' for name, one in measured.items())}",
         "history linearizable: "
-        + ", ".join(f"{name} {one.verification.history.verdict.value}" for name, one in found.items()),
+        + ", ".join(f"{name} {one.verification.history.verdict.value}" for name, one in measured.items()),
     )
-    first, intact = next(iter(found.values())), all(one.intact for one in found.values())
-    title = f"YCSB, {first.records:,} records: {first.how}"
-    return Results(title, rows, notes, details={"rows": found}, intact=intact)
+    first, intact = next(iter(measured.values())), all(one.intact for one in measured.values())
+    title = f"YCSB, {first.records:,} records: {first.client_description}"
+    return Results(title, rows, notes, details={"rows": measured}, intact=intact)
 
 
 def links(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -261,29 +268,29 @@ def links(plan: Plan, stage: ProgressDisplay) -> Results:
     Two groups are measured in alternating rounds, so drift in machine speed affects both equally.
     """
     records = max(plan.callers, plan.put_records)
-    latencies = {(name, width): array("d") for name in WAYS for width in (1, plan.callers)}
+    latencies = {(name, width): array("d") for name in TRANSPORTS for width in (1, plan.callers)}
     seconds = dict.fromkeys(latencies, 0.0)
     with (
         plan.with_settings(links=True).group(stage, records) as linked,
         plan.with_settings(links=False).group(stage, records) as unlinked,
     ):
-        targets = dict(zip(WAYS, (linked, unlinked), strict=True))
-        for turn, (name, width) in stage.track("Alternating rounds", [*product(range(TURNS), latencies)]):
+        targets = dict(zip(TRANSPORTS, (linked, unlinked), strict=True))
+        for turn, (name, width) in stage.track("Alternating rounds", [*product(range(ROUNDS), latencies)]):
             target = targets[name]
-            load = target.put_load(ClientStyle.CLOSED, width, seconds=plan.seconds / TURNS, seed=turn)
+            load = target.put_load(ClientStyle.CLOSED, width, seconds=plan.seconds / ROUNDS, seed=turn)
             result = run_load(target.handle, load, target.verifier)
             latencies[name, width] += result.latencies()
             seconds[name, width] += result.seconds
         intact = linked.verify().intact and unlinked.verify().intact
-    rows, found = [], []
-    for name in WAYS:
+    rows, raw_rows = [], []
+    for name in TRANSPORTS:
         one, many = (Latency.of(latencies[name, width]) for width in (1, plan.callers))
         per_second, figure = many.count / seconds[name, plan.callers], name.replace(" ", "_")
         cells = {**one.p50_p99_cells(f"{figure}.one", "1 thread "),
                  f"{plan.callers} threads ops/s": rate(f"{figure}.many.rate", per_second),
                  **many.p50_p99_cells(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip
-        rows.append(Row(WAYS[name], cells))
-        found.append({"name": name, "one": one, "many": many, "rate": per_second})
-    details = {"value_size": plan.put_bytes, "callers": plan.callers, "rows": found, "whole": intact}
+        rows.append(Row(TRANSPORTS[name], cells))
+        raw_rows.append({"name": name, "one": one, "many": many, "rate": per_second})
+    details = {"value_size": plan.put_bytes, "callers": plan.callers, "rows": raw_rows, "whole": intact}
     title = f"Links compared with Ray remote calls, {plan.put_bytes}-byte puts"
     return Results(title, rows, details=details, intact=intact)

@@ -23,11 +23,11 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.stats import clock
 
-OURS, PEER = "rayraft", "DBOS"
+RAYRAFT, PEER = "rayraft", "DBOS"
 STEP_ROUNDS: Final = 10
 RUN_ROUNDS: Final = 3
 WARM_UP_RUNS: Final = 100
-RATIO: Final = f"{OURS} / {PEER}"
+RATIO: Final = f"{RAYRAFT} / {PEER}"
 
 
 @step
@@ -65,7 +65,7 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
     """
     plan = replace(plan, nodes=MEMBERS).with_settings(fsync=True)
     with plan.start(stage, Coordinator) as coord, plan.disks.directory() as directory, contextlib.ExitStack() as stack:
-        engines = {OURS: Engine("this", partial(_steps, coord), partial(_runs, coord))}
+        engines = {RAYRAFT: Engine("this", partial(_steps, coord), partial(_runs, coord))}
         try:
             engines[PEER] = stack.enter_context(stage.starting("Starting Postgres and DBOS", dbos(directory)))
             peer = engines[PEER].version
@@ -83,7 +83,7 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
                 measured = throughput(name, engine, plan.runs)
                 if number:
                     rates[name].append(measured)
-    return of_rounds(plan.runs, p50s, rates, peer)
+    return workflow_results(plan.runs, p50s, rates, peer)
 
 
 def throughput(name: str, engine: Engine, count: int) -> float:
@@ -94,7 +94,7 @@ def throughput(name: str, engine: Engine, count: int) -> float:
     return count / elapsed
 
 
-def of_rounds(
+def workflow_results(
     runs: int, p50s: Mapping[str, Sequence[float]], rates: Mapping[str, Sequence[float]], peer: str
 ) -> Results:
     """Build the results from each system's per-round step latency and runs/s.
@@ -108,7 +108,7 @@ def of_rounds(
     ):
         cells: dict[str, Metric | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}
         if PEER in rounds:
-            ratios = (ours / theirs for ours, theirs in zip(rounds[OURS], rounds[PEER], strict=True))
+            ratios = (ours / theirs for ours, theirs in zip(rounds[RAYRAFT], rounds[PEER], strict=True))
             cells[RATIO] = ratio(f"of_dbos.{key}", median(ratios))
         else:
             cells[PEER] = "not measured"

@@ -14,7 +14,7 @@ from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 
-PARTS: Final = (0.25, 0.5, 0.75)  # open-loop loads, as fractions of the closed-loop throughput
+LOAD_FRACTIONS: Final = (0.25, 0.5, 0.75)  # open-loop loads, as fractions of the closed-loop throughput
 NOTES: Final = (
     "callers: closed loop; each caller waits for a reply before its next call",
     "open loop: calls are sent on a schedule, at a percentage of the closed-loop throughput; latency is measured "
@@ -27,7 +27,7 @@ def _row(title: str, name: str, calls: CallStats) -> Row:
     return Row(title, {"ops/s": rate(f"{name}.rate", calls.rate), **calls.latency.cells(name), **failed})
 
 
-def own(method: Method, arguments: Any) -> Callable[[Plan, ProgressDisplay], Results]:
+def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDisplay], Results]:
     """Return a section that benchmarks ``method``. ``arguments`` is fixed, or a function of the call number."""
     numbers, name = count(), method._name
 
@@ -36,14 +36,14 @@ def own(method: Method, arguments: Any) -> Callable[[Plan, ProgressDisplay], Res
         return method.remote(*(made if isinstance(made, tuple) else (made,)))
 
     def measure(plan: Plan, stage: ProgressDisplay) -> Results:
-        each = plan.seconds / (2 + len(PARTS))
+        each = plan.seconds / (2 + len(LOAD_FRACTIONS))
         send().result()  # fail fast on an invalid call instead of measuring errors
         with stage.phase(f"{name}: one caller"):
             alone = in_coroutines(send, 1, each)
         with stage.phase(f"{name}: {plan.callers} callers"):
             together = in_coroutines(send, plan.callers, each)
         scheduled = {}
-        for part in PARTS if together.rate else ():
+        for part in LOAD_FRACTIONS if together.rate else ():
             with stage.phase(f"{name}: open loop at {part:.0%}", each) as phase:
                 calls = open_loop(lambda _: send().result, part * together.rate, each, plan.seed, phase)
             scheduled[f"{part * 100:.0f}"] = calls

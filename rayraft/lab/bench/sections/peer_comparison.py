@@ -20,16 +20,16 @@ from rayraft.lab.bench.run import run_load
 from rayraft.lab.bench.session import node_reports
 from rayraft.lab.bench.ycsb import PUT, WORKLOADS
 
-OURS: Final = "rayraft"
+RAYRAFT: Final = "rayraft"
 # Unlike in a transaction, each put is a separate command with its own result.
-COMMANDS: Final = "rayraft, by commands"
+RAYRAFT_SEPARATE_COMMANDS: Final = "rayraft, by commands"
 # Round length for sequential and for concurrent loads. All systems stay up and are idle while another is measured.
 # Rounds are short because machine speed drifts within minutes.
-ALONE_SECONDS: Final = 0.3
-MANY_SECONDS: Final = 1.0
+SEQUENTIAL_ROUND_SECONDS: Final = 0.3
+CONCURRENT_ROUND_SECONDS: Final = 1.0
 # Display names of the scenarios and systems. Their keys appear in metric names and in the JSON, and must not change.
 LABELS: Final = {
-    COMMANDS: "rayraft, separate commands",
+    RAYRAFT_SEPARATE_COMMANDS: "rayraft, separate commands",
     "sequential": "sequential puts",
     "best batch": "batches, tuned per system",
     "1000 singly": "pipelined, 1,000 in flight",
@@ -49,7 +49,7 @@ def _label(key: str) -> str:
     return LABELS.get(key, key)
 
 
-def contests(plan: Plan) -> dict[str, dict[str, LoadShape]]:
+def scenarios(plan: Plan) -> dict[str, dict[str, LoadShape]]:
     """Return the load shape for each scenario and system. Each system uses its fastest access pattern.
 
     An etcd transaction is compared with one `KeyValue.put_many` command.
@@ -58,18 +58,18 @@ def contests(plan: Plan) -> dict[str, dict[str, LoadShape]]:
     best, single = LoadShape(plan.in_flight, plan.put_many_size), LoadShape(1000)
     awaited = LoadShape(plan.callers, awaited=True)  # rayraft's callers are coroutines
     return {
-        "sequential": dict.fromkeys((OURS, "etcd", "PySyncObj"), LoadShape(1)),
-        f"batches of {plan.peer_batch}": dict.fromkeys((OURS, COMMANDS, "etcd"), packs),
-        "best batch": {OURS: best, COMMANDS: LoadShape(plan.in_flight, plan.batch), "etcd": wide},
-        "1000 singly": dict.fromkeys((OURS, "etcd", "PySyncObj"), single),
-        "best singly": {OURS: LoadShape(plan.outstanding), "etcd": single, "PySyncObj": LoadShape(10_000)},
-        "callers": {OURS: awaited, "etcd": LoadShape(plan.callers)},
-        "sequential reads": dict.fromkeys((OURS, "etcd"), LoadShape(1, reads=True)),  # reads what was put before
+        "sequential": dict.fromkeys((RAYRAFT, "etcd", "PySyncObj"), LoadShape(1)),
+        f"batches of {plan.peer_batch}": dict.fromkeys((RAYRAFT, RAYRAFT_SEPARATE_COMMANDS, "etcd"), packs),
+        "best batch": {RAYRAFT: best, RAYRAFT_SEPARATE_COMMANDS: LoadShape(plan.in_flight, plan.batch), "etcd": wide},
+        "1000 singly": dict.fromkeys((RAYRAFT, "etcd", "PySyncObj"), single),
+        "best singly": {RAYRAFT: LoadShape(plan.outstanding), "etcd": single, "PySyncObj": LoadShape(10_000)},
+        "callers": {RAYRAFT: awaited, "etcd": LoadShape(plan.callers)},
+        "sequential reads": dict.fromkeys((RAYRAFT, "etcd"), LoadShape(1, reads=True)),  # reads what was put before
     }
 
 
 @dataclass(frozen=True, slots=True)
-class Entrant:
+class SystemResult:
     """The results of one system in one scenario."""
 
     contest: str
@@ -82,13 +82,13 @@ class Entrant:
     p99s: list[float] = field(default_factory=list)
 
     @classmethod
-    def of(cls, contest: str, system: str, shape: LoadShape, turns: Sequence[CallStats]) -> Entrant:
+    def of(cls, contest: str, system: str, shape: LoadShape, turns: Sequence[CallStats]) -> SystemResult:
         latencies, errors = [turn.latency for turn in turns], sum(turn.failed for turn in turns)
         p50s, p99s = [latency.p50 for latency in latencies], [latency.p99 for latency in latencies]
         rates = [turn.rate for turn in turns]
         return cls(contest, system, str(shape), rates, Latency.median(latencies), errors, p50s, p99s)
 
-    def against(self, other: Entrant, name: str) -> dict[str, Metric | str]:
+    def ratios_to(self, other: SystemResult, name: str) -> dict[str, Metric | str]:
         """Return the medians of the per-round ratios to another system."""
         cells: dict[str, Metric | str] = {}
         for column, figure, ours, theirs in (
@@ -107,39 +107,41 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
     Each system has three members, and rayraft runs with fsync, regardless of the plan.
     """
     plan = replace(plan, nodes=MEMBERS).with_settings(fsync=True)
-    size, wanted, entrants, done = plan.put_bytes, contests(plan), list[Entrant](), 0
+    size, all_shapes, entrants, done = plan.put_bytes, scenarios(plan), list[SystemResult](), 0
     with (
         plan.shared_group(stage, plan.peer_records) as target,
         start_peers(target.handle, plan.disks, stage, "etcd", "PySyncObj") as (others, left_out),
     ):
         systems = [
-            Peer(OURS, "this", [], partial(_put, target, ClientStyle.MANY)),
-            Peer(COMMANDS, "this", [], partial(_put, target, ClientStyle.PACKED)),
+            Peer(RAYRAFT, "this", [], partial(_put, target, ClientStyle.MANY)),
+            Peer(RAYRAFT_SEPARATE_COMMANDS, "this", [], partial(_put, target, ClientStyle.PACKED)),
             *others,
         ]
-        with stage.phase("Alternating rounds", len(wanted)) as phase:
-            for number, (contest, shapes) in enumerate(wanted.items()):
-                each = ALONE_SECONDS if shapes[OURS].clients == 1 else MANY_SECONDS
-                turns, outcomes = max(plan.turns, round(plan.seconds / each)), dict[str, list[CallStats]]()
-                for turn in range(1, turns + 1):
+        with stage.phase("Alternating rounds", len(all_shapes)) as phase:
+            for number, (contest, shapes) in enumerate(all_shapes.items()):
+                each = SEQUENTIAL_ROUND_SECONDS if shapes[RAYRAFT].clients == 1 else CONCURRENT_ROUND_SECONDS
+                rounds, outcomes = max(plan.turns, round(plan.seconds / each)), dict[str, list[CallStats]]()
+                for turn in range(1, rounds + 1):
                     for system in systems:
                         if (shape := shapes.get(system.name)) is not None:
-                            outcome = system.put(shape, size, target.records, plan.seconds / turns)
+                            outcome = system.put(shape, size, target.records, plan.seconds / rounds)
                             outcomes.setdefault(system.name, []).append(outcome)
                             done += outcome.latency.count
-                    phase.advance(number + turn / turns, done)
-                entrants += [Entrant.of(contest, name, shapes[name], found) for name, found in outcomes.items()]
+                    phase.advance(number + turn / rounds, done)
+                entrants += [
+                    SystemResult.of(contest, name, shapes[name], measured) for name, measured in outcomes.items()
+                ]
         intact, machines = target.verify().intact, len({report.host for report in node_reports(target.handle)})
-    versions = {system.name: system.version for system in systems if system.name != COMMANDS}
+    versions = {system.name: system.version for system in systems if system.name != RAYRAFT_SEPARATE_COMMANDS}
     commands = [line for system in systems for line in system.commands]
-    return of_entrants(size, entrants, versions, left_out, machines, commands=commands, intact=intact)
+    return results_by_system(size, entrants, versions, left_out, machines, commands=commands, intact=intact)
 
 
 def _put(
-    target: GroupUnderTest, together: ClientStyle, shape: LoadShape, _: int, records: int, seconds: float
+    target: GroupUnderTest, batch_style: ClientStyle, shape: LoadShape, _: int, records: int, seconds: float
 ) -> CallStats:
     """Run a peer's load shape on rayraft: batched in style ``batch_style``, pipelined, or from coroutines."""
-    style = together if shape.batch > 1 else ClientStyle.PIPELINED
+    style = batch_style if shape.batch > 1 else ClientStyle.PIPELINED
     if shape.awaited:
         style = ClientStyle.AWAITED
     elif shape == LoadShape(1):
@@ -149,9 +151,9 @@ def _put(
     return CallStats.of(result.latencies(), result.seconds, result.recorder.errors)
 
 
-def of_entrants(
+def results_by_system(
     size: int,
-    entrants: Sequence[Entrant],
+    entrants: Sequence[SystemResult],
     versions: Mapping[str, str],
     left_out: Mapping[str, str],
     machines: int = 1,
@@ -163,8 +165,8 @@ def of_entrants(
     rows = []
     for contest in dict.fromkeys(one.contest for one in entrants):
         rows.append(Row(_label(contest)))
-        found = {one.system: one for one in entrants if one.contest == contest}
-        for system, one in found.items():
+        by_system = {one.system: one for one in entrants if one.contest == contest}
+        for system, one in by_system.items():
             name = f"{contest}.{system}".replace(" ", "_")
             cells: dict[str, Metric | str] = {"calls x puts": one.shape}
             cells["ops/s"] = rate(f"{name}.rate", median(one.rates))
@@ -172,12 +174,12 @@ def of_entrants(
             rows.append(Row(f"  {_label(system)}", {**cells, **one.latency.p50_p99_cells(name)}))
             if one.errors:
                 rows.append(Row(f"  {_label(system)}, failed", {"calls x puts": quantity(one.errors)}))
-            if OURS in found and system in versions and system != OURS:
-                rows.append(Row(f"  rayraft / {system}", found[OURS].against(one, f"{name}.ours")))
+            if RAYRAFT in by_system and system in versions and system != RAYRAFT:
+                rows.append(Row(f"  rayraft / {system}", by_system[RAYRAFT].ratios_to(one, f"{name}.ours")))
     best = {system: max([median(one.rates) for one in entrants if one.system == system] or [0]) for system in versions}
     for system, theirs in best.items():
-        if system != OURS and theirs:  # 0 if everything failed
-            ratio = throughput_ratio(f"best_of_{system}", best[OURS] / theirs)
+        if system != RAYRAFT and theirs:  # 0 if everything failed
+            ratio = throughput_ratio(f"best_of_{system}", best[RAYRAFT] / theirs)
             rows.append(Row(f"rayraft peak / {system} peak", {"ops/s": ratio}))
     rows += [Row(f"{system} was not measured: {why}") for system, why in left_out.items()]
     where = "on this machine"

@@ -23,19 +23,19 @@ from rayraft.lab.bench.ycsb import key_name
 from rayraft.machine.routes import shard_of
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 
-STEPS: Final = (3, 6, 12, 24, 48, 96)
-PART: Final = 250  # puts or keys per call
-CALLERS: Final = 4  # per shard
+MACHINE_COUNTS: Final = (3, 6, 12, 24, 48, 96)
+KEYS_PER_CALL: Final = 250  # puts or keys per call
+CALLERS_PER_SHARD: Final = 4  # per shard
 WRITERS: Final = 8  # closed-loop threads during resharding
-LOADED: Final = 5_000  # keys per call while loading the store
-SPREAD: Final[dict[str, Any]] = {"start_timeout_s": 600, "timeout_s": 120}  # for many shards on slow machines
+LOAD_BATCH_SIZE: Final = 5_000  # keys per call while loading the store
+SHARDED_TIMEOUTS: Final[dict[str, Any]] = {"start_timeout_s": 600, "timeout_s": 120}  # for many shards on slow machines
 
 
 # --- scaling out ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
+class ScalingPoint:
     machines: int
     groups: int
     puts: float  # per second
@@ -46,57 +46,71 @@ class Scale:
 
 def shards(plan: Plan, stage: ProgressDisplay) -> Results:
     """A sharded store on 3, 6, 12 or more machines."""
-    found = machines_of(ray.nodes(), MACHINE_LABEL)
-    machines = [machine.name for machine in found]
-    if len(machines) > STEPS[0]:  # reserve this machine for the clients
-        machines = [machine.name for machine in found if machine.host != os.uname().nodename]
-    counts = [count for count in STEPS if count <= len(machines)] or [len(machines)]
+    available = machines_of(ray.nodes(), MACHINE_LABEL)
+    machines = [machine.name for machine in available]
+    if len(machines) > MACHINE_COUNTS[0]:  # reserve this machine for the clients
+        machines = [machine.name for machine in available if machine.host != os.uname().nodename]
+    counts = [count for count in MACHINE_COUNTS if count <= len(machines)] or [len(machines)]
     # Run the largest configuration first: Ray is still starting processes on new machines, which would distort the
     # smallest one most.
-    steps = [_step(plan, stage, machines[:count], max(1, plan.shards * count // counts[-1])) for count in counts[::-1]]
-    return by_machines(plan.put_bytes, steps[::-1])
+    points = [
+        _measure_scaling(plan, stage, machines[:count], max(1, plan.shards * count // counts[-1]))
+        for count in counts[::-1]
+    ]
+    return scaling_results(plan.put_bytes, points[::-1])
 
 
-def by_machines(value_size: int, steps: Sequence[Scale]) -> Results:
-    first, rows = steps[0], []
-    for step in steps:
-        cells: dict[str, Metric | str] = {"shards": quantity(step.groups)}
+def scaling_results(value_size: int, points: Sequence[ScalingPoint]) -> Results:
+    first, rows = points[0], []
+    for point in points:
+        cells: dict[str, Metric | str] = {"shards": quantity(point.groups)}
         for what in ("puts", "reads"):
-            name, ratio = f"{step.machines}.{what}", getattr(step, what) / getattr(first, what)
-            cells[what] = rate(name, getattr(step, what))
+            name, ratio = f"{point.machines}.{what}", getattr(point, what) / getattr(first, what)
+            cells[what] = rate(name, getattr(point, what))
             cells[f"{what} speedup"] = throughput_ratio(
-                f"{name}_of_{first.machines}" if step is not first else "", ratio
+                f"{name}_of_{first.machines}" if point is not first else "", ratio
             )
-        rows.append(Row(f"{step.machines}", {**cells, **step.latency.p50_p99_cells()}))
+        rows.append(Row(f"{point.machines}", {**cells, **point.latency.p50_p99_cells()}))
     notes = (
-        f"puts, reads: keys/s, with {CALLERS} callers per shard and {PART} keys per call; speedup: over the first row",
+        f"puts, reads: keys/s, with {CALLERS_PER_SHARD} callers per shard and {KEYS_PER_CALL} keys per call; speedup: over the first row",
         "p50, p99: latency of one batch of puts",
-        f"acknowledged writes lost: {sum(step.verification.lost for step in steps)}",
+        f"acknowledged writes lost: {sum(point.verification.lost for point in points)}",
     )
-    details, intact = {"value_size": value_size, "steps": steps}, all(step.verification.intact for step in steps)
+    details, intact = {"value_size": value_size, "steps": points}, all(point.verification.intact for point in points)
     title = f"Scaling a sharded store, {value_size}-byte values"
     return Results(title, rows, notes, "machines", details=details, intact=intact)
 
 
-def _step(plan: Plan, stage: ProgressDisplay, machines: list[str], groups: int) -> Scale:
+def _measure_scaling(plan: Plan, stage: ProgressDisplay, machines: list[str], groups: int) -> ScalingPoint:
     where: dict[str, Any] = {"placement": machines, "allow_colocated": len(machines) < plan.nodes}
-    with plan.group(stage, shards=groups, supervise=False, **where, **SPREAD) as target:
-        callers = keys_of_callers(target.records, groups)
+    with plan.group(stage, shards=groups, supervise=False, **where, **SHARDED_TIMEOUTS) as target:
+        callers = keys_per_caller(target.records, groups)
         puts = [lambda keys=keys: target.verifier.put_many(target.handle, keys)() for keys in callers]
         gets = [partial(target.handle.get_many, [key_name(key) for key in keys]) for keys in callers]
         with stage.phase("Puts and reads"):
             in_threads(puts, plan.seconds / 2)  # warm-up: the machines are still starting up
             written, read = in_threads(puts, plan.seconds), in_threads(gets, plan.seconds)
-        return Scale(len(machines), groups, PART * written.rate, PART * read.rate, written.latency, target.verify())
+        return ScalingPoint(
+            len(machines),
+            groups,
+            KEYS_PER_CALL * written.rate,
+            KEYS_PER_CALL * read.rate,
+            written.latency,
+            target.verify(),
+        )
 
 
-def keys_of_callers(records: int, groups: int) -> list[list[int]]:
+def keys_per_caller(records: int, groups: int) -> list[list[int]]:
     """Return up to `KEYS_PER_CALL` keys per caller, all in one shard, so no caller waits for two shards."""
     by_group: dict[int, list[int]] = {}
     for key in range(records):
         by_group.setdefault(shard_of(key_name(key), groups), []).append(key)
-    found = (keys[at : at + PART] for keys in by_group.values() for at in range(0, CALLERS * PART, PART))
-    return [keys for keys in found if keys]
+    chunks = (
+        keys[at : at + KEYS_PER_CALL]
+        for keys in by_group.values()
+        for at in range(0, CALLERS_PER_SHARD * KEYS_PER_CALL, KEYS_PER_CALL)
+    )
+    return [keys for keys in chunks if keys]
 
 
 # --- resharding -------------------------------------------------------------------------------------------------------
@@ -105,11 +119,11 @@ def keys_of_callers(records: int, groups: int) -> list[list[int]]:
 def reshard(plan: Plan, stage: ProgressDisplay) -> Results:
     """Doubling the number of shards under write load."""
     groups, keys = max(1, plan.shards // 2), max(plan.snapshot_keys, plan.put_records)
-    with plan.group(stage, shards=groups, supervise=False, **SPREAD) as target:
+    with plan.group(stage, shards=groups, supervise=False, **SHARDED_TIMEOUTS) as target:
         handle: Any = target.handle
         parts = handle.options(in_parts=True)
-        for first in stage.track(f"Loading {keys:,} keys", range(target.records, keys, LOADED)):
-            parts.put_many({f"other-{number}": number for number in range(first, min(first + LOADED, keys))})
+        for first in stage.track(f"Loading {keys:,} keys", range(target.records, keys, LOAD_BATCH_SIZE)):
+            parts.put_many({f"other-{number}": number for number in range(first, min(first + LOAD_BATCH_SIZE, keys))})
         load = target.put_load(ClientStyle.CLOSED, WRITERS, seconds=plan.seconds)
         before = target.run("Puts", load)
 
@@ -122,10 +136,10 @@ def reshard(plan: Plan, stage: ProgressDisplay) -> Results:
             during, took = run_with_action(handle, replace(load, seconds=3600.0), target.verifier, move)
         missing, verification = keys - handle.count(), target.verify()
     waits = [Latency.of(result.latencies()) for result in (before, during)]
-    return of_move(groups, keys, took, (before.rate, during.rate), waits, missing, verification)
+    return resharding_results(groups, keys, took, (before.rate, during.rate), waits, missing, verification)
 
 
-def of_move(
+def resharding_results(
     groups: int,
     keys: int,
     took: float,

@@ -21,12 +21,12 @@ from rayraft.lab.bench.stats import clock
 from rayraft.machine.steps import OF_FOLLOWER
 
 # The quantile range of traces that is averaged for each percentile, since a single trace is too noisy.
-AROUND: Final = {"p50": (0.4, 0.6), "p99": (0.98, 1.0)}
+QUANTILE_RANGES: Final = {"p50": (0.4, 0.6), "p99": (0.98, 1.0)}
 BLOCKS: Final = 10  # alternating blocks of traced and untraced puts per round
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class SpanBreakdown:
     """The mean span durations of the puts around one percentile, in seconds."""
 
     steps: dict[str, float]
@@ -37,43 +37,43 @@ class Cut:
         return sum(self.steps.values())
 
 
-def cuts(traces: Sequence[Trace]) -> dict[str, Cut]:
+def span_breakdowns(traces: Sequence[Trace]) -> dict[str, SpanBreakdown]:
     """Return the mean span durations around each percentile."""
-    found, ordered = {}, sorted(traces, key=lambda trace: trace.total)
-    for percentile, ranks in AROUND.items():
+    breakdowns, ordered = {}, sorted(traces, key=lambda trace: trace.total)
+    for percentile, ranks in QUANTILE_RANGES.items():
         low, high = (round(rank * len(traces)) for rank in ranks)
-        among = ordered[min(low, len(traces) - 1) : max(high, low + 1)]
-        followers = [trace.follower for trace in among if trace.follower is not None]
-        found[percentile] = Cut(
-            {step: fmean(trace.steps[step] for trace in among) for step in STEPS},
-            {step: fmean(getattr(one, step) for one in followers) for step in OF_FOLLOWER} if followers else {},
+        selected = ordered[min(low, len(traces) - 1) : max(high, low + 1)]
+        followers = [trace.follower for trace in selected if trace.follower is not None]
+        breakdowns[percentile] = SpanBreakdown(
+            {span: fmean(trace.steps[span] for trace in selected) for span in STEPS},
+            {span: fmean(getattr(one, span) for one in followers) for span in OF_FOLLOWER} if followers else {},
         )
-    return found
+    return breakdowns
 
 
 def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
     """Put latency, broken down by span."""
-    size, value, turns = plan.put_bytes, bytes(plan.put_bytes), plan.turns
+    size, value, rounds = plan.put_bytes, bytes(plan.put_bytes), plan.turns
     alone, plain, theirs = list[Trace](), list[Latency](), list[Latency]()
-    wanted = ["etcd"] if plan.settings.fsync else []
-    with plan.shared_group(stage) as target, start_peers(target.handle, plan.disks, stage, *wanted) as (peers, why):
+    peer_names = ["etcd"] if plan.settings.fsync else []
+    with plan.shared_group(stage) as target, start_peers(target.handle, plan.disks, stage, *peer_names) as (peers, why):
         traced = target.handle.options(trace=alone.append)
         calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
-        for _ in stage.track("Sequential puts", range(turns)):
-            plain.append(interleave(calls, plan.sequential // turns, BLOCKS)[1])
-            theirs += [peer.put(LoadShape(1), size, target.records, plan.seconds / turns).latency for peer in peers]
+        for _ in stage.track("Sequential puts", range(rounds)):
+            plain.append(interleave(calls, plan.sequential // rounds, BLOCKS)[1])
+            theirs += [peer.put(LoadShape(1), size, target.records, plan.seconds / rounds).latency for peer in peers]
         with stage.phase(f"Puts with {plan.callers} concurrent callers"):
-            busy = _among_many(plan, target, value)
+            busy = _trace_under_load(plan, target, value)
         intact = target.verify().intact
     etcd, left_out = (Latency.median(theirs), "") if theirs else (None, why.get("etcd", "it always runs with fsync"))
-    found = {"alone": cuts(alone), "busy": cuts(busy)}
-    return of_cuts(size, plan.callers, found, Latency.median(plain), etcd, left_out, intact)
+    breakdowns = {"alone": span_breakdowns(alone), "busy": span_breakdowns(busy)}
+    return breakdown_results(size, plan.callers, breakdowns, Latency.median(plain), etcd, left_out, intact)
 
 
-def of_cuts(
+def breakdown_results(
     size: int,
     callers: int,
-    found: Mapping[str, Mapping[str, Cut]],
+    breakdowns: Mapping[str, Mapping[str, SpanBreakdown]],
     untraced: Latency,
     etcd: Latency | None,
     left_out: str = "",
@@ -81,40 +81,42 @@ def of_cuts(
 ) -> Results:
     """Return the breakdown for sequential and concurrent puts, with untraced puts and etcd for reference."""
     rows = []
-    for (name, cuts), title in zip(found.items(), ("sequential", f"with {callers} concurrent callers"), strict=True):
+    for (name, cuts), title in zip(
+        breakdowns.items(), ("sequential", f"with {callers} concurrent callers"), strict=True
+    ):
         rows.append(Row(title))
-        for step in STEPS:
+        for span in STEPS:
             cells: dict[str, Metric | str] = {}
             for percentile, cut in cuts.items():
-                cells[percentile] = seconds(f"{name}.{percentile}.{step}", cut.steps[step])
-                cells[f"share of {percentile}"] = fraction(cut.steps[step] / cut.total)
-            rows.append(Row(f"  {step}", cells))
+                cells[percentile] = seconds(f"{name}.{percentile}.{span}", cut.steps[span])
+                cells[f"share of {percentile}"] = fraction(cut.steps[span] / cut.total)
+            rows.append(Row(f"  {span}", cells))
         rows.append(Row("  total", {at: seconds(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
-        for step in OF_FOLLOWER if all(cut.follower for cut in cuts.values()) else ():
-            times = {percentile: seconds("", cut.follower[step]) for percentile, cut in cuts.items()}
-            rows.append(Row(f"  follower, in parallel: {step}", times))
+        for span in OF_FOLLOWER if all(cut.follower for cut in cuts.values()) else ():
+            times = {percentile: seconds("", cut.follower[span]) for percentile, cut in cuts.items()}
+            rows.append(Row(f"  follower, in parallel: {span}", times))
     if etcd is not None:
         rows.append(Row("etcd, sequential", etcd.p50_p99_cells("etcd")))
     else:
         rows.append(Row(f"etcd was not measured: {left_out}"))
     rows.append(Row("rayraft, untraced", untraced.p50_p99_cells("untraced")))
-    details = dict(value_size=size, callers=callers, **found, untraced=untraced, etcd=etcd, left_out=left_out)
-    notes = [f"{step}: {what}" for step, what in STEPS.items()]
+    details = dict(value_size=size, callers=callers, **breakdowns, untraced=untraced, etcd=etcd, left_out=left_out)
+    notes = [f"{span}: {what}" for span, what in STEPS.items()]
     return Results(f"Put latency breakdown, {size}-byte values", rows, notes, details=details, intact=intact)
 
 
-def _among_many(plan: Plan, target: GroupUnderTest, value: bytes) -> list[Trace]:
+def _trace_under_load(plan: Plan, target: GroupUnderTest, value: bytes) -> list[Trace]:
     """Trace one caller's puts while `Plan.callers` coroutines write concurrently."""
-    found: list[Trace] = []
+    traces: list[Trace] = []
     traced, load = (
-        target.handle.options(trace=found.append),
+        target.handle.options(trace=traces.append),
         target.put_load(ClientStyle.AWAITED, plan.callers, seconds=3600.0),
     )
 
     def put() -> None:
         end = clock() + plan.seconds
-        while clock() < end or not found:
+        while clock() < end or not traces:
             traced.put("anatomy", value)
 
     run_with_action(target.handle, load, target.verifier, put)
-    return found
+    return traces
