@@ -10,8 +10,8 @@ import pytest
 from rich.console import Console
 
 from rayraft.lab.chaos.nemesis import Injection
-from rayraft.lab.chaos.report import draw_timeline, figures, gap_table, leader_rows, write_json
-from rayraft.lab.chaos.run import PEACE, ChaosPlan, Outcome, gaps_by_kind
+from rayraft.lab.chaos.report import draw_timeline, leader_rows, outage_table, summary_table, write_json
+from rayraft.lab.chaos.run import NO_FAULT, ChaosPlan, Outcome, gaps_by_kind
 from rayraft.lab.chaos.schedule import FaultKind
 
 
@@ -50,12 +50,12 @@ def text_of(item: object) -> str:
 
 
 def test_figures(outcome: Outcome) -> None:
-    text = text_of(figures(outcome))
+    text = text_of(summary_table(outcome))
     assert "1,234" in text
     assert "1.25 s, at 6 s" in text
     assert "3 CommandTimeout" in text
     assert outcome.by_kind == {"leader cut off": 1, "leader process killed": 1}
-    row = next(line for line in text_of(gap_table(outcome)).splitlines() if "leader cut off" in line)
+    row = next(line for line in text_of(outage_table(outcome)).splitlines() if "leader cut off" in line)
     assert row.split()[3:] == ["3", "1.00", "s", "1.25", "s", "1.25", "s"]
 
 
@@ -68,32 +68,32 @@ def test_times_without_service_at_faults_and_between_them() -> None:
     ]
     gaps = gaps_by_kind(times, done)
     assert gaps[FaultKind.LEADER_KILLED.value] == pytest.approx([1.5, 1.0])
-    assert gaps[PEACE] == pytest.approx([0.6])  # from 3.4 until the next fault, to which the gap after it belongs
-    assert set(gaps) == {FaultKind.LEADER_KILLED.value, PEACE}
+    assert gaps[NO_FAULT] == pytest.approx([0.6])  # from 3.4 until the next fault, to which the gap after it belongs
+    assert set(gaps) == {FaultKind.LEADER_KILLED.value, NO_FAULT}
 
 
 def test_only_a_clean_run_is_good(outcome: Outcome) -> None:
-    assert outcome.good
-    assert not replace(outcome, lost=["a"]).good
-    assert not replace(outcome, repeated=["a"]).good
-    assert not replace(outcome, linearizable="no").good
-    assert not replace(outcome, linearizable="undecided").good
-    assert not replace(outcome, digests={"1": (900, "ab"), "2": (900, "cd")}).good
-    assert not replace(outcome, digests={}).good
+    assert outcome.passed
+    assert not replace(outcome, lost=["a"]).passed
+    assert not replace(outcome, repeated=["a"]).passed
+    assert not replace(outcome, linearizable="no").passed
+    assert not replace(outcome, linearizable="undecided").passed
+    assert not replace(outcome, digests={"1": (900, "ab"), "2": (900, "cd")}).passed
+    assert not replace(outcome, digests={}).passed
 
 
 def test_a_wrong_recovery_fails_the_run(outcome: Outcome) -> None:
     rebuilt = Injection(FaultKind.MACHINE_REPLACED, 5.0, "m2", 9.0, 11.0, recovery_error="a node was rebuilt")
     wrong = replace(outcome, injections=[rebuilt])
-    assert not wrong.good
+    assert not wrong.passed
     assert wrong.recovery_errors == ["machine replaced: a node was rebuilt"]
     assert str(rebuilt) == "m2; healthy 2.0 s later; INCORRECT RECOVERY: a node was rebuilt"
 
 
 def test_the_copies_of_one_group_are_compared_and_not_those_of_several(outcome: Outcome) -> None:
     digests = {"0.1": (900, "ab"), "0.2": (900, "ab"), "1.1": (70, "cd"), "1.3": (70, "cd")}
-    assert replace(outcome, digests=digests).good
-    assert not replace(outcome, digests=digests | {"1.3": (70, "ab")}).good
+    assert replace(outcome, digests=digests).passed
+    assert not replace(outcome, digests=digests | {"1.3": (70, "ab")}).passed
 
 
 def test_the_record_can_be_read(outcome: Outcome, tmp_path: Path) -> None:

@@ -9,20 +9,20 @@ import pytest
 
 from rayraft.lab.chaos import records
 from rayraft.lab.chaos.records import (
-    Books,
     Call,
     Journal,
+    JournalReader,
+    NodeObservation,
+    OperationLog,
     Record,
-    Seen,
-    Tail,
+    duplicated_commands,
     lost_commands,
-    repeated_commands,
 )
 from rayraft.lab.chaos.run import longest_gap
 from rayraft.lab.history import Kind, Operation, Verdict, check
 from rayraft.lab.history.models import KeyValueEntry
 
-SEEN = Seen(1.0, 2, 3, 77, "running", "leader", 4, 3, True, 9, 8, 7, [1, 2, 3])
+SEEN = NodeObservation(1.0, 2, 3, 77, "running", "leader", 4, 3, True, 9, 8, 7, [1, 2, 3])
 
 
 def call(
@@ -42,15 +42,15 @@ def append(number: int, item: str, begun: float, ended: float | None) -> list[Re
     return call(begun, Kind.APPEND, "list", item, number, ended=ended)
 
 
-def books(*records: Record) -> Books:
-    found = Books()
+def books(*records: Record) -> OperationLog:
+    found = OperationLog()
     for record in records:
         found.add(record)
     return found
 
 
 def test_a_journal_is_read_while_it_grows(tmp_path: Path) -> None:
-    journal, tail = Journal(tmp_path / "a.jsonl"), Tail(tmp_path)
+    journal, tail = Journal(tmp_path / "a.jsonl"), JournalReader(tmp_path)
     written = [*append(1, "x", 1, 2), failed(2.5, 3, Kind.APPEND, "y", certain=False), SEEN]
     for record in written[:2]:
         journal.write(record)
@@ -67,7 +67,7 @@ def test_what_came_while_journals_were_read_waits_for_the_next_look(
     """Else an answer may be there without the command of another client that it is due to."""
     monkeypatch.setattr(records, "time", SimpleNamespace(monotonic=lambda: 1.5))
     begun, ended = append(1, "x", 1, 2)
-    journal, tail = Journal(tmp_path / "a.jsonl"), Tail(tmp_path)
+    journal, tail = Journal(tmp_path / "a.jsonl"), JournalReader(tmp_path)
     journal.write(begun)
     journal.write(ended)
     assert list(tail.poll()) == [begun]
@@ -80,7 +80,7 @@ def test_a_line_that_was_cut_off_is_no_record(tmp_path: Path) -> None:
     Journal(tmp_path / "a.jsonl").write(SEEN)
     with (tmp_path / "a.jsonl").open("ab") as file:
         file.write(b'{"type":"ended","at":1')
-    assert list(Tail(tmp_path).poll()) == [SEEN]
+    assert list(JournalReader(tmp_path).poll()) == [SEEN]
 
 
 def test_histories_of_answers_and_of_silence() -> None:
@@ -118,8 +118,8 @@ def test_an_increment_that_is_missing_is_lost() -> None:
 
 
 def test_an_item_that_is_there_twice_was_applied_twice() -> None:
-    assert repeated_commands({"list": ("x", "y"), "n": 2}) == []
-    assert repeated_commands({"list": ("x", "y", "x")}) == ["list: x"]
+    assert duplicated_commands({"list": ("x", "y"), "n": 2}) == []
+    assert duplicated_commands({"list": ("x", "y", "x")}) == ["list: x"]
 
 
 def test_longest_gap() -> None:

@@ -12,7 +12,7 @@ import pytest
 from rayraft.lab.chaos import nemesis
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.machines import Machine
-from rayraft.lab.chaos.records import Seen
+from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.schedule import Fault, FaultKind
 from rayraft.ray.settings import Settings
 
@@ -40,10 +40,12 @@ class ScriptedGroup(Group):
             self.running[machine] = self.successor
             self.members = sorted(self.running.values())
 
-    def now(self, group: int | None = None) -> dict[int, Seen]:
+    def now(self, group: int | None = None) -> dict[int, NodeObservation]:
         fields: dict[str, Any] = {"leader": 1, "serves": True, "voters": self.members}
         return {
-            machine: Seen(time.monotonic(), machine, node, 0, "running", "follower" if node > 1 else "leader", **fields)
+            machine: NodeObservation(
+                time.monotonic(), machine, node, 0, "running", "follower" if node > 1 else "leader", **fields
+            )
             for machine, node in self.running.items()
         }
 
@@ -55,10 +57,10 @@ class ScriptedGroup(Group):
 def test_only_the_old_node_may_come_back(
     successor: int | None, error: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nemesis, "WHOLE_SECONDS", 0.0)
+    monkeypatch.setattr(nemesis, "RECOVERY_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(nemesis, "FRESH_SECONDS", 0.0)
-    fault = Fault(1, FaultKind.MACHINE_REPLACED, rest=0.0, seconds=0.0, pick=0)
-    injection = nemesis.Nemesis(ScriptedGroup(tmp_path, successor)).strike(fault)
+    fault = Fault(1, FaultKind.MACHINE_REPLACED, delay=0.0, seconds=0.0, pick=0)
+    injection = nemesis.Nemesis(ScriptedGroup(tmp_path, successor)).run_fault(fault)
     assert not injection.failed
     assert injection.recovery_error.startswith(error)
     assert bool(injection.recovery_error) == bool(error)

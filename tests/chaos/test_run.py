@@ -11,7 +11,7 @@ from rich.console import Console
 from rayraft.lab.chaos import disks, sync_errors
 from rayraft.lab.chaos.machines import BedError
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
-from rayraft.lab.chaos.schedule import PLAIN, Fault, FaultKind
+from rayraft.lab.chaos.schedule import UNSHARDED_FAULTS, Fault, FaultKind
 from rayraft.ray.settings import Settings
 from tests.machines.support import need_machines
 
@@ -34,9 +34,9 @@ def test_what_cannot_be_done_here_is_left_out_of_the_schedule(monkeypatch: pytes
     monkeypatch.setattr(sync_errors, "why_not", lambda: "strace is not installed")
     monkeypatch.setattr(disks, "why_not", lambda: None)
     plan = ChaosPlan(seed=7)
-    assert plan.left_out() == {FaultKind.SYNC_FAILED: "strace is not installed"}
-    drawn = list(islice(plan.faults(), 2 * len(PLAIN)))
-    possible = list(islice(plan.possible_faults(), 2 * len(PLAIN) - 2))
+    assert plan.unavailable_faults() == {FaultKind.SYNC_FAILED: "strace is not installed"}
+    drawn = list(islice(plan.faults(), 2 * len(UNSHARDED_FAULTS)))
+    possible = list(islice(plan.possible_faults(), 2 * len(UNSHARDED_FAULTS) - 2))
     assert possible == [fault for fault in drawn if fault.kind is not FaultKind.SYNC_FAILED]
     with pytest.raises(BedError, match="'sync failed': strace is not installed"):
         ChaosPlan(kinds=(FaultKind.SYNC_FAILED,)).possible_faults()
@@ -56,7 +56,7 @@ def test_a_spread_object_keeps_everything_while_its_keys_move() -> None:
     need_machines()
     kinds = FaultKind.KEYS_MOVED, FaultKind.HOST_KILLED, FaultKind.NODES_MOVED, FaultKind.LEADER_MACHINE_KILLED
     outcome = run_chaos(EachKindOnce(seed=5, minutes=15, machines=4, kinds=kinds, shards=2), Console())
-    assert outcome.good, outcome.violation or outcome.lost or outcome.repeated or outcome.digests
+    assert outcome.passed, outcome.violation or outcome.lost or outcome.repeated or outcome.digests
     assert set(outcome.by_kind) >= {kind.value for kind in kinds}
     assert not outcome.not_whole, outcome.injections
     assert outcome.commands > 1000
@@ -75,7 +75,7 @@ def test_a_group_recovers_when_its_machines_change(kind: FaultKind) -> None:
     need_machines()
     kinds = kind, FaultKind.MEMBER_REPLACED  # an operator can still address the machines afterwards
     outcome = run_chaos(ChaosPlan(seed=1, machines=3, kinds=kinds, repeats=1, pause_s=0.05), Console())
-    assert outcome.good, outcome.recovery_errors or outcome.violation or outcome.lost or outcome.repeated
+    assert outcome.passed, outcome.recovery_errors or outcome.violation or outcome.lost or outcome.repeated
     assert outcome.by_kind == {each.value: 1 for each in kinds}, outcome.injections
     assert not outcome.not_whole, outcome.injections
 
@@ -87,7 +87,7 @@ def test_a_short_run_is_clean() -> None:
     need_machines()
     kinds = (FaultKind.LEADER_KILLED, FaultKind.FOLLOWER_CUT, FaultKind.LEADER_PAUSED, FaultKind.LEADER_MOVED)
     outcome = run_chaos(ChaosPlan(seed=1, machines=3, kinds=kinds, repeats=1, election_timeout=2.0), Console())
-    assert outcome.good, outcome.violation or outcome.lost or outcome.repeated or outcome.digests
+    assert outcome.passed, outcome.violation or outcome.lost or outcome.repeated or outcome.digests
     assert outcome.by_kind == {kind.value: 1 for kind in kinds}, outcome.injections
     assert outcome.commands > 100
     assert len(outcome.digests) == 3

@@ -9,33 +9,42 @@ import pytest
 from typer.testing import CliRunner
 
 from rayraft.cli import app
-from rayraft.lab.chaos.schedule import ALONE, PLAIN, WHILE_KEYS_MOVE, FaultKind, draw, repeat
+from rayraft.lab.chaos.schedule import (
+    EXCLUSIVE_FAULTS,
+    FAULTS_DURING_RESHARDING,
+    UNSHARDED_FAULTS,
+    FaultKind,
+    random_schedule,
+    repeated_schedule,
+)
 
 
 def test_the_same_seed_is_the_same_schedule() -> None:
-    assert list(islice(draw(5), 100)) == list(islice(draw(5), 100))
-    assert list(islice(draw(5), 20)) != list(islice(draw(6), 20))
+    assert list(islice(random_schedule(5), 100)) == list(islice(random_schedule(5), 100))
+    assert list(islice(random_schedule(5), 20)) != list(islice(random_schedule(6), 20))
 
 
 def test_every_kind_has_its_turn() -> None:
-    faults = list(islice(draw(1), 10 * len(PLAIN)))
+    faults = list(islice(random_schedule(1), 10 * len(UNSHARDED_FAULTS)))
     assert set(Counter(fault.kind for fault in faults).values()) == {10}
-    assert any(fault.companion for fault in faults)
+    assert any(fault.overlapping for fault in faults)
     for fault in faults:
-        low, high = fault.kind.lasting
+        low, high = fault.kind.duration_range
         assert low <= fault.seconds <= high
-        assert fault.companion is None or fault.kind not in ALONE
+        assert fault.overlapping is None or fault.kind not in EXCLUSIVE_FAULTS
 
 
 def test_keys_never_move_in_peace() -> None:
-    moves = [fault for fault in islice(draw(1, tuple(FaultKind)), 2000) if fault.kind is FaultKind.KEYS_MOVED]
-    assert {fault.companion for fault in moves} == set(WHILE_KEYS_MOVE)
+    moves = [
+        fault for fault in islice(random_schedule(1, tuple(FaultKind)), 2000) if fault.kind is FaultKind.KEYS_MOVED
+    ]
+    assert {fault.overlapping for fault in moves} == set(FAULTS_DURING_RESHARDING)
 
 
 def test_only_the_kinds_asked_for() -> None:
     kinds = [FaultKind.BRIDGE, FaultKind.LEADER_CUT]
-    assert {fault.kind for fault in islice(draw(3, kinds), 10)} == set(kinds)
-    assert [fault.kind for fault in repeat(3, kinds, 2)] == kinds * 2
+    assert {fault.kind for fault in islice(random_schedule(3, kinds), 10)} == set(kinds)
+    assert [fault.kind for fault in repeated_schedule(3, kinds, 2)] == kinds * 2
 
 
 def test_the_plan_is_printed_without_machines() -> None:

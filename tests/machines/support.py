@@ -7,9 +7,9 @@ from contextlib import contextmanager
 
 import pytest
 
+from rayraft.lab.chaos.admin import digests
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
-from rayraft.lab.chaos.orders import digests
 from rayraft.lab.chaos.station import ClientPlan
 from rayraft.ray.settings import Settings
 

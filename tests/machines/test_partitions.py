@@ -11,7 +11,7 @@ import pytest
 
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.machines import Direction
-from rayraft.lab.chaos.records import Seen
+from rayraft.lab.chaos.records import NodeObservation
 from tests.machines.support import CLIENT_SECONDS, assert_equal_states, assert_nothing_lost, group_on
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -39,7 +39,7 @@ def commands_of(group: Group, machine: int) -> int:
     return sum(client.startswith(f"m{machine}-") for _, client in group.books.acknowledged)
 
 
-def wait_for_refusals(group: Group, machine: int, after: Seen) -> list[str]:
+def wait_for_refusals(group: Group, machine: int, after: NodeObservation) -> list[str]:
     """Wait for errors of calls that clients of this machine began after ``after``, and return them."""
 
     def refused() -> list[tuple[float, str]]:
@@ -54,7 +54,7 @@ def wait_for_refusals(group: Group, machine: int, after: Seen) -> list[str]:
     return [error for _, error in found]
 
 
-def assert_replaced(group: Group, old: Seen) -> None:
+def assert_replaced(group: Group, old: NodeObservation) -> None:
     """Assert that another node leads in a new term and serves, while the old leader refuses its clients."""
     others = [home for home in group.homes if home != old.machine]
     new = group.wait_for_leader(others)
@@ -66,7 +66,7 @@ def assert_replaced(group: Group, old: Seen) -> None:
     group.wait_until(lambda: not group.now()[old.machine].serves, "the old leader does not notice")
 
 
-def assert_back(group: Group, old: Seen) -> None:
+def assert_back(group: Group, old: NodeObservation) -> None:
     """Assert that the old leader follows after healing, and that its clients are served again."""
     group.wait_until_whole()
     seen = group.now()[old.machine]

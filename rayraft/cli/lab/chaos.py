@@ -14,7 +14,7 @@ from rayraft.console import make_console
 from rayraft.lab.chaos.machines import BedError, why_not
 from rayraft.lab.chaos.report import report
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
-from rayraft.lab.chaos.schedule import PLAIN, SPREAD, FaultKind
+from rayraft.lab.chaos.schedule import SHARDED_FAULTS, UNSHARDED_FAULTS, FaultKind
 
 PANEL_GROUP: Final = "Group options"
 
@@ -124,15 +124,15 @@ def chaos(
     except BedError as error:
         fail(str(error))
     report(outcome, console)
-    if not outcome.good:
+    if not outcome.passed:
         raise typer.Exit(1)
 
 
 def _select_fault_kinds(selection: str, sharded: bool) -> tuple[FaultKind, ...]:
-    possible = tuple(FaultKind) if sharded else PLAIN
+    possible = tuple(FaultKind) if sharded else UNSHARDED_FAULTS
     prefixes = tuple(each.strip() for each in selection.split(",") if each.strip())
     if kinds := tuple(kind for kind in possible if not prefixes or kind.value.startswith(prefixes)):
         return kinds
     names = ", ".join(kind.value for kind in possible)
-    others = "" if sharded else f"; with --shards also: {', '.join(kind.value for kind in SPREAD)}"
+    others = "" if sharded else f"; with --shards also: {', '.join(kind.value for kind in SHARDED_FAULTS)}"
     raise typer.BadParameter(f"no fault kind starts with {selection!r}; choose from: {names}{others}")

@@ -10,7 +10,7 @@ from typing import Final
 from rayraft.lab.chaos.machines import BedError
 from rayraft.storage.records import HARD_STATE, BadRecord, unpack
 
-_SET: Final = b"\x01\x01" + HARD_STATE  # the prefix of a RocksDB put record: type, key length, key
+_HARD_STATE_PUT: Final = b"\x01\x01" + HARD_STATE  # the prefix of a RocksDB put record: type, key length, key
 
 
 class Part(enum.Enum):
@@ -35,7 +35,7 @@ def flip(node: Path, part: Part) -> Path:
 
 
 def _flip_log(node: Path) -> Path:
-    path = max(_logs(node), default=None)
+    path = max(_wal_files(node), default=None)
     if path is None or not (written := len(path.read_bytes().rstrip(b"\0"))):
         raise BedError(f"{node} has written nothing since it started")
     flip_bit(path, written // 2)
@@ -44,15 +44,15 @@ def _flip_log(node: Path) -> Path:
 
 def _flip_hard_state(node: Path) -> Path:
     """Corrupt the latest term and vote record that RocksDB did not split across blocks."""
-    for path in sorted(_logs(node), reverse=True):
+    for path in sorted(_wal_files(node), reverse=True):
         data = path.read_bytes()
-        found = data.rfind(_SET)
-        while found >= 0:
-            begin = found + len(_SET) + 1
+        offset = data.rfind(_HARD_STATE_PUT)
+        while offset >= 0:
+            begin = offset + len(_HARD_STATE_PUT) + 1
             try:
                 unpack(HARD_STATE, data[begin : begin + data[begin - 1]])
             except (BadRecord, IndexError):
-                found = data.rfind(_SET, 0, found)
+                offset = data.rfind(_HARD_STATE_PUT, 0, offset)
                 continue
             flip_bit(path, begin + data[begin - 1] - 1)
             return path
@@ -69,6 +69,6 @@ def _flip_snapshot(node: Path) -> Path:
     return paths[-1]
 
 
-def _logs(node: Path) -> list[Path]:
+def _wal_files(node: Path) -> list[Path]:
     """Return RocksDB's write-ahead log files."""
     return list((node / "log" / "rocksdb").glob("*.log"))

@@ -10,10 +10,17 @@ from pathlib import Path
 from typing import Any, Final
 
 from rayraft.errors import RayraftError
+from rayraft.lab.chaos.admin import NAME, read_final_state, start_group, transfer_leadership
 from rayraft.lab.chaos.machines import HEAD, BedError, Machines, Process, selector, wait_for
-from rayraft.lab.chaos.orders import NAME, read_everything, start_group, transfer_leadership
-from rayraft.lab.chaos.records import Books, Seen, Tail, Worked, lost_commands, repeated_commands
-from rayraft.lab.chaos.station import STOP, ClientPlan, Station, start_on_each
+from rayraft.lab.chaos.records import (
+    JournalReader,
+    NodeObservation,
+    OperationLog,
+    WorkRecord,
+    duplicated_commands,
+    lost_commands,
+)
+from rayraft.lab.chaos.station import STOP_FILE, ClientPlan, Station, start_on_each_machine
 from rayraft.lab.chaos.work import finish_work, start_workers, work_problems
 from rayraft.lab.history import Kind, Limits, Operation, Report, check
 from rayraft.lab.history import Verdict as Judgement
@@ -69,14 +76,14 @@ class Group:
         self.nodes = len(self.homes) if shards is None else NODES
         self.chosen = 0
         self.settings = settings
-        self.books = Books()
-        self.worked: list[Worked] = []
-        self.seen: list[Seen] = []
-        self._newest: dict[tuple[int, int], Seen] = {}  # by (shard, machine)
+        self.books = OperationLog()
+        self.worked: list[WorkRecord] = []
+        self.seen: list[NodeObservation] = []
+        self._latest_reports: dict[tuple[int, int], NodeObservation] = {}  # by (shard, machine)
         self._journals = machines.shared / "journals"
         self._journals.mkdir(exist_ok=True)
-        self._polling = threading.Lock()  # the status line and the nemesis can call `poll` concurrently
-        self._tail = Tail(self._journals)
+        self._poll_lock = threading.Lock()  # the status line and the nemesis can call `poll` concurrently
+        self._tail = JournalReader(self._journals)
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -90,7 +97,7 @@ class Group:
 
     def start_stations(self, plan: ClientPlan) -> None:
         """Start a station (clients and an observer) on every machine."""
-        self.order(start_on_each, sorted(self.machines.machines), Station, NAME, self._journals, plan)
+        self.order(start_on_each_machine, sorted(self.machines.machines), Station, NAME, self._journals, plan)
         wait_for(self.leader, EVERYTHING_SECONDS, "no observer reports a leader")
 
     def start_workers(self) -> None:
@@ -107,18 +114,18 @@ class Group:
         return work_problems(self.worked, left)
 
     def stop_stations(self) -> None:
-        (self._journals / STOP).touch()
+        (self._journals / STOP_FILE).touch()
 
     # --- observation --------------------------------------------------------------------------------------------------
 
     def poll(self) -> None:
-        with self._polling:
+        with self._poll_lock:
             for record in self._tail.poll():
-                if isinstance(record, Worked):
+                if isinstance(record, WorkRecord):
                     self.worked.append(record)
-                elif isinstance(record, Seen):
+                elif isinstance(record, NodeObservation):
                     self.seen.append(record)
-                    self._newest[record.group, record.machine] = record
+                    self._latest_reports[record.group, record.machine] = record
                 else:
                     self.books.add(record)
 
@@ -131,22 +138,24 @@ class Group:
         """The shard numbers. An unsharded object has only shard 0."""
         return range(self.shards or 1)
 
-    def now(self, group: int | None = None) -> dict[int, Seen]:
+    def now(self, group: int | None = None) -> dict[int, NodeObservation]:
         """Return the latest report from each responsive node, by machine."""
         self.poll()
         group = self.chosen if group is None else group
         horizon = time.monotonic() - FRESH_SECONDS
         return {
-            seen.machine: seen for (of, _), seen in sorted(self._newest.items()) if of == group and seen.at > horizon
+            seen.machine: seen
+            for (of, _), seen in sorted(self._latest_reports.items())
+            if of == group and seen.at > horizon
         }
 
-    def leader(self, among: list[int] | None = None, group: int | None = None) -> Seen | None:
+    def leader(self, among: list[int] | None = None, group: int | None = None) -> NodeObservation | None:
         """Return the leader of the highest term if it is serving, else None. ``among`` filters by machine."""
         leaders = [seen for machine, seen in self.now(group).items() if among is None or machine in among]
         newest = max((seen for seen in leaders if seen.role == "leader"), key=lambda seen: seen.term, default=None)
         return newest if newest is not None and newest.serves else None
 
-    def wait_for_leader(self, among: list[int] | None = None, timeout_s: float = EVERYTHING_SECONDS) -> Seen:
+    def wait_for_leader(self, among: list[int] | None = None, timeout_s: float = EVERYTHING_SECONDS) -> NodeObservation:
         where = f" on machines {among}" if among else ""
         return wait_for(lambda: self.leader(among), timeout_s, f"no leader is serving{where}")
 
@@ -157,10 +166,10 @@ class Group:
         """
         goals = {group: max((seen.commit for seen in self.now(group).values()), default=0) for group in self.numbers}
         self.wait_until(
-            lambda: all(self._is_whole(*each) for each in goals.items()), "the group is not healthy", timeout_s
+            lambda: all(self._is_healthy(*each) for each in goals.items()), "the group is not healthy", timeout_s
         )
 
-    def _is_whole(self, group: int, goal: int) -> bool:
+    def _is_healthy(self, group: int, goal: int) -> bool:
         seen = [each for each in self.now(group).values() if each.state == "running"]
         leader = self.leader(group=group)
         return (
@@ -179,20 +188,20 @@ class Group:
 
     def nodes_on(self, machine: int) -> dict[int, int]:
         """Return the ID of each node running on ``machine``, by shard."""
-        found = {group: self.now(group).get(machine) for group in self.numbers}
-        return {group: seen.node for group, seen in found.items() if seen is not None and seen.state == "running"}
+        reports = {group: self.now(group).get(machine) for group in self.numbers}
+        return {group: seen.node for group, seen in reports.items() if seen is not None and seen.state == "running"}
 
     def voters(self) -> dict[int, list[int]]:
         """Wait until every shard has a leader, and return the voters by shard."""
 
         def find() -> dict[int, list[int]] | None:
             leaders = {group: self.leader(group=group) for group in self.numbers}
-            found = {group: sorted(leader.voters) for group, leader in leaders.items() if leader is not None}
-            return found if len(found) == len(leaders) else None
+            voters = {group: sorted(leader.voters) for group, leader in leaders.items() if leader is not None}
+            return voters if len(voters) == len(leaders) else None
 
         return wait_for(find, EVERYTHING_SECONDS, "a group has no leader")
 
-    def disk_of(self, seen: Seen) -> Path:
+    def disk_of(self, seen: NodeObservation) -> Path:
         """Return a node's data directory, as seen from this process."""
         disk = self.machines.machines[seen.machine].disk
         return (disk if self.shards is None else disk / f"{SHARD_DIRECTORY}{seen.group}") / f"node-{seen.node}"
@@ -229,7 +238,7 @@ class Group:
     def verdict(self) -> Verdict:
         """Read the final state, and check the history for linearizability and for lost or duplicated commands."""
         begun = time.monotonic()
-        final = self.order(read_everything)
+        final = self.order(read_final_state)
         ended = time.monotonic()
         self.poll()
         history = self.books.history()
@@ -237,9 +246,9 @@ class Group:
         for key in history.by_key():
             history.operations.append(Operation("final", Kind.READ, key, None, final.get(key), begun, ended))
         report = check(history, KeyValueEntry(), Limits(steps=5_000_000))
-        return Verdict(len(self.books.acknowledged), report, lost, repeated_commands(final))
+        return Verdict(len(self.books.acknowledged), report, lost, duplicated_commands(final))
 
-    def transfer_to(self, machine: int) -> Seen:
+    def transfer_to(self, machine: int) -> NodeObservation:
         """Transfer leadership to the node on ``machine``, and return its report once it is leader."""
         node = self.now()[machine].node
         self.order(transfer_leadership, self.name, node)
@@ -261,6 +270,6 @@ class Group:
             raise BedError(f"{error}: {self.explain()}") from None
 
 
-def _describe(seen: Seen) -> str:
+def _describe(seen: NodeObservation) -> str:
     leads = f" (voters: {', '.join(map(str, seen.voters))})" if seen.role == "leader" else ""
     return f"node {seen.node} {seen.state} {seen.role} in term {seen.term}{leads}, applied {seen.applied} {seen.error}"

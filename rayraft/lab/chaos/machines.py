@@ -33,7 +33,7 @@ from typing import Any, Final, TypeVar
 import cloudpickle
 
 import rayraft
-from rayraft.lab.chaos import shares, sync_errors
+from rayraft.lab.chaos import cpu_limits, sync_errors
 from rayraft.lab.chaos.disks import LoopDisk
 from rayraft.ray.placement import MACHINE_LABEL
 
@@ -53,7 +53,7 @@ SHUTDOWN_SECONDS: Final = 30.0  # the default grace period of a Kubernetes pod
 START_NICENESS: Final = -10
 BEGUN: Final = ".begun"  # suffix of the file that a driver creates just before it calls its function
 TOOLS: Final = ("ip", "iptables", "unshare", "nsenter", "setpriv", "mount", "umount")
-_INIT: Final = """
+_INIT_SCRIPT: Final = """
 import os, time
 while True:
     try:
@@ -165,7 +165,7 @@ class Machines:
         With ``ray=None``, the machines do not run Ray. ``disk_bytes`` maps machines to the size of a small disk that
         `fill` can fill. The machines in ``loop_disks`` get a disk that supports `lose_power`.
         """
-        if reason := why_not() or (shares.why_not() if ray is not None and ray.cores else None):
+        if reason := why_not() or (cpu_limits.unavailable_reason() if ray is not None and ray.cores else None):
             raise BedError(reason)
         self._ray = ray
         self.network = f"rr{secrets.token_hex(4)}"
@@ -177,14 +177,16 @@ class Machines:
         self.shared = self.base / "shared"  # visible to all machines, and not on any machine's disk
         self._ray_dir = self.base / "ray"
         self.machines = {i: Machine(i, _address(i), self.base / f"m{i}") for i in range(1, count + 1)}
-        self._outsider = Machine(count + 1, _address(count + 1), self.base / f"m{count + 1}", has_rayraft=False)
+        self._machine_without_rayraft = Machine(
+            count + 1, _address(count + 1), self.base / f"m{count + 1}", has_rayraft=False
+        )
         self.loop_disks = {i: LoopDisk(self.machines[i].room / "image", self.machines[i].disk) for i in loop_disks}
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def __enter__(self) -> Machines:
         try:
-            self._make_rooms()
+            self._create_directories()
             _run("ip", "link", "add", self.network, "type", "bridge")
             _run("ip", "link", "set", self.network, "up")
             self.start_machine(HEAD)
@@ -202,18 +204,18 @@ class Machines:
         for i in self.machines:
             self.kill_machine(i)
         _run("ip", "link", "del", self.network, check=False)
-        shares.remove(self.network)
+        cpu_limits.remove(self.network)
         for i in (*self.small_disks, *self.loop_disks):
             _run("umount", "--lazy", str(self.machines[i].disk), check=False)
         shutil.rmtree(self.base, ignore_errors=True)
 
-    def _make_rooms(self) -> None:
+    def _create_directories(self) -> None:
         for directory in (self.data, self.shared, self._ray_dir):
             directory.mkdir()
-        for machine in (*self.machines.values(), self._outsider):
+        for machine in (*self.machines.values(), self._machine_without_rayraft):
             machine.disk.mkdir(parents=True)
             (machine.room / "ray").mkdir()
-        (self._outsider.room / "sitecustomize.py").write_text(_HIDE_RAYRAFT)
+        (self._machine_without_rayraft.room / "sitecustomize.py").write_text(_HIDE_RAYRAFT)
         for i, size in self.small_disks.items():
             _run("mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(self.machines[i].disk))
         for loop in self.loop_disks.values():
@@ -270,7 +272,7 @@ class Machines:
         self.machines[i].rename()
         for source, target in self._cuts:
             if source == i and self.machines[target].up:
-                self._drop(source, target)
+                self._drop_packets(source, target)
         for other in self.up:  # if the address is reused, their ARP caches still hold the old MAC address
             _run(*self.machines[other].enter(processes=False), "ip", "neigh", "flush", "to", self.machines[i].address)
         self.start_machine(i)
@@ -278,8 +280,8 @@ class Machines:
     @contextlib.contextmanager
     def machine_without_rayraft(self) -> Iterator[int]:
         """For the ``with`` block, add a machine that runs Ray but cannot import rayraft, and yield its index."""
-        i = self._outsider.index
-        self.machines[i] = self._outsider
+        i = self._machine_without_rayraft.index
+        self.machines[i] = self._machine_without_rayraft
         try:
             self.replace_machine(i)
             yield i
@@ -304,7 +306,7 @@ class Machines:
         self._power_on(machine)
         for source, target in self._cuts:
             if target == machine.index:
-                self._drop(source, target)
+                self._drop_packets(source, target)
         return self._start_ray(machine, self._ray) if self._ray is not None else None
 
     def _power_on(self, machine: Machine) -> None:
@@ -320,7 +322,18 @@ class Machines:
         script = f'{" && ".join(mounts)} && touch {ready} && exec "$0" -S -E -c "$1"'
         namespaces = ["--net", "--mount", "--pid", "--uts", "--ipc", "--fork", "--mount-proc", "--kill-child"]
         machine.holder = subprocess.Popen(
-            ["setpriv", "--pdeathsig", "KILL", "unshare", *namespaces, "sh", "-c", script, sys.executable, _INIT],
+            [
+                "setpriv",
+                "--pdeathsig",
+                "KILL",
+                "unshare",
+                *namespaces,
+                "sh",
+                "-c",
+                script,
+                sys.executable,
+                _INIT_SCRIPT,
+            ],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -375,13 +388,13 @@ class Machines:
                 pass  # a process may have just started another one
             if self._ray.cores and machine.index != HEAD:
                 processes = [each.id for each in self.processes(machine.index)]
-                shares.limit(f"{self.network}-{machine.name}", self._ray.cores, processes)
+                cpu_limits.limit(f"{self.network}-{machine.name}", self._ray.cores, processes)
         elif attempt < START_ATTEMPTS:
             self.kill_machine(machine.index)
             self._wait_for_ray(machine, self._boot(machine), attempt + 1)
         else:
-            said = (machine.room / "start.log").read_text(errors="replace")
-            raise BedError(f"Ray did not start on {machine.name} (exit code {code}):\n{said[-3000:]}")
+            output = (machine.room / "start.log").read_text(errors="replace")
+            raise BedError(f"Ray did not start on {machine.name} (exit code {code}):\n{output[-3000:]}")
 
     # --- commands on a machine ----------------------------------------------------------------------------------------
 
@@ -426,18 +439,18 @@ class Machines:
         """Run a command on machine ``i`` and return its output. Raise BedError if it fails or times out."""
         process = self.popen(i, command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         try:
-            said, complaint = process.communicate(timeout=timeout_s)
+            stdout, stderr = process.communicate(timeout=timeout_s)
         except subprocess.TimeoutExpired:
             process.kill()
-            said, complaint = process.communicate()
+            stdout, stderr = process.communicate()
             raise BedError(
-                f"{command} on m{i} timed out after {timeout_s} s:\n{(said + complaint).decode()[-3000:]}"
+                f"{command} on m{i} timed out after {timeout_s} s:\n{(stdout + stderr).decode()[-3000:]}"
             ) from None
         if process.returncode:
             raise BedError(
-                f"{command} on m{i} failed with exit code {process.returncode}:\n{(said + complaint).decode()[-3000:]}"
+                f"{command} on m{i} failed with exit code {process.returncode}:\n{(stdout + stderr).decode()[-3000:]}"
             )
-        return said.decode()
+        return stdout.decode()
 
     def call(self, i: int, function: Callable[..., Any], *arguments: Any, timeout_s: float = 120.0) -> Any:
         """Call a function in a new Ray driver on machine ``i``, and return its result or raise its exception.
@@ -470,7 +483,9 @@ class Machines:
             return []
         namespace = os.readlink(f"/proc/{machine.init}/ns/pid")
         pids = [int(name) for name in os.listdir("/proc") if name.isdecimal()]
-        return [found for pid in pids if (found := _read_process(pid, namespace)) and found.command.startswith(title)]
+        return [
+            process for pid in pids if (process := _read_process(pid, namespace)) and process.command.startswith(title)
+        ]
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -504,9 +519,9 @@ class Machines:
         if (source, target) not in self._cuts:
             self._cuts.add((source, target))
             if self.machines[target].up:
-                self._drop(source, target)
+                self._drop_packets(source, target)
 
-    def _drop(self, source: int, target: int) -> None:
+    def _drop_packets(self, source: int, target: int) -> None:
         rule = ["-A", "INPUT", "-s", self.machines[source].address, "-j", "DROP"]
         _run(*self.machines[target].enter(processes=False), "iptables", "-w", *rule)
 
@@ -518,8 +533,10 @@ class Machines:
             failed = sync_errors.fail_next_sync(process.id)
         except OSError as error:
             raise BedError(str(error)) from error
-        if not failed.wait(sync_errors.TRACED_SECONDS):
-            raise BedError(f"process {process.inner_id} on m{i} did not sync within {sync_errors.TRACED_SECONDS} s")
+        if not failed.wait(sync_errors.TRACE_TIMEOUT_SECONDS):
+            raise BedError(
+                f"process {process.inner_id} on m{i} did not sync within {sync_errors.TRACE_TIMEOUT_SECONDS} s"
+            )
 
     def fill(self, i: int) -> None:
         """Fill the disk of machine ``i``, which must be listed in ``disk_bytes``."""
@@ -548,11 +565,11 @@ def paused(process: Process) -> Iterator[None]:
 def wait_for(probe: Callable[[], T | None], timeout_s: float, otherwise: str, every_s: float = 0.02) -> T:
     """Return the first truthy result of ``probe``. After ``timeout_s``, raise BedError with the text ``otherwise``."""
     deadline = time.monotonic() + timeout_s
-    while not (found := probe()):
+    while not (result := probe()):
         if time.monotonic() > deadline:
             raise BedError(f"{otherwise} (waited {timeout_s:g} s)")
         time.sleep(every_s)
-    return found
+    return result
 
 
 def selector(indexes: Sequence[int]) -> dict[str, str]:
@@ -566,13 +583,13 @@ def _address(index: int, generation: int = 0) -> str:
 
 def _reset_priority(process: Process) -> bool:
     """Reset the raised priority that a process inherited from Ray's startup. Return whether it was raised."""
-    preferred = False
+    was_raised = False
     with contextlib.suppress(OSError):  # the process has exited
         for thread in map(int, os.listdir(f"/proc/{process.id}/task")):
             if os.getpriority(os.PRIO_PROCESS, thread) == START_NICENESS:
                 os.setpriority(os.PRIO_PROCESS, thread, 0)
-                preferred = True
-    return preferred
+                was_raised = True
+    return was_raised
 
 
 def _read_process(pid: int, namespace: str) -> Process | None:

@@ -14,21 +14,21 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias, TypeVar
 
 from rayraft.errors import StorageError
-from rayraft.lab.chaos import disks, orders
+from rayraft.lab.chaos import admin, disks
 from rayraft.lab.chaos.damage import Part, flip
 from rayraft.lab.chaos.group import FRESH_SECONDS, Group
 from rayraft.lab.chaos.machines import HEAD, BedError, Direction, paused
-from rayraft.lab.chaos.records import Seen
+from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.schedule import Fault, FaultKind
 from rayraft.ray.names import SHARD_DIRECTORY
 from rayraft.storage.identity import read_identity
 
 T = TypeVar("T")
 
-WHOLE_SECONDS: Final = 240.0  # the timeout for a group to become healthy after a fault
-ORDER_SECONDS: Final = 4.0  # the approximate duration of an admin operation
-LEADER_SECONDS: Final = 20.0  # the timeout for finding a leader to target, even during another fault
-MOST_GROUPS: Final = 4  # the largest shard count to reshard to
+RECOVERY_TIMEOUT_SECONDS: Final = 240.0  # the timeout for a group to become healthy after a fault
+ADMIN_OPERATION_SECONDS: Final = 4.0  # the approximate duration of an admin operation
+LEADER_TIMEOUT_SECONDS: Final = 20.0  # the timeout for finding a leader to target, even during another fault
+MAX_SHARDS: Final = 4  # the largest shard count to reshard to
 
 
 class RecoveryError(Exception):
@@ -63,7 +63,7 @@ class Injection:
 Call: TypeAlias = tuple[Any, ...]  # a function and its arguments
 # Injects a fault, yields the name of its target, and undoes it. An interrupted run skips the undo, because its machines
 # are destroyed.
-Effect: TypeAlias = Iterator[str]
+FaultSteps: TypeAlias = Iterator[str]
 
 
 class Nemesis:
@@ -71,10 +71,10 @@ class Nemesis:
 
     def __init__(self, group: Group) -> None:
         self._group, self._machines = group, group.machines
-        self.done: list[Injection] = []
-        self.under_way: Injection | None = None
+        self.injections: list[Injection] = []
+        self.current: Injection | None = None
         self._pick = 0  # selects the target of the current fault
-        self._effects: dict[FaultKind, Callable[[], Effect]] = {
+        self._injectors: dict[FaultKind, Callable[[], FaultSteps]] = {
             FaultKind.LEADER_KILLED: lambda: self._kill_process(self._leader()),
             FaultKind.FOLLOWER_KILLED: lambda: self._kill_process(self._follower()),
             FaultKind.LEADER_MACHINE_KILLED: lambda: self._kill_machine(self._leader_off_head().machine),
@@ -92,40 +92,40 @@ class Nemesis:
             FaultKind.DIRECTORY_DELETED: self._delete_directory,
             FaultKind.SYNC_FAILED: self._fail_sync,
             FaultKind.POWER_LOST: self._lose_power,
-            FaultKind.MEMBER_REPLACED: self._replace,
+            FaultKind.MEMBER_REPLACED: self._replace_member,
             FaultKind.SCALED: self._rescale,
-            FaultKind.LEADER_MOVED: self._move_leader,
-            FaultKind.ROLLING_RESTART: self._restart_all,
+            FaultKind.LEADER_MOVED: self._transfer_leadership,
+            FaultKind.ROLLING_RESTART: self._rolling_restart,
             FaultKind.CLASS_UPGRADED: self._upgrade,
             FaultKind.OPERATOR_KILLED: self._kill_operator,
             FaultKind.MACHINE_REPLACED: self._replace_machine,
             FaultKind.ALL_MACHINES_REPLACED: self._replace_all_machines,
             FaultKind.MACHINE_WITHOUT_RAYRAFT: self._add_machine_without_rayraft,
             FaultKind.HOST_KILLED: self._kill_host,
-            FaultKind.KEYS_MOVED: self._move_keys,
-            FaultKind.NODES_MOVED: self._move_nodes,
+            FaultKind.KEYS_MOVED: self._reshard,
+            FaultKind.NODES_MOVED: self._rebalance,
         }
 
-    def strike(self, fault: Fault) -> Injection:
+    def run_fault(self, fault: Fault) -> Injection:
         """Inject the fault for its duration, undo it, and wait until the group is healthy."""
-        time.sleep(fault.rest)
+        time.sleep(fault.delay)
         self._pick = fault.pick
         self._group.chosen = self._choose(self._group.numbers)
-        injection = self._inject(fault.kind, fault.seconds, fault.companion)
-        self._restore()
+        injection = self._inject(fault.kind, fault.seconds, fault.overlapping)
+        self._clean_up()
         try:
-            self._group.wait_until_whole(WHOLE_SECONDS)
+            self._group.wait_until_whole(RECOVERY_TIMEOUT_SECONDS)
             injection.whole = time.monotonic()
         except BedError as error:
             injection.missing = str(error)
-        self.under_way = None
+        self.current = None
         return injection
 
     def _inject(self, kind: FaultKind, seconds: float, companion: FaultKind | None = None) -> Injection:
-        injection = self.under_way = Injection(kind, time.monotonic())
-        self.done.append(injection)
+        injection = self.current = Injection(kind, time.monotonic())
+        self.injections.append(injection)
         try:
-            with contextlib.contextmanager(self._effects[kind])() as injection.target:
+            with contextlib.contextmanager(self._injectors[kind])() as injection.target:
                 time.sleep(seconds / 2)
                 if companion is not None:
                     self._inject(companion, 1.0)
@@ -137,14 +137,14 @@ class Nemesis:
         injection.healed = time.monotonic()
         return injection
 
-    def _restore(self) -> None:
+    def _clean_up(self) -> None:
         """Clean up after a fault: heal the network, restart machines, and delete the directories of removed nodes."""
         self._machines.heal()
         for i, machine in self._machines.machines.items():
             if not machine.up:
                 self._machines.start_machine(i)
             for disk in (*machine.disk.glob("node-*"), *machine.disk.glob(f"{SHARD_DIRECTORY}*/node-*")):
-                if _is_of_removed_node(disk):  # as an operator would, because a small disk cannot hold many
+                if _belongs_to_removed_node(disk):  # as an operator would, because a small disk cannot hold many
                     shutil.rmtree(disk, ignore_errors=True)
 
     # --- target selection ---------------------------------------------------------------------------------------------
@@ -154,49 +154,49 @@ class Nemesis:
             raise BedError(otherwise)
         return among[self._pick % len(among)]
 
-    def _leader(self) -> Seen:
-        return self._group.wait_for_leader(timeout_s=LEADER_SECONDS)
+    def _leader(self) -> NodeObservation:
+        return self._group.wait_for_leader(timeout_s=LEADER_TIMEOUT_SECONDS)
 
-    def _leader_off_head(self) -> Seen:
+    def _leader_off_head(self) -> NodeObservation:
         """Return the leader, first transferring leadership if it is on the head machine."""
         leader = self._leader()
         if leader.machine != HEAD:
             return leader
         return self._group.transfer_to(next(machine for machine in self._group.now() if machine != HEAD))
 
-    def _followers(self) -> list[Seen]:
+    def _followers(self) -> list[NodeObservation]:
         leader = self._leader()
         return [seen for seen in self._group.now().values() if seen.node != leader.node]
 
-    def _follower(self) -> Seen:
+    def _follower(self) -> NodeObservation:
         return self._choose(self._followers())
 
     def _machine(self) -> int:
         return self._choose([machine for machine in self._machines.up if machine != HEAD])
 
-    def _leader_or_follower(self) -> Seen:
+    def _leader_or_follower(self) -> NodeObservation:
         return self._follower() if self._pick % 2 else self._leader()
 
-    def _host_name(self, seen: Seen) -> str:
+    def _host_name(self, seen: NodeObservation) -> str:
         return self._machines.machines[seen.machine].name
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
-    def _kill_process(self, seen: Seen) -> Effect:
+    def _kill_process(self, seen: NodeObservation) -> FaultSteps:
         os.kill(self._group.process(seen.machine).id, signal.SIGKILL)
-        yield _name(seen)
+        yield _describe_node(seen)
 
-    def _pause_leader(self) -> Effect:
+    def _pause_leader(self) -> FaultSteps:
         seen = self._leader()
         with paused(self._group.process(seen.machine)):
-            yield _name(seen)
+            yield _describe_node(seen)
 
-    def _kill_machine(self, machine: int) -> Effect:
+    def _kill_machine(self, machine: int) -> FaultSteps:
         self._machines.kill_machine(machine)
         yield f"m{machine}"
         self._machines.start_machine(machine)
 
-    def _replace_machine(self) -> Effect:
+    def _replace_machine(self) -> FaultSteps:
         self._preempt_balancer()
         machine = self._machine()
         with self._expect_same_nodes(machine):
@@ -204,11 +204,11 @@ class Nemesis:
             yield f"m{machine}"
             self._machines.replace_machine(machine)
 
-    def _replace_all_machines(self) -> Effect:
+    def _replace_all_machines(self) -> FaultSteps:
         """Replace every machine in turn, including the head, as a Kubernetes node upgrade does."""
         self._preempt_balancer()
         order = random.Random(self._pick).sample(self._machines.up, len(self._machines.up))
-        yield _names(order)
+        yield _describe_machines(order)
         for machine in order:
             with self._expect_same_nodes(machine):
                 self._machines.stop_machine(machine)
@@ -217,28 +217,28 @@ class Nemesis:
     def _preempt_balancer(self) -> None:
         """Rebalance up front. A new machine would otherwise trigger rebalancing, which looks like a rebuild."""
         if self._group.shards is not None:
-            self._group.order(orders.rebalance)
+            self._group.order(admin.rebalance)
 
     @contextlib.contextmanager
     def _expect_same_nodes(self, machine: int) -> Iterator[None]:
         """Raise RecoveryError unless the machine's nodes resume after the block and no group has a new member."""
         group = self._group
-        group.wait_until_whole(WHOLE_SECONDS)
+        group.wait_until_whole(RECOVERY_TIMEOUT_SECONDS)
         nodes, voters = group.nodes_on(machine), group.voters()
         yield
         time.sleep(FRESH_SECONDS)  # until the old machine's last reports have expired
-        with _recovery():
+        with _timeout_as_recovery_error():
             group.wait_until(
                 lambda: group.nodes_on(machine).items() >= nodes.items() or group.voters() != voters,
                 f"the nodes of m{machine} did not resume on {self._machines.machines[machine].name}",
-                WHOLE_SECONDS,
+                RECOVERY_TIMEOUT_SECONDS,
             )
             if (now := group.voters()) != voters:
                 raise RecoveryError(
                     f"a node was rebuilt although its disk is intact: voters changed from {voters} to {now}"
                 )
 
-    def _add_machine_without_rayraft(self) -> Effect:
+    def _add_machine_without_rayraft(self) -> FaultSteps:
         """Add a machine without rayraft. The supervisor must restart elsewhere and rebuild a node that lost its
         disk.
         """
@@ -248,142 +248,142 @@ class Nemesis:
                 for supervisor in self._machines.processes(i, "ray::Supervisor"):
                     os.kill(supervisor.id, signal.SIGKILL)
             shutil.rmtree(self._group.disk_of(seen), ignore_errors=True)
-            yield f"supervisor killed, directory of {_name(seen)} deleted"
-            with _recovery():
-                self._group.wait_until_replaced(seen.node, WHOLE_SECONDS)
+            yield f"supervisor killed, directory of {_describe_node(seen)} deleted"
+            with _timeout_as_recovery_error():
+                self._group.wait_until_replaced(seen.node, RECOVERY_TIMEOUT_SECONDS)
 
-    def _isolate(self, seen: Seen, direction: Direction) -> Effect:
+    def _isolate(self, seen: NodeObservation, direction: Direction) -> FaultSteps:
         self._machines.isolate(seen.machine, direction)
-        yield _name(seen)
+        yield _describe_node(seen)
         self._machines.heal()
 
-    def _bridge(self) -> Effect:
+    def _bridge(self) -> FaultSteps:
         """Partition the machines into two halves, with one machine that can still reach both."""
         machines = list(self._machines.machines)
         turn = self._pick % len(machines)
         middle, *others = machines[turn:] + machines[:turn]
         left, right = others[: len(others) // 2], others[len(others) // 2 :]
         self._machines.bridge(left, right)
-        yield f"{_names(left)} | m{middle} | {_names(right)}"
+        yield f"{_describe_machines(left)} | m{middle} | {_describe_machines(right)}"
         self._machines.heal()
 
-    def _cut_from_head(self) -> Effect:
+    def _cut_from_head(self) -> FaultSteps:
         machine = self._machine()
         self._machines.cut(HEAD, machine)
         yield f"m{machine}"
         self._machines.heal()
 
-    def _fill_disk(self) -> Effect:
+    def _fill_disk(self) -> FaultSteps:
         machine = self._choose(sorted(self._machines.small_disks))
         self._machines.fill(machine)
         yield f"m{machine}"
         self._machines.make_room(machine)
 
-    def _flip_bits(self) -> Effect:
+    def _flip_bits(self) -> FaultSteps:
         """Corrupt the log, hard state or a snapshot, then kill the process so that its restart reads the damage."""
         seen, part = self._follower(), self._choose(list(Part))
         flip(self._group.disk_of(seen), part)
         os.kill(self._group.process(seen.machine).id, signal.SIGKILL)
-        yield f"{part.value} of {_name(seen)}"
+        yield f"{part.value} of {_describe_node(seen)}"
         self._group.wait_until_replaced(seen.node)
 
-    def _delete_directory(self) -> Effect:
+    def _delete_directory(self) -> FaultSteps:
         seen = self._leader_or_follower()
         shutil.rmtree(self._group.disk_of(seen), ignore_errors=True)
-        yield _name(seen)
+        yield _describe_node(seen)
         self._group.wait_until_replaced(seen.node)
 
-    def _fail_sync(self) -> Effect:
+    def _fail_sync(self) -> FaultSteps:
         seen = self._leader_or_follower()
         self._machines.fail_sync(seen.machine, self._group.process(seen.machine))
-        yield _name(seen)
+        yield _describe_node(seen)
 
-    def _lose_power(self) -> Effect:
+    def _lose_power(self) -> FaultSteps:
         machine = self._choose(sorted(self._machines.loop_disks), f"no disk here can lose power: {disks.why_not()}")
         self._machines.lose_power(machine)
         yield f"m{machine}"
         self._machines.start_machine(machine)
 
-    def _replace(self) -> Effect:
+    def _replace_member(self) -> FaultSteps:
         old = self._follower()
-        new = self._group.order(orders.replace_member, self._group.name, old.node, self._host_name(old))
+        new = self._group.order(admin.replace_member, self._group.name, old.node, self._host_name(old))
         yield f"node {old.node} replaced by node {new} on m{old.machine}"
 
-    def _rescale(self) -> Effect:
+    def _rescale(self) -> FaultSteps:
         """Remove two nodes, then add two on the same machines: a group of 5 shrinks to 3 and grows back to 5."""
         followers = self._followers()
         turn = self._pick % len(followers)
         leaving = [followers[turn], followers[turn - 1]]
-        self._group.order(orders.rescale, self._group.name, [(seen.node, self._host_name(seen)) for seen in leaving])
-        yield " and ".join(map(_name, leaving))
+        self._group.order(admin.rescale, self._group.name, [(seen.node, self._host_name(seen)) for seen in leaving])
+        yield " and ".join(map(_describe_node, leaving))
 
-    def _move_leader(self) -> Effect:
+    def _transfer_leadership(self) -> FaultSteps:
         to = self._follower()
         self._group.transfer_to(to.machine)
-        yield f"to {_name(to)}"
+        yield f"to {_describe_node(to)}"
 
-    def _restart_all(self) -> Effect:
+    def _rolling_restart(self) -> FaultSteps:
         """Perform a rolling restart, transferring leadership before the leader restarts."""
-        self._group.order(orders.restart_nodes)
+        self._group.order(admin.restart_nodes)
         yield "all nodes"
 
-    def _upgrade(self) -> Effect:
-        yield self._group.order(orders.upgrade_class)
+    def _upgrade(self) -> FaultSteps:
+        yield self._group.order(admin.upgrade_class)
 
-    def _kill_operator(self) -> Effect:
+    def _kill_operator(self) -> FaultSteps:
         """Kill an operator's driver during an admin operation, and have the next operator complete the operation."""
-        everybody, old, shards = self._group.nodes, self._follower(), self._other_number()
+        size, old, shards = self._group.nodes, self._follower(), self._other_shard_count()
         replaced = self._group.name, old.node, self._host_name(old)
         calls: dict[str, tuple[Call, Call]] = {
-            "scaling down": ((orders.scale_to, everybody - 2), (orders.scale_to, everybody)),
-            "scaling up": ((orders.scale_to, everybody), (orders.scale_to, everybody)),
-            "replacing": ((orders.replace_member, *replaced), (orders.replaced_or_done, *replaced)),
+            "scaling down": ((admin.scale_to, size - 2), (admin.scale_to, size)),
+            "scaling up": ((admin.scale_to, size), (admin.scale_to, size)),
+            "replacing": ((admin.replace_member, *replaced), (admin.replace_if_member, *replaced)),
         }
         if self._group.shards is not None:
-            calls["resharding"] = (orders.reshard, shards), (orders.reshard, shards)
-        what, (order, remedy) = self._choose(list(calls.items()))
+            calls["resharding"] = (admin.reshard, shards), (admin.reshard, shards)
+        what, (operation, remedy) = self._choose(list(calls.items()))
         if what == "resharding":
             self._group.shards = shards
         if what == "scaling up":
-            self._group.order(orders.scale_to, everybody - 2)
-        operator = self._machines.begin_call(HEAD, *order)
-        after = self._pick % 1000 / 1000 * ORDER_SECONDS
+            self._group.order(admin.scale_to, size - 2)
+        operator = self._machines.begin_call(HEAD, *operation)
+        after = self._pick % 1000 / 1000 * ADMIN_OPERATION_SECONDS
         time.sleep(after)
         operator.kill()
         yield f"{what}, after {after:.1f} s"
         self._group.order(*remedy)
-        self._group.order(orders.wait_until_tidy)
+        self._group.order(admin.wait_until_no_leftovers)
 
-    def _kill_host(self) -> Effect:
+    def _kill_host(self) -> FaultSteps:
         """Kill a Host actor, which runs several of a machine's nodes."""
         hosts = [(i, host) for i in self._machines.up for host in self._machines.processes(i, "ray::Host")]
         machine, host = self._choose(hosts, "no Host actor is left; every node has its own actor")
         os.kill(host.id, signal.SIGKILL)
         yield f"m{machine}"
 
-    def _other_number(self) -> int:
+    def _other_shard_count(self) -> int:
         """Return a shard count that differs from the current one."""
-        others = [number for number in range(1, MOST_GROUPS + 1) if number != self._group.shards]
-        return others[self._pick // MOST_GROUPS % len(others)]
+        others = [number for number in range(1, MAX_SHARDS + 1) if number != self._group.shards]
+        return others[self._pick // MAX_SHARDS % len(others)]
 
-    def _move_keys(self) -> Effect:
-        before, shards = self._group.shards, self._other_number()
-        operator = self._machines.begin_call(HEAD, orders.reshard, shards)
+    def _reshard(self) -> FaultSteps:
+        before, shards = self._group.shards, self._other_shard_count()
+        operator = self._machines.begin_call(HEAD, admin.reshard, shards)
         yield f"from {before} to {shards} shards"
         self._group.shards = shards
         try:
-            operator.wait(orders.RESHARD_SECONDS + 60)
+            operator.wait(admin.RESHARD_SECONDS + 60)
         finally:
             operator.kill()
-        self._group.order(orders.reshard, shards)  # in case the operator failed
+        self._group.order(admin.reshard, shards)  # in case the operator failed
 
-    def _move_nodes(self) -> Effect:
+    def _rebalance(self) -> FaultSteps:
         """Rebalance the nodes, which earlier faults have concentrated on fewer machines."""
-        yield f"{self._group.order(orders.rebalance)} nodes"
+        yield f"{self._group.order(admin.rebalance)} nodes"
 
 
 @contextlib.contextmanager
-def _recovery() -> Iterator[None]:
+def _timeout_as_recovery_error() -> Iterator[None]:
     """Convert a timed-out wait into a RecoveryError."""
     try:
         yield
@@ -391,7 +391,7 @@ def _recovery() -> Iterator[None]:
         raise RecoveryError(str(error)) from error
 
 
-def _is_of_removed_node(disk: Path) -> bool:
+def _belongs_to_removed_node(disk: Path) -> bool:
     try:
         identity = read_identity(disk)
     except StorageError:
@@ -399,9 +399,9 @@ def _is_of_removed_node(disk: Path) -> bool:
     return identity is not None and identity.removed
 
 
-def _name(seen: Seen) -> str:
+def _describe_node(seen: NodeObservation) -> str:
     return f"node {seen.node} on m{seen.machine}"
 
 
-def _names(machines: list[int]) -> str:
+def _describe_machines(machines: list[int]) -> str:
     return ", ".join(f"m{machine}" for machine in machines)

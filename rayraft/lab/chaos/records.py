@@ -31,7 +31,7 @@ class Call(msgspec.Struct, frozen=True, tag="call", omit_defaults=True):
     certain: bool = False  # the failed call has not taken effect and never will
 
 
-class Seen(msgspec.Struct, frozen=True, tag="seen", omit_defaults=True):
+class NodeObservation(msgspec.Struct, frozen=True, tag="seen", omit_defaults=True):
     """A status report from the node on a machine."""
 
     at: float
@@ -51,7 +51,7 @@ class Seen(msgspec.Struct, frozen=True, tag="seen", omit_defaults=True):
     group: int = 0  # the shard number, if the object is sharded
 
 
-class Worked(msgspec.Struct, frozen=True, tag="worked", omit_defaults=True):
+class WorkRecord(msgspec.Struct, frozen=True, tag="worked", omit_defaults=True):
     """An action taken by a worker (`rayraft.lab.chaos.work`). ``deed`` names the action and ``what`` its subject."""
 
     at: float
@@ -62,7 +62,7 @@ class Worked(msgspec.Struct, frozen=True, tag="worked", omit_defaults=True):
     began: float = 0.0
 
 
-Record: TypeAlias = Call | Seen | Worked
+Record: TypeAlias = Call | NodeObservation | WorkRecord
 
 
 class Journal:
@@ -75,7 +75,7 @@ class Journal:
         os.write(self._file, msgspec.json.encode(record) + b"\n")
 
 
-class Tail:
+class JournalReader:
     """Follows the journals in a directory as they grow."""
 
     _decoder: ClassVar = msgspec.json.Decoder(Record)
@@ -83,7 +83,7 @@ class Tail:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._offsets: dict[Path, int] = {}
-        self._newer: list[Record] = []
+        self._held_back: list[Record] = []
 
     def poll(self) -> Iterator[Record]:
         """Yield the records completed since the last call, holding back any written after this call began.
@@ -92,12 +92,12 @@ class Tail:
         yet appeared in the first one.
         """
         now = time.monotonic()
-        records, self._newer = [*self._newer, *self._read()], []
+        records, self._held_back = [*self._held_back, *self._read()], []
         for record in records:
             if record.at <= now:
                 yield record
             else:
-                self._newer.append(record)
+                self._held_back.append(record)
 
     def _read(self) -> Iterator[Record]:
         for path in sorted(self._directory.glob("*.jsonl")):
@@ -110,7 +110,7 @@ class Tail:
                 yield self._decoder.decode(line)
 
 
-class Books:
+class OperationLog:
     """All client operations so far, with their replies and errors."""
 
     def __init__(self) -> None:
@@ -152,7 +152,7 @@ def lost_commands(history: History, final: dict[str, Any], read_at: float) -> li
     return lost
 
 
-def repeated_commands(final: dict[str, Any]) -> list[str]:
+def duplicated_commands(final: dict[str, Any]) -> list[str]:
     """Return the list items that appear more than once, although each was appended by a single command."""
     return [
         f"{key}: {item}"

@@ -31,24 +31,24 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 _WIDTH: Final = 13.0
-_ROW: Final = 0.24  # inches per machine and per fault kind
-_TERM_LABELS: Final = 60  # with more terms than this, the labels are omitted
+_ROW_HEIGHT: Final = 0.24  # inches per machine and per fault kind
+_MAX_TERM_LABELS: Final = 60  # with more terms than this, the labels are omitted
 
 
 def report(outcome: Outcome, console: Console) -> None:
     """Print the summary and any violations, and write the JSON file and the timeline plot."""
-    record, picture = outcome.plan.out / "chaos.json", outcome.plan.out / "timeline.png"
+    record, plot = outcome.plan.out / "chaos.json", outcome.plan.out / "timeline.png"
     outcome.plan.out.mkdir(parents=True, exist_ok=True)
     write_json(outcome, record)
-    console.print(figures(outcome))
-    console.print(gap_table(outcome))
+    console.print(summary_table(outcome))
+    console.print(outage_table(outcome))
     problems = outcome.lost, outcome.repeated, outcome.wrong_work, outcome.recovery_errors
     for line in (*(line for lines in problems for line in lines[:5]), outcome.violation):
         if line:
             console.print(f"[red]{escape(line)}[/]", highlight=False)
     try:
-        draw_timeline(outcome, picture)
-        console.print(f"Timeline: {picture}; results: {record}")
+        draw_timeline(outcome, plot)
+        console.print(f"Timeline: {plot}; results: {record}")
     except ImportError as error:
         console.print(f"[yellow]Skipped the timeline plot: {escape(str(error))}[/]")
 
@@ -59,53 +59,53 @@ def write_json(outcome: Outcome, path: Path) -> None:
     path.write_text(text + "\n")
 
 
-def figures(outcome: Outcome) -> Table:
-    found = table("", "", "value")
+def summary_table(outcome: Outcome) -> Table:
+    summary = table("", "", "value")
     rows = {
         "duration": format_duration(outcome.seconds),
         "commands acknowledged": f"{outcome.commands:,}",
         "operations checked": f"{outcome.operations:,}",
-        "acknowledged commands lost": _good(not outcome.lost, f"{len(outcome.lost)}"),
-        "commands applied twice": _good(not outcome.repeated, f"{len(outcome.repeated)}"),
-        "linearizable": _good(outcome.linearizable == "yes", outcome.linearizable),
-        "replica states": _good(outcome.agree, f"{len(outcome.digests)} compared"),
+        "acknowledged commands lost": _colored_result(not outcome.lost, f"{len(outcome.lost)}"),
+        "commands applied twice": _colored_result(not outcome.repeated, f"{len(outcome.repeated)}"),
+        "linearizable": _colored_result(outcome.linearizable == "yes", outcome.linearizable),
+        "replica states": _colored_result(outcome.replicas_agree, f"{len(outcome.digests)} compared"),
         "terms": f"{len(outcome.leaders)}",
         "longest outage": f"{format_duration(outcome.longest_gap)}, at {outcome.longest_gap_at:.0f} s",
         **{name: f"{count:,}" for name, count in outcome.work.items()},
         "failed calls": ", ".join(f"{count:,} {error}" for error, count in outcome.errors.items()) or "0",
         "faults": f"{sum(outcome.by_kind.values())}",
         "faults that could not be injected": f"{sum(bool(each.failed) for each in outcome.injections)}",
-        "recovery timeouts": _good(not outcome.not_whole, f"{outcome.not_whole}"),
-        "incorrect recoveries": _good(not outcome.recovery_errors, f"{len(outcome.recovery_errors)}"),
+        "recovery timeouts": _colored_result(not outcome.not_whole, f"{outcome.not_whole}"),
+        "incorrect recoveries": _colored_result(not outcome.recovery_errors, f"{len(outcome.recovery_errors)}"),
     }
     if outcome.work:
-        rows["work lost or done twice"] = _good(not outcome.wrong_work, f"{len(outcome.wrong_work)}")
+        rows["work lost or done twice"] = _colored_result(not outcome.wrong_work, f"{len(outcome.wrong_work)}")
     for name, value in rows.items():
-        found.add_row(name, value)
-    return found
+        summary.add_row(name, value)
+    return summary
 
 
-def gap_table(outcome: Outcome) -> Table:
+def outage_table(outcome: Outcome) -> Table:
     """Return a table of outage durations by fault kind."""
-    found = table("", "outage by fault", "count", "p50", "p90", "max")
+    outages = table("", "outage by fault", "count", "p50", "p90", "max")
     labels = {kind.value: kind.label for kind in FaultKind}
     for kind, gaps in sorted(outcome.gaps.items()):
-        found.add_row(
+        outages.add_row(
             labels.get(kind, kind),
             f"{len(gaps)}",
             *(format_duration(percentile(sorted(gaps), p)) for p in (50, 90, 100)),
         )
-    return found
+    return outages
 
 
-def _good(good: bool, text: str) -> str:
+def _colored_result(good: bool, text: str) -> str:
     return f"[green]{escape(text)}[/]" if good else f"[bold red]{escape(text)}[/]"
 
 
 def draw_timeline(outcome: Outcome, path: Path) -> None:
     """Plot the throughput, the leader of each term and the faults. Raise ImportError without matplotlib."""
     kinds = sorted({injection.kind.label for injection in outcome.injections}, reverse=True)
-    heights = [2.2, _ROW * len(leader_rows(outcome)) + 0.3, _ROW * max(1, len(kinds)) + 0.3]
+    heights = [2.2, _ROW_HEIGHT * len(leader_rows(outcome)) + 0.3, _ROW_HEIGHT * max(1, len(kinds)) + 0.3]
     title = (
         f"Chaos, seed {outcome.plan.seed}: {outcome.commands:,} commands acknowledged, {len(outcome.lost)} lost; "
         f"linearizable: {outcome.linearizable}; longest outage {outcome.longest_gap:.2f} s"
@@ -137,7 +137,7 @@ def _draw_leaders(axes: Axes, outcome: Outcome) -> None:
         end = next((later[0] for later in outcome.leaders[index + 1 :] if later[4] == group), outcome.seconds)
         row, text = (group, f" m{machine}") if spread else (machine - 1, f" {term}")
         axes.barh(row, end - at, left=at, height=0.7, color=LATENCY_COLOR, alpha=0.35 + 0.4 * (term % 2), linewidth=0)
-        if len(outcome.leaders) <= _TERM_LABELS:
+        if len(outcome.leaders) <= _MAX_TERM_LABELS:
             axes.text(at, row, text, fontsize=6, va="center", color=TEXT_COLOR, clip_on=True)
     axes.set_yticks(range(len(rows)), rows)
     axes.set_ylim(len(rows) - 0.4, -0.6)

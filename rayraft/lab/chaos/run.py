@@ -19,12 +19,12 @@ from rich.markup import escape
 
 from rayraft.lab.bench import stats
 from rayraft.lab.chaos import disks, sync_errors
+from rayraft.lab.chaos.admin import digests
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.machines import HEAD, BedError, Machines, RayOptions
 from rayraft.lab.chaos.nemesis import Injection, Nemesis
-from rayraft.lab.chaos.orders import digests
-from rayraft.lab.chaos.records import Seen
-from rayraft.lab.chaos.schedule import PLAIN, Fault, FaultKind, draw, repeat
+from rayraft.lab.chaos.records import NodeObservation
+from rayraft.lab.chaos.schedule import UNSHARDED_FAULTS, Fault, FaultKind, random_schedule, repeated_schedule
 from rayraft.lab.chaos.station import ClientPlan, in_thread
 from rayraft.lab.chaos.work import work_counts
 from rayraft.ray.settings import Settings
@@ -33,7 +33,7 @@ SMALL_DISK_BYTES: Final = 256 << 20
 # How long Ray nodes keep running without the head, and how long they can miss health checks before the head declares
 # them dead. The second timeout exceeds the longest partition plus Ray's reconnect time, but only slightly, because a
 # restarted machine gets its node back only after Ray has declared the previous Ray node dead.
-RAY: Final = {
+RAY_ENVIRONMENT: Final = {
     "RAY_gcs_rpc_server_reconnect_timeout_s": "600",
     "RAY_health_check_period_ms": "1000",
     "RAY_health_check_timeout_ms": "1500",
@@ -41,9 +41,9 @@ RAY: Final = {
 }
 WARM_UP_SECONDS: Final = 2.0
 POLL_SECONDS: Final = 0.25
-RATE_SECONDS: Final = 5.0  # the window for the throughput in the status line
-WRITERS: Final = frozenset({1, 2})  # the machines that run clients in a measurement; no fault affects both
-PEACE: Final = "no fault"  # the key in `Outcome.gaps` for the intervals between faults
+RATE_WINDOW_SECONDS: Final = 5.0  # the window for the throughput in the status line
+CLIENT_MACHINES: Final = frozenset({1, 2})  # the machines that run clients in a measurement; no fault affects both
+NO_FAULT: Final = "no fault"  # the key in `Outcome.gaps` for the intervals between faults
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class ChaosPlan:
     minutes: float = 2.0
     seed: int = 0
     machines: int = 5
-    kinds: tuple[FaultKind, ...] = PLAIN
+    kinds: tuple[FaultKind, ...] = UNSHARDED_FAULTS
     repeats: int | None = None  # measurement mode: inject each kind this many times instead of a random schedule
     pause_s: float = 0.0  # between a client's calls
     election_timeout: float = Settings().election_timeout
@@ -60,16 +60,20 @@ class ChaosPlan:
     shards: int | None = None  # the initial shard count; None for an unsharded object
 
     def faults(self) -> Iterable[Fault]:
-        return draw(self.seed, self.kinds) if self.repeats is None else repeat(self.seed, self.kinds, self.repeats)
+        return (
+            random_schedule(self.seed, self.kinds)
+            if self.repeats is None
+            else repeated_schedule(self.seed, self.kinds, self.repeats)
+        )
 
     def possible_faults(self) -> Iterable[Fault]:
         """Return the schedule without faults that cannot be injected here. Raise BedError if none remain."""
-        left_out = self.left_out()
+        left_out = self.unavailable_faults()
         if left_out.keys() >= set(self.kinds):
             raise BedError("; ".join(f"cannot inject {kind.value!r}: {why}" for kind, why in left_out.items()))
         return (fault for fault in self.faults() if fault.kind not in left_out)
 
-    def left_out(self) -> dict[FaultKind, str]:
+    def unavailable_faults(self) -> dict[FaultKind, str]:
         """Return the fault kinds that cannot be injected on this computer, with the reason for each."""
         reasons = {FaultKind.SYNC_FAILED: sync_errors.why_not(), FaultKind.POWER_LOST: disks.why_not()}
         return {kind: reason for kind, reason in reasons.items() if kind in self.kinds and reason is not None}
@@ -83,7 +87,7 @@ class ChaosPlan:
         return replace(settings, snapshot_entries=1_000, snapshot_trailing=200, digest_entries=500)
 
     @property
-    def works(self) -> bool:
+    def has_workers(self) -> bool:
         """Whether workers run. They would distort a measurement, and they do not exercise sharding."""
         return self.repeats is None and self.shards is None
 
@@ -94,16 +98,19 @@ class ChaosPlan:
         More clients would compete with the nodes for the shared CPUs.
         """
         if self.repeats is not None:
-            return ClientPlan(clients=1, pause_s=self.pause_s, machines=WRITERS)
+            return ClientPlan(clients=1, pause_s=self.pause_s, machines=CLIENT_MACHINES)
         return ClientPlan(pause_s=self.pause_s)
 
     def make_machines(self) -> Machines:
         """Return the machines for this plan, with the disks that its faults require."""
         small = {self.machines: SMALL_DISK_BYTES} if FaultKind.DISK_FULL in self.kinds else {}
         others = [i for i in range(1, self.machines + 1) if i != HEAD and i not in small]
-        loops = FaultKind.POWER_LOST in self.kinds and FaultKind.POWER_LOST not in self.left_out()
+        loops = FaultKind.POWER_LOST in self.kinds and FaultKind.POWER_LOST not in self.unavailable_faults()
         return Machines(
-            self.machines, ray=RayOptions(environment=RAY), disk_bytes=small, loop_disks=others if loops else ()
+            self.machines,
+            ray=RayOptions(environment=RAY_ENVIRONMENT),
+            disk_bytes=small,
+            loop_disks=others if loops else (),
         )
 
 
@@ -132,8 +139,8 @@ class Outcome:
     wrong_work: list[str] = field(default_factory=list)
 
     @property
-    def good(self) -> bool:
-        right = self.linearizable == "yes" and self.agree
+    def passed(self) -> bool:
+        right = self.linearizable == "yes" and self.replicas_agree
         return right and not (self.lost or self.repeated or self.wrong_work or self.recovery_errors)
 
     @property
@@ -141,12 +148,12 @@ class Outcome:
         return [f"{each.kind.value}: {each.recovery_error}" for each in self.injections if each.recovery_error]
 
     @property
-    def agree(self) -> bool:
+    def replicas_agree(self) -> bool:
         """Whether all replicas within each group have the same state."""
-        found: dict[str, set[tuple[int, str]]] = defaultdict(set)
+        by_group: dict[str, set[tuple[int, str]]] = defaultdict(set)
         for node, state in self.digests.items():
-            found[node.rpartition(".")[0]].add(state)
-        return bool(found) and all(len(states) == 1 for states in found.values())
+            by_group[node.rpartition(".")[0]].add(state)
+        return bool(by_group) and all(len(states) == 1 for states in by_group.values())
 
     @property
     def by_kind(self) -> dict[str, int]:
@@ -157,14 +164,14 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
     """Execute the plan and print its progress. Raise BedError if the machines or the group fail to start."""
     say = partial(console.print, highlight=False, soft_wrap=True)
     faults = plan.possible_faults()
-    for kind, reason in plan.left_out().items():
+    for kind, reason in plan.unavailable_faults().items():
         say(f"[yellow]skipping {kind.value!r}: {reason}[/]")
     with plan.make_machines() as machines:
         say(f"{plan.machines} machines are up; the Ray head node is on m1")
         group = Group(machines, sorted(machines.machines), plan.settings, plan.shards, by_label=True)
         group.start()
         group.start_stations(plan.client_plan)
-        if plan.works:
+        if plan.has_workers:
             group.start_workers()
         group.wait_until_whole()
         nemesis, origin = Nemesis(group), time.monotonic()
@@ -174,20 +181,20 @@ def run_chaos(plan: ChaosPlan, console: Console) -> Outcome:
             time.sleep(WARM_UP_SECONDS)
             for fault in faults:
                 say(f"[dim]{fault}[/]")
-                say(f"   {escape(str(nemesis.strike(fault)))}")
+                say(f"   {escape(str(nemesis.run_fault(fault)))}")
             end = time.monotonic()
         group.stop_stations()
         say("reading the final state and checking linearizability")
-        return _outcome(plan, group, nemesis.done, origin, end)
+        return _build_outcome(plan, group, nemesis.injections, origin, end)
 
 
 @contextlib.contextmanager
 def _polling(group: Group, console: Console, line: Callable[[], str]) -> Iterator[None]:
     """Read the journals in a background thread. On a terminal, show ``line()`` as a live status line."""
-    over, status = threading.Event(), console.status("Starting")
+    stop, status = threading.Event(), console.status("Starting")
 
     def poll() -> None:
-        while not over.wait(POLL_SECONDS):
+        while not stop.wait(POLL_SECONDS):
             group.poll()
             status.update(line())
 
@@ -196,28 +203,28 @@ def _polling(group: Group, console: Console, line: Callable[[], str]) -> Iterato
         try:
             yield
         finally:
-            over.set()
+            stop.set()
             thread.join()
 
 
 def _status_line(plan: ChaosPlan, group: Group, nemesis: Nemesis, origin: float) -> str:
-    now, acknowledged, fault = time.monotonic(), group.books.acknowledged, nemesis.under_way
+    now, acknowledged, fault = time.monotonic(), group.books.acknowledged, nemesis.current
     total = "" if plan.repeats is not None else f" of {plan.minutes * 60:.0f}"
-    recent = sum(1 for at, _ in acknowledged[-10_000:] if at > now - RATE_SECONDS) / RATE_SECONDS
+    recent = sum(1 for at, _ in acknowledged[-10_000:] if at > now - RATE_WINDOW_SECONDS) / RATE_WINDOW_SECONDS
     struck = f"[red]{fault.kind.label}[/] {fault.target}" if fault is not None else "[green]no fault[/]"
     return (
         f"[bold]{now - origin:.0f}{total} s[/]   {len(acknowledged):,} commands   {recent:,.0f}/s   "
-        f"{len(nemesis.done)} faults   {struck}\n{escape(group.explain())}"
+        f"{len(nemesis.injections)} faults   {struck}\n{escape(group.explain())}"
     )
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
 
 
-def _outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], origin: float, end: float) -> Outcome:
+def _build_outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], origin: float, end: float) -> Outcome:
     """Check the results of the group and the workers. The stations must have stopped."""
     verdict = group.verdict()
-    wrong_work = group.finish_work() if plan.works else []
+    wrong_work = group.finish_work() if plan.has_workers else []
     states = group.order(digests)
     times = sorted(at for at, _ in group.books.acknowledged if origin <= at <= end)
     gap, gap_at = longest_gap(times, origin, end)
@@ -247,7 +254,7 @@ def _outcome(plan: ChaosPlan, group: Group, done: Sequence[Injection], origin: f
             for node, state in nodes.items()
         },
         not_whole=sum(bool(each.missing) for each in done),
-        work=work_counts(group.worked) if plan.works else {},
+        work=work_counts(group.worked) if plan.has_workers else {},
         wrong_work=wrong_work,
     )
 
@@ -271,13 +278,13 @@ def gaps_by_kind(times: Sequence[float], done: Sequence[Injection]) -> dict[str,
     for earlier, later in pairwise(done):
         if 0.0 < earlier.whole < later.began:
             peace = times[: bisect_right(times, later.began)]  # the following gap belongs to the fault
-            gaps[PEACE].append(longest_gap(peace, earlier.whole, later.began)[0])
+            gaps[NO_FAULT].append(longest_gap(peace, earlier.whole, later.began)[0])
     return dict(gaps)
 
 
 def _leaders(group: Group, origin: float) -> list[tuple[float, int, int, int, int]]:
     """Return (time, term, node, machine, shard) for the first observation of each term's leader."""
-    first: dict[tuple[int, int], Seen] = {}
+    first: dict[tuple[int, int], NodeObservation] = {}
     for seen in sorted(group.seen, key=lambda seen: seen.at):
         if seen.role == "leader":
             first.setdefault((seen.group, seen.term), seen)

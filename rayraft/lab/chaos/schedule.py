@@ -22,10 +22,10 @@ class FaultKind(enum.Enum):
 
     def __new__(cls, name: str, shortest: float, longest: float) -> FaultKind:
         kind = object.__new__(cls)
-        kind._value_, kind.lasting = name, (shortest, longest)
+        kind._value_, kind.duration_range = name, (shortest, longest)
         return kind
 
-    lasting: tuple[float, float]
+    duration_range: tuple[float, float]
 
     LEADER_KILLED = "leader process killed", 1, 3
     FOLLOWER_KILLED = "follower process killed", 1, 3
@@ -74,11 +74,11 @@ _EXPLANATIONS: Final = {
 
 
 # Only a sharded object has keys that move between groups, and actors that host several nodes.
-SPREAD: Final = (FaultKind.HOST_KILLED, FaultKind.KEYS_MOVED, FaultKind.NODES_MOVED)
-PLAIN: Final = tuple(kind for kind in FaultKind if kind not in SPREAD)
+SHARDED_FAULTS: Final = (FaultKind.HOST_KILLED, FaultKind.KEYS_MOVED, FaultKind.NODES_MOVED)
+UNSHARDED_FAULTS: Final = tuple(kind for kind in FaultKind if kind not in SHARDED_FAULTS)
 # These can be injected during another fault, because a majority of five nodes remains.
-COMPANIONS: Final = (FaultKind.LEADER_KILLED, FaultKind.FOLLOWER_KILLED, FaultKind.LEADER_PAUSED)
-ALONE: Final = (
+OVERLAPPING_FAULTS: Final = (FaultKind.LEADER_KILLED, FaultKind.FOLLOWER_KILLED, FaultKind.LEADER_PAUSED)
+EXCLUSIVE_FAULTS: Final = (
     FaultKind.HEAD_KILLED,
     FaultKind.MEMBER_REPLACED,
     FaultKind.SCALED,
@@ -91,49 +91,49 @@ ALONE: Final = (
     FaultKind.NODES_MOVED,
 )
 # One of these is always injected during resharding.
-WHILE_KEYS_MOVE: Final = (
-    *COMPANIONS,
+FAULTS_DURING_RESHARDING: Final = (
+    *OVERLAPPING_FAULTS,
     FaultKind.HOST_KILLED,
     FaultKind.LEADER_CUT,
     FaultKind.FOLLOWER_CUT,
     FaultKind.MACHINE_KILLED,
 )
-ACCOMPANIED: Final = 0.25
+OVERLAP_PROBABILITY: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
     number: int
     kind: FaultKind
-    rest: float  # seconds without faults before this one
+    delay: float  # seconds without faults before this one
     seconds: float  # duration
     pick: int
-    companion: FaultKind | None = None
+    overlapping: FaultKind | None = None
 
     def __str__(self) -> str:
-        also = f", overlapping with {self.companion.label}" if self.companion else ""
-        return f"{self.number}. after {self.rest:.1f} s: {self.kind.label} for {self.seconds:.1f} s{also}"
+        also = f", overlapping with {self.overlapping.label}" if self.overlapping else ""
+        return f"{self.number}. after {self.delay:.1f} s: {self.kind.label} for {self.seconds:.1f} s{also}"
 
 
-def draw(seed: int, kinds: Sequence[FaultKind] = PLAIN) -> Iterator[Fault]:
+def random_schedule(seed: int, kinds: Sequence[FaultKind] = UNSHARDED_FAULTS) -> Iterator[Fault]:
     """Yield faults forever, in rounds that contain each kind once in random order."""
     rng = random.Random(seed)
     numbers = count(1)
     while True:
         for kind in rng.sample(kinds, len(kinds)):
-            rest, seconds, pick = rng.uniform(1, 4), rng.uniform(*kind.lasting), rng.randrange(1 << 30)
-            accompanied = rng.random() < ACCOMPANIED
-            companion = rng.choice(COMPANIONS)
-            chosen = companion if accompanied and kind not in ALONE else None
+            rest, seconds, pick = rng.uniform(1, 4), rng.uniform(*kind.duration_range), rng.randrange(1 << 30)
+            accompanied = rng.random() < OVERLAP_PROBABILITY
+            companion = rng.choice(OVERLAPPING_FAULTS)
+            chosen = companion if accompanied and kind not in EXCLUSIVE_FAULTS else None
             if kind is FaultKind.KEYS_MOVED:
-                chosen = rng.choice(WHILE_KEYS_MOVE)
+                chosen = rng.choice(FAULTS_DURING_RESHARDING)
             yield Fault(next(numbers), kind, rest, seconds, pick, chosen)
 
 
-def repeat(seed: int, kinds: Sequence[FaultKind], times: int) -> Iterator[Fault]:
+def repeated_schedule(seed: int, kinds: Sequence[FaultKind], times: int) -> Iterator[Fault]:
     """Yield each kind of fault ``times`` times, without overlapping faults, for measurement."""
     rng = random.Random(seed)
     numbers = count(1)
     for _ in range(times):
         for kind in kinds:
-            yield Fault(next(numbers), kind, 2.0, kind.lasting[0], rng.randrange(1 << 30))
+            yield Fault(next(numbers), kind, 2.0, kind.duration_range[0], rng.randrange(1 << 30))

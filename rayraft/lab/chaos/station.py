@@ -19,20 +19,20 @@ import ray
 import rayraft
 from rayraft.errors import CommandTimeout, NoSuchGroup, Overloaded, TooStale
 from rayraft.lab.chaos.machines import selector
-from rayraft.lab.chaos.records import Call, Journal, Seen
+from rayraft.lab.chaos.records import Call, Journal, NodeObservation
 from rayraft.lab.history import Kind, Operation
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.names import number_of, pauses
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.spread.cluster import groups_of
 
-STOP: Final = "stop"  # the clients stop when a file with this name exists
-KEYS: Final = 3  # keys of each type in use at a time
+STOP_FILE: Final = "stop"  # the clients stop when a file with this name exists
+KEYS_PER_TYPE: Final = 3  # keys of each type in use at a time
 ROTATION_SECONDS: Final = 2.0  # how long a key is used; histories are checked per key, and long ones are slow to check
 REPORT_SECONDS: Final = 0.1  # the interval between node reports
-SEARCH_SECONDS: Final = 2.0  # the interval between lookups of shards and their local nodes
-PAUSE_SECONDS: Final = 0.1  # the delay after a failed call
-SEARCH_PAUSES: Final = 0.1, 1.0  # the initial and maximum backoff between lookups of the group at the Ray head
+LOOKUP_INTERVAL_SECONDS: Final = 2.0  # the interval between lookups of shards and their local nodes
+RETRY_DELAY_SECONDS: Final = 0.1  # the delay after a failed call
+LOOKUP_BACKOFF: Final = 0.1, 1.0  # the initial and maximum backoff between lookups of the group at the Ray head
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class ClientPlan:
         return self.clients if self.machines is None or machine in self.machines else 0
 
 
-def start_on_each(machines: Sequence[int], kind: type, *arguments: Any) -> None:
+def start_on_each_machine(machines: Sequence[int], kind: type, *arguments: Any) -> None:
     """Start a detached actor on each machine. Ray restarts it after a crash, or when its machine is back."""
     actor = ray.remote(num_cpus=0, max_restarts=-1)(kind)
     options: dict[str, Any] = {"namespace": "rayraft-chaos", "lifetime": "detached"}
@@ -63,7 +63,7 @@ def start_on_each(machines: Sequence[int], kind: type, *arguments: Any) -> None:
 
 def connect(group: str, timeout_s: float) -> rayraft.Handle:
     """Connect to a group, retrying until the Ray head and the group respond."""
-    waits = pauses(*SEARCH_PAUSES)
+    waits = pauses(*LOOKUP_BACKOFF)
     while True:
         try:
             return rayraft.connect(group, timeout_s=timeout_s)
@@ -81,7 +81,7 @@ class Station:
     """The actor that runs a machine's clients and observer. A restarted machine gets new clients."""
 
     def __init__(self, machine: int, group: str, directory: Path, plan: ClientPlan) -> None:
-        self._group, self._machine, self._stop, self._plan = group, machine, directory / STOP, plan
+        self._group, self._machine, self._stop, self._plan = group, machine, directory / STOP_FILE, plan
         name = f"m{machine}-{secrets.token_hex(3)}"
         self._journal = Journal(directory / f"{name}.jsonl")
         for index in range(plan.clients_on(machine)):
@@ -95,7 +95,7 @@ class Station:
         rng, numbers = random.Random(client), count(1)
         with connect(self._group, self._plan.timeout_s) as handle:
             while not self._stop.exists():
-                self._record(client, *_choose(handle, f"{client}.{next(numbers)}", rng, reads))
+                self._record(client, *_choose_call(handle, f"{client}.{next(numbers)}", rng, reads))
                 time.sleep(self._plan.pause_s)
 
     def _record(self, client: str, kind: Kind, key: str, given: Any, call: Callable[[], Any]) -> None:
@@ -105,9 +105,9 @@ class Station:
         try:
             output = call()
         except Exception as error:
-            certain = _certain(error) or kind is Kind.READ
+            certain = _had_no_effect(error) or kind is Kind.READ
             self._journal.write(Call(time.monotonic(), operation, type(error).__name__, certain))
-            time.sleep(PAUSE_SECONDS)
+            time.sleep(RETRY_DELAY_SECONDS)
         else:
             ended = time.monotonic()
             self._journal.write(Call(ended, Operation(client, kind, key, given, output, begun, ended)))
@@ -122,21 +122,21 @@ class Station:
                 for group in groups_of(self._group):
                     if group not in watched or not watched[group].is_alive():
                         watched[group] = in_thread(self._observe_node, group)
-            time.sleep(SEARCH_SECONDS)
+            time.sleep(LOOKUP_INTERVAL_SECONDS)
 
     def _observe_node(self, group: str) -> None:
         actor: Any = None
-        waits = pauses(*SEARCH_PAUSES)
+        waits = pauses(*LOOKUP_BACKOFF)
         while not self._stop.exists():
             started = time.monotonic()
             try:
-                actor = actor or _find_own(group)
+                actor = actor or _find_local_node(group)
                 if actor is None:
-                    time.sleep(SEARCH_SECONDS if "#" in group else next(waits))
+                    time.sleep(LOOKUP_INTERVAL_SECONDS if "#" in group else next(waits))
                     continue
                 report = ray.get(actor.report.remote(), timeout=2.0)
-                self._journal.write(_seen(report, self._machine, number_of(group)))
-                waits = pauses(*SEARCH_PAUSES)
+                self._journal.write(_to_observation(report, self._machine, number_of(group)))
+                waits = pauses(*LOOKUP_BACKOFF)
                 time.sleep(max(0.0, REPORT_SECONDS - (time.monotonic() - started)))
             except NoSuchGroup:
                 return
@@ -145,7 +145,7 @@ class Station:
                 time.sleep(next(waits))
 
 
-def _find_own(group: str) -> Any:
+def _find_local_node(group: str) -> Any:
     """Return the actor of the newest node on this machine, or None if there is no node."""
     cluster = find_cluster(group)
     reports = [report for report in cluster.reports(2.0).values() if isinstance(report, NodeReport)]
@@ -153,20 +153,20 @@ def _find_own(group: str) -> Any:
     return cluster.actor(max(own)) if own else None
 
 
-def _seen(report: NodeReport, machine: int, group: int) -> Seen:
+def _to_observation(report: NodeReport, machine: int, group: int) -> NodeObservation:
     fields: dict[str, Any] = {"error": str(report.error or ""), "group": group}
     if (replica := report.replica) is not None:
         fields |= {name: getattr(replica, name) for name in ("role", "term", "leader", "serves", "commit", "applied")}
         fields |= {"last": replica.last_index, "voters": list(replica.configuration.voters)}
-    return Seen(time.monotonic(), machine, report.node_id, report.pid, report.state.value, **fields)
+    return NodeObservation(time.monotonic(), machine, report.node_id, report.pid, report.state.value, **fields)
 
 
-def _choose(
+def _choose_call(
     handle: rayraft.Handle, token: str, rng: random.Random, reads: bool
 ) -> tuple[Kind, str, Any, Callable[[], Any]]:
     """Choose a call on one of the current keys. All clients rotate to new keys at the same time."""
     epoch = int(time.monotonic() / ROTATION_SECONDS)
-    which = f"{epoch}.{rng.randrange(KEYS)}"
+    which = f"{epoch}.{rng.randrange(KEYS_PER_TYPE)}"
     register, number, items = f"register-{which}", f"number-{which}", f"list-{which}"
     match rng.choices(("append", "increment", "put", "swap", "read"), (4, 2, 1, reads, 3 * reads))[0]:
         case "append":
@@ -186,6 +186,6 @@ def _choose(
             return Kind.READ, key, None, lambda: reader.get(key)
 
 
-def _certain(error: Exception) -> bool:
+def _had_no_effect(error: Exception) -> bool:
     """Return whether the failed call has not taken effect and never will."""
     return isinstance(error, Overloaded | TooStale) or (isinstance(error, CommandTimeout) and error.outcome_known)

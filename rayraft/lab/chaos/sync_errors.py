@@ -8,10 +8,10 @@ import subprocess
 import threading
 from typing import Final
 
-TRACED_SECONDS: Final = 20  # strace detaches if the process does not sync within this time
+TRACE_TIMEOUT_SECONDS: Final = 20  # strace detaches if the process does not sync within this time
 # If the process exits just as strace detaches, strace hangs and blocks the exit, so it must then be killed.
-_LIMITED: Final = ("timeout", "--kill-after=1", f"{TRACED_SECONDS}")
-_EVERY_CALL: Final = ("-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO:when=1")
+_TIMEOUT_COMMAND: Final = ("timeout", "--kill-after=1", f"{TRACE_TIMEOUT_SECONDS}")
+_STRACE_INJECT_OPTIONS: Final = ("-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO:when=1")
 
 
 def why_not() -> str | None:
@@ -26,23 +26,25 @@ def fail_next_sync(pid: int) -> threading.Event:
     """
     threads = os.listdir(f"/proc/{pid}/task")
     tracer = subprocess.Popen(
-        [*_LIMITED, "strace", "-p", ",".join(threads), *_EVERY_CALL],
+        [*_TIMEOUT_COMMAND, "strace", "-p", ",".join(threads), *_STRACE_INJECT_OPTIONS],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
         text=True,
     )
     assert tracer.stderr is not None
-    said = [tracer.stderr.readline() for _ in threads]  # one attach message per thread; a thread may have exited
-    if not any("attached" in line for line in said):
+    attach_messages = [
+        tracer.stderr.readline() for _ in threads
+    ]  # one attach message per thread; a thread may have exited
+    if not any("attached" in line for line in attach_messages):
         tracer.wait()
-        raise OSError(f"process {pid} cannot be traced: {said[0].strip()}")
+        raise OSError(f"process {pid} cannot be traced: {attach_messages[0].strip()}")
     failed = threading.Event()
-    threading.Thread(target=_follow, args=(tracer, failed), name="failing-sync", daemon=True).start()
+    threading.Thread(target=_detach_after_failure, args=(tracer, failed), name="failing-sync", daemon=True).start()
     return failed
 
 
-def _follow(tracer: subprocess.Popen[str], failed: threading.Event) -> None:
+def _detach_after_failure(tracer: subprocess.Popen[str], failed: threading.Event) -> None:
     """Detach from the process after the first failed sync."""
     with tracer:
         assert tracer.stderr is not None

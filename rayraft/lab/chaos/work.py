@@ -23,20 +23,20 @@ from typing import Any, Final
 import rayraft
 from rayraft.errors import CommandTimeout, RayraftError
 from rayraft.lab.chaos.machines import selector
-from rayraft.lab.chaos.records import Journal, Worked
-from rayraft.lab.chaos.station import STOP, connect, in_thread, start_on_each
+from rayraft.lab.chaos.records import Journal, WorkRecord
+from rayraft.lab.chaos.station import STOP_FILE, connect, in_thread, start_on_each_machine
 
 GROUP: Final = "chaos-coordinator"
 NODES: Final = 3
 LOCK, JOBS, LEDGER = "one", "jobs", "ledger"
-PARTS: Final = 20  # batch parts registered at a time
-DEATH: Final = 0.01  # the probability that a worker crashes in the middle of a task
+PARTS_PER_BATCH: Final = 20  # batch parts registered at a time
+CRASH_PROBABILITY: Final = 0.01  # the probability that a worker crashes in the middle of a task
 STEPS, RUN_EVERY = 4, 5.0  # steps per run, and seconds between the runs that a worker starts
 TTL: Final = 20.0  # keeps a powered-off machine from blocking all the others
 PAUSE_SECONDS: Final = 0.05
 TIMEOUT_SECONDS: Final = 10.0
-REST_SECONDS: Final = 180.0  # the timeout for the remaining work; the claims of dead workers expire within it
-COUNTED: Final = {
+DRAIN_TIMEOUT_SECONDS: Final = 180.0  # the timeout for the remaining work; the claims of dead workers expire within it
+ACTION_LABELS: Final = {
     "locked": "locks taken",
     "put": "jobs put",
     "done": "jobs and parts done",
@@ -48,7 +48,7 @@ COUNTED: Final = {
 @rayraft.step
 def draw(_: int) -> int:
     """Return a different value on each execution, or occasionally crash."""
-    if random.random() < DEATH:
+    if random.random() < CRASH_PROBABILITY:
         os.kill(os.getpid(), signal.SIGKILL)
     return secrets.randbits(62)
 
@@ -63,7 +63,7 @@ def run_steps(name: str, directory: Path) -> None:
         if number == STEPS // 2:
             rayraft.sleep(2)
         drawn = draw(number)
-        _journal_in(directory).write(Worked(time.monotonic(), "", "saw", f"step {number} of {name}", drawn))
+        _journal_in(directory).write(WorkRecord(time.monotonic(), "", "saw", f"step {number} of {name}", drawn))
 
 
 class Worker:
@@ -71,7 +71,7 @@ class Worker:
 
     def __init__(self, machine: int, directory: Path) -> None:
         self._name = f"work-m{machine}-{secrets.token_hex(3)}"
-        self._journal, self._stop = Journal(directory / f"{self._name}.jsonl"), directory / STOP
+        self._journal, self._stop = Journal(directory / f"{self._name}.jsonl"), directory / STOP_FILE
         self._rng = random.Random(self._name)
         self._count, self._next_run = 0, 0.0
         in_thread(self._work)
@@ -83,21 +83,21 @@ class Worker:
             self._put,
             self._do_job,
             self._do_part,
-            self._start,
+            self._start_run,
         ]
         while not self._stop.exists():
             try:
                 self._rng.choice(deeds)(coord)
             except (RayraftError, queue.Empty) as error:
-                self._note("error", type(error).__name__)
+                self._record("error", type(error).__name__)
             time.sleep(PAUSE_SECONDS)
 
-    def _note(self, deed: str, what: str = "", token: int = 0, began: float = 0.0) -> None:
-        self._journal.write(Worked(time.monotonic(), self._name, deed, what, token, began))
+    def _record(self, deed: str, what: str = "", token: int = 0, began: float = 0.0) -> None:
+        self._journal.write(WorkRecord(time.monotonic(), self._name, deed, what, token, began))
 
-    def _may_die(self) -> None:
-        if self._rng.random() < DEATH:
-            self._note("died")
+    def _maybe_crash(self) -> None:
+        if self._rng.random() < CRASH_PROBABILITY:
+            self._record("died")
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _lock(self, coord: rayraft.Handle) -> None:
@@ -106,69 +106,71 @@ class Worker:
             return
         with held:
             began = time.monotonic()
-            self._may_die()
+            self._maybe_crash()
             time.sleep(self._rng.uniform(0.0, 0.01))
             if not held.lost.is_set():
-                self._note("locked", LOCK, held.token, began)
+                self._record("locked", LOCK, held.token, began)
 
     def _put(self, coord: rayraft.Handle) -> None:
         self._count += 1
         job = f"{self._name}.{self._count}"
-        self._note("puts", job)
+        self._record("puts", job)
         rayraft.Queue(coord, JOBS).put(job)
-        self._note("put", job)
+        self._record("put", job)
 
     def _do_job(self, coord: rayraft.Handle) -> None:
         job = rayraft.Queue(coord, JOBS, ttl=TTL).take(timeout=1.0)
-        self._may_die()
+        self._maybe_crash()
         self._finish(job, f"job {job.value}")
 
     def _do_part(self, coord: rayraft.Handle) -> None:
         epoch = int(time.monotonic() / 5.0)
-        work = rayraft.Progress(coord, LEDGER, items=[f"{epoch}.{number}" for number in range(PARTS)], ttl=TTL)
+        work = rayraft.Progress(
+            coord, LEDGER, items=[f"{epoch}.{number}" for number in range(PARTS_PER_BATCH)], ttl=TTL
+        )
         if work.counts()["todo"] and (part := work.take()) is not None:
-            self._may_die()
+            self._maybe_crash()
             self._finish(part, f"part {part.key}")
 
-    def _start(self, coord: rayraft.Handle) -> None:
+    def _start_run(self, coord: rayraft.Handle) -> None:
         if time.monotonic() >= self._next_run:
             self._count, self._next_run = self._count + 1, time.monotonic() + RUN_EVERY
             name = f"{self._name}.{self._count}"
             rayraft.Flow(coord, name, run_steps, name, self._stop.parent).start()
-            self._note("started", name)
+            self._record("started", name)
 
     def _finish(self, task: Any, what: str) -> None:
-        self._note("finishes", what)
+        self._record("finishes", what)
         try:
             done = task.done()
         except CommandTimeout:  # the acknowledgment may have taken effect, or still may
             return
-        self._note("done" if done else "lost", what)
+        self._record("done" if done else "lost", what)
 
 
-def work_counts(records: Sequence[Worked]) -> dict[str, int]:
-    found = Counter(record.deed for record in records)
-    return {name: found[deed] for deed, name in COUNTED.items()}
+def work_counts(records: Sequence[WorkRecord]) -> dict[str, int]:
+    counts = Counter(record.deed for record in records)
+    return {name: counts[deed] for deed, name in ACTION_LABELS.items()}
 
 
-def work_problems(records: Sequence[Worked], left: Sequence[str]) -> list[str]:
+def work_problems(records: Sequence[WorkRecord], remaining: Sequence[str]) -> list[str]:
     """Return all violations. ``remaining`` lists the jobs that were still queued at the end and drained then."""
     deeds = defaultdict[str, list[str]](list)
     for record in records:
         deeds[record.deed].append(record.what)
     done, finishing = Counter(deeds["done"]), set(deeds["finishes"])
-    found = [f"{what} was acknowledged {times} times" for what, times in done.items() if times > 1]
-    found += [f"job {job} was done but still in the queue" for job in left if done[f"job {job}"]]
-    lost = {f"job {job}" for job in deeds["put"]} - finishing - {f"job {job}" for job in left}
-    found += [f"{job} was lost" for job in sorted(lost)]
+    problems = [f"{what} was acknowledged {times} times" for what, times in done.items() if times > 1]
+    problems += [f"job {job} was done but still in the queue" for job in remaining if done[f"job {job}"]]
+    lost = {f"job {job}" for job in deeds["put"]} - finishing - {f"job {job}" for job in remaining}
+    problems += [f"{job} was lost" for job in sorted(lost)]
     results = Counter(what for what, _ in {(each.what, each.token) for each in records if each.deed == "saw"})
-    found += [f"{what} had {count} results" for what, count in results.items() if count > 1]
-    found += [f"run {run} did not finish" for run in deeds["started"] if not results[f"step {STEPS - 1} of {run}"]]
+    problems += [f"{what} had {count} results" for what, count in results.items() if count > 1]
+    problems += [f"run {run} did not finish" for run in deeds["started"] if not results[f"step {STEPS - 1} of {run}"]]
     locked = sorted((record for record in records if record.deed == "locked"), key=lambda each: each.token)
     for earlier, later in pairwise(locked):
         if earlier.token == later.token or earlier.at > later.began:
-            found.append(f"{earlier.worker} and {later.worker} held the lock at the same time")
-    return found
+            problems.append(f"{earlier.worker} and {later.worker} held the lock at the same time")
+    return problems
 
 
 # --- functions that run on a machine ----------------------------------------------------------------------------------
@@ -184,18 +186,18 @@ def start_workers(machines: Sequence[int], data: Path, directory: Path) -> None:
         settings=rayraft.Settings(rebuild_after=2.0, snapshot_entries=1_000, snapshot_trailing=200),
         start_timeout_s=300,
     ).close()
-    start_on_each(machines, Worker, directory)
+    start_on_each_machine(machines, Worker, directory)
 
 
 def finish_work() -> list[str]:
     """Drain the remaining work, and return the jobs that were still queued. Raise RayraftError on timeout."""
     coord = rayraft.connect(GROUP, timeout_s=60)
-    jobs, found = rayraft.Queue(coord, JOBS), list[str]()
-    deadline = time.monotonic() + REST_SECONDS
+    jobs, remaining = rayraft.Queue(coord, JOBS), list[str]()
+    deadline = time.monotonic() + DRAIN_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         try:
             with jobs.take(timeout=1.0) as job:
-                found.append(job.value)
+                remaining.append(job.value)
         except queue.Empty:
             if not jobs.taken():
                 break
@@ -209,4 +211,4 @@ def finish_work() -> list[str]:
     counts = rayraft.Progress(coord, LEDGER).counts()
     if jobs.qsize() or jobs.taken() or counts["todo"] or counts["doing"]:
         raise RayraftError(f"work remains: {jobs.qsize()} jobs queued, {jobs.taken()} in progress, parts {counts}")
-    return found
+    return remaining

@@ -11,14 +11,14 @@ from typing import Final
 
 ROOT: Final = Path("/sys/fs/cgroup")
 PERIOD_US: Final = 20_000  # short, so that a throttled process does not stall for long
-REMOVE_SECONDS: Final = 5.0  # how long to wait for a cgroup's last processes to exit
+REMOVE_TIMEOUT_SECONDS: Final = 5.0  # how long to wait for a cgroup's last processes to exit
 
 
 def _directory(name: str) -> Path:
     return (ROOT if (ROOT / "cgroup.controllers").exists() else ROOT / "cpu") / name
 
 
-def why_not() -> str:
+def unavailable_reason() -> str:
     """Return the reason why CPU limits are unavailable on this computer, or an empty string."""
     if os.geteuid() != 0:
         return "cgroups require root"
@@ -44,7 +44,7 @@ def limit(name: str, cores: float, processes: Iterable[int]) -> None:
 
 def remove(prefix: str) -> None:
     """Remove the cgroups whose names start with ``prefix``, once their processes have exited."""
-    deadline = time.monotonic() + REMOVE_SECONDS
+    deadline = time.monotonic() + REMOVE_TIMEOUT_SECONDS
     for directory in _directory("").glob(f"{prefix}*"):
         while directory.exists() and time.monotonic() < deadline:
             with contextlib.suppress(OSError):

@@ -26,7 +26,7 @@ NAME: Final = "chaos"
 RESHARD_SECONDS: Final = 200.0
 
 
-def _find() -> Cluster | ShardedCluster:
+def _find_cluster() -> Cluster | ShardedCluster:
     return ShardedCluster(NAME) if shards_in(list_groups(), NAME) else find_cluster(NAME)
 
 
@@ -56,7 +56,7 @@ def replace_member(group: str, node: int, machine: str) -> int:
     return find_cluster(group).replace_node(node, machine=machine, timeout_s=100)
 
 
-def replaced_or_done(group: str, node: int, machine: str) -> None:
+def replace_if_member(group: str, node: int, machine: str) -> None:
     """Replace ``node`` if it is still a member. This completes a replacement that was interrupted."""
     if node in find_cluster(group).configuration().members():
         replace_member(group, node, machine)
@@ -79,18 +79,18 @@ def transfer_leadership(group: str, to: int) -> None:
 
 
 def scale_to(nodes: int) -> None:
-    _find().scale(nodes, timeout_s=200)
+    _find_cluster().scale(nodes, timeout_s=200)
 
 
 def restart_nodes() -> None:
-    _find().restart_nodes(timeout_s=200)
+    _find_cluster().restart_nodes(timeout_s=200)
 
 
 def upgrade_class() -> str:
     """Upgrade the object to the other version of its class, and return the class name and version number."""
     reports = [report for group in _groups() for report in group.reports().values() if isinstance(report, NodeReport)]
     other = VERSIONS[(max(report.version for report in reports) + 1) % len(VERSIONS)]
-    return f"{other.__name__}, version {_find().upgrade(other)}"
+    return f"{other.__name__}, version {_find_cluster().upgrade(other)}"
 
 
 def reshard(shards: int) -> None:
@@ -109,27 +109,27 @@ def rebalance() -> int:
     return ShardedCluster(NAME).rebalance(timeout_s=RESHARD_SECONDS)
 
 
-def wait_until_tidy() -> None:
+def wait_until_no_leftovers() -> None:
     """Wait until there are no learners or leftover actors. Raise BedError on timeout."""
 
     def tidy() -> bool:
         clusters = _groups()
-        found = [(cluster.configuration(), sorted(cluster.nodes)) for cluster in clusters]
-        return not any(each.learners or nodes != sorted(each.voters) for each, nodes in found)
+        memberships = [(cluster.configuration(), sorted(cluster.nodes)) for cluster in clusters]
+        return not any(each.learners or nodes != sorted(each.voters) for each, nodes in memberships)
 
     wait_for(tidy, 100.0, "an interrupted operation left learners or extra nodes behind", every_s=0.5)
 
 
 def digests() -> dict[int, dict[int, tuple[int, str]]]:
     """Return (applied index, state digest) by shard and node. The clients must have stopped."""
-    found = {}
+    by_shard = {}
     for group in _groups():
         with contextlib.suppress(StateDiverged, CommandTimeout):  # the digests reveal any mismatch
             group.wait_until_equal(60)
-        found[number_of(group.name)] = group.digests()
-    return found
+        by_shard[number_of(group.name)] = group.digests()
+    return by_shard
 
 
-def read_everything() -> dict[str, Any]:
+def read_final_state() -> dict[str, Any]:
     with rayraft.connect(NAME, timeout_s=60) as handle:
         return dict(handle.scan())
