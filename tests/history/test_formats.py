@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 
 from rayraft.errors import BadHistory
 from rayraft.lab.history import History, Kind, Operation, Verdict, check
-from rayraft.lab.history.formats import VERSION, _Header, parse, read
+from rayraft.lab.history.formats import VERSION, _NativeHeader, parse, read
 from rayraft.lab.history.models import KeyValueEntry, Model, Register, Text
 from tests.history import support
 from tests.history.support import histories
@@ -106,7 +106,7 @@ def test_our_own() -> None:
 
 def write(path: Path, history: History, model: Model) -> None:
     """Write a history in rayraft's own format."""
-    path.write_bytes(msgspec.json.Encoder().encode_lines([_Header(VERSION, model.name), *history.operations]))
+    path.write_bytes(msgspec.json.Encoder().encode_lines([_NativeHeader(VERSION, model.name), *history.operations]))
 
 
 @settings(max_examples=50, suppress_health_check=[HealthCheck.function_scoped_fixture])

@@ -38,7 +38,7 @@ def many_histories(history: History) -> None:
 
 def real_time_is_ignored(patch: Patch) -> None:
     def mutant(self: _Search, here: _Configuration) -> Iterator[tuple[int, Operation]]:
-        rest = enumerate(self._closed[here.low :])
+        rest = enumerate(self._completed[here.prefix_length :])
         return ((place, one) for place, one in rest if not here.done >> place & 1)
 
     patch.setattr(_Search, "_candidates", mutant)
@@ -86,21 +86,21 @@ def unknown_operations_certainly_happened(patch: Patch) -> None:
 
 
 def unknown_operations_never_happened(patch: Patch) -> None:
-    patch.setattr(_Search, "_with_unknown", lambda self, here, bound: iter(()))
+    patch.setattr(_Search, "_unknown_successors", lambda self, here, bound: iter(()))
 
 
 def unknown_operations_happen_again_and_again(patch: Patch) -> None:
-    with_unknown = _Search._with_unknown
+    with_unknown = _Search._unknown_successors
 
     def mutant(self: _Search, here: _Configuration, bound: float) -> Iterator[_Configuration]:
-        return (found._replace(used=here.used) for found in with_unknown(self, here, bound))
+        return (found._replace(used_unknown=here.used_unknown) for found in with_unknown(self, here, bound))
 
-    patch.setattr(_Search, "_with_unknown", mutant)
+    patch.setattr(_Search, "_unknown_successors", mutant)
 
 
 def unknown_operations_precede_their_invocation(patch: Patch) -> None:
-    with_unknown = _Search._with_unknown
-    patch.setattr(_Search, "_with_unknown", lambda self, here, _: with_unknown(self, here, float("inf")))
+    with_unknown = _Search._unknown_successors
+    patch.setattr(_Search, "_unknown_successors", lambda self, here, _: with_unknown(self, here, float("inf")))
 
 
 def unknown_reads_count(patch: Patch) -> None:
@@ -109,7 +109,7 @@ def unknown_reads_count(patch: Patch) -> None:
 
 def writes_do_not_wait_for_each_other(patch: Patch) -> None:
     """Writes are treated like reads: the first one that fits is taken, and no other choice is tried."""
-    patch.setattr(Operation, "only_reads", property(lambda self: self.kind in (Kind.READ, Kind.WRITE)))
+    patch.setattr(Operation, "is_read_only", property(lambda self: self.kind in (Kind.READ, Kind.WRITE)))
 
 
 def a_refused_exchange_is_taken_for_an_exchange(patch: Patch) -> None:
@@ -188,7 +188,7 @@ def test_the_checks_pass_without_a_bug() -> None:
 )
 def test_the_anomalies_catch(plant: Callable[[Patch], None], monkeypatch: Patch) -> None:
     plant(monkeypatch)
-    monkeypatch.setattr(checker, "decide", lambda operations, initial: None)  # which needs no search
+    monkeypatch.setattr(checker, "check_zones", lambda operations, initial: None)  # which needs no search
     with pytest.raises(AssertionError):
         every_pair()
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from rayraft.lab.history import History, Operation, Verdict, check, zones
 from rayraft.lab.history.checker import Limits, _Search
 from rayraft.lab.history.models import Register
-from rayraft.lab.history.zones import _Cluster, _fit, decide
+from rayraft.lab.history.zones import _Cluster, _zones_are_consistent, check_zones
 from tests.history.support import OPEN, brute_force, cas, read, write
 
 TIMES = st.integers(0, 12)
@@ -43,7 +43,7 @@ def agrees_with_the_search(examples: int = 400) -> None:
     @settings(max_examples=examples, derandomize=True, deadline=None, database=None, phases=[Phase.generate])
     @given(registers())
     def check_one(operations: list[Operation]) -> None:
-        assert decide(operations, None) == by_search(operations)
+        assert check_zones(operations, None) == by_search(operations)
 
     check_one()
 
@@ -55,7 +55,7 @@ def test_it_agrees_with_the_search() -> None:
 @settings(max_examples=150, deadline=None)
 @given(registers(most=5))
 def test_it_agrees_with_trying_every_order(operations: list[Operation]) -> None:
-    assert decide(operations, None) == brute_force(History(operations))
+    assert check_zones(operations, None) == brute_force(History(operations))
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_it_agrees_with_trying_every_order(operations: list[Operation]) -> None:
     ],
 )
 def test_what_it_can_not_tell_is_left_to_the_search(operations: list[Operation]) -> None:
-    assert decide(operations, None) is None
+    assert check_zones(operations, None) is None
 
 
 def test_a_hot_key_is_decided_where_the_search_gives_up() -> None:
@@ -99,13 +99,17 @@ def forward_zones_may_overlap(patch: pytest.MonkeyPatch) -> None:
     def fit(clusters: list[_Cluster]) -> bool:
         backward = [each for each in clusters if each.returned >= each.invoked]
         forward = [each for each in clusters if each.returned < each.invoked]
-        return all(_fit([one, *backward]) for one in forward) if forward else True
+        return all(_zones_are_consistent([one, *backward]) for one in forward) if forward else True
 
-    patch.setattr(zones, "_fit", fit)
+    patch.setattr(zones, "_zones_are_consistent", fit)
 
 
 def backward_zones_may_lie_anywhere(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(zones, "_fit", lambda clusters: _fit([each for each in clusters if each.returned < each.invoked]))
+    patch.setattr(
+        zones,
+        "_zones_are_consistent",
+        lambda clusters: _zones_are_consistent([each for each in clusters if each.returned < each.invoked]),
+    )
 
 
 def a_read_may_precede_its_write(patch: pytest.MonkeyPatch) -> None:
@@ -117,7 +121,7 @@ def a_read_may_precede_its_write(patch: pytest.MonkeyPatch) -> None:
 
 
 def writes_without_an_answer_have_ended(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(zones, "_end", lambda one: one.invoked if one.returned is None else one.returned)
+    patch.setattr(zones, "_return_time", lambda one: one.invoked if one.returned is None else one.returned)
 
 
 @pytest.mark.parametrize(

@@ -28,13 +28,13 @@ from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple
 
 from rayraft.lab.history.models import Model, State
-from rayraft.lab.history.operations import History, Operation, show
-from rayraft.lab.history.zones import decide
+from rayraft.lab.history.operations import History, Operation, format_value
+from rayraft.lab.history.zones import check_zones
 
-SHOWN_PREFIX: Final = 8  # trailing operations of the longest prefix that an explanation shows
-SHOWN_VIOLATIONS: Final = 3
-POSSIBLE: Final = 6  # maximum number of expected outputs in an explanation
-POSSIBLE_FROM: Final = 100_000  # maximum number of configurations scanned for those outputs
+MAX_SHOWN_PREFIX: Final = 8  # trailing operations of the longest prefix that an explanation shows
+MAX_SHOWN_VIOLATIONS: Final = 3
+MAX_EXPECTED_OUTPUTS: Final = 6  # maximum number of expected outputs in an explanation
+MAX_SCANNED_CONFIGURATIONS: Final = 100_000  # maximum number of configurations scanned for those outputs
 
 
 class Verdict(enum.Enum):
@@ -64,14 +64,14 @@ class Violation:
 
     def __str__(self) -> str:
         first, *others = self.stuck
-        last = self.prefix[-SHOWN_PREFIX:]
+        last = self.prefix[-MAX_SHOWN_PREFIX:]
         lines = [
             f"key {self.key!r}: {first}",
-            f"  cannot be linearized; expected {' or '.join(map(show, self.possible))}",
+            f"  cannot be linearized; expected {' or '.join(map(format_value, self.possible))}",
             f"  longest linearization: {len(self.prefix)} operations ({self.unplaced} remaining)",
             *(["    ..."] if len(last) < len(self.prefix) else []),
             *(f"    {operation}" for operation in last),
-            f"  after which the value is {show(self.state)}",
+            f"  after which the value is {format_value(self.state)}",
         ]
         if others:
             lines += ["  and none of these can come next either", *(f"    {operation}" for operation in others)]
@@ -99,7 +99,7 @@ class Report:
 
     def explain(self) -> str:
         """Describe the violations and undecided keys. Return an empty string if there are none."""
-        lines = [str(violation) for violation in self.violations[:SHOWN_VIOLATIONS]]
+        lines = [str(violation) for violation in self.violations[:MAX_SHOWN_VIOLATIONS]]
         if len(self.violations) > len(lines):
             lines.append(f"and {len(self.violations) - len(lines)} more keys that are not linearizable")
         lines += (f"key {key!r}: undecided because the search reached its limits" for key in self.undecided)
@@ -111,14 +111,14 @@ def check(history: History, model: Model, limits: Limits | None = None) -> Repor
     report, limits = Report(operations=len(history)), limits or Limits()
     for key, operations in history.by_key().items():
         report.keys += 1
-        fits = decide(operations, model.initial)
-        if fits:
+        linearizable = check_zones(operations, model.initial)
+        if linearizable:
             continue
         search = _Search(operations, model, limits)
         verdict = search.run()
         report.steps += search.steps
         # If ``linearizable`` is False, the search ran only to produce an explanation.
-        if fits is False or verdict is Verdict.VIOLATED:
+        if linearizable is False or verdict is Verdict.VIOLATED:
             report.violations.append(search.explain(key))
         elif verdict is Verdict.UNDECIDED:
             report.undecided.append(key)
@@ -126,16 +126,16 @@ def check(history: History, model: Model, limits: Limits | None = None) -> Repor
 
 
 class _Configuration(NamedTuple):
-    low: int  # length of the fully linearized prefix
+    prefix_length: int  # length of the fully linearized prefix
     done: int  # bitset of the linearized operations after that prefix
-    used: int  # bitset of the linearized operations with unknown outcome
+    used_unknown: int  # bitset of the linearized operations with unknown outcome
     state: State
     parent: _Configuration | None  # kept for the explanation
-    by: Operation | None
+    last_operation: Operation | None
 
     @property
     def depth(self) -> int:
-        return self.low + self.done.bit_count()
+        return self.prefix_length + self.done.bit_count()
 
 
 class _Search:
@@ -144,49 +144,49 @@ class _Search:
     def __init__(self, operations: list[Operation], model: Model, limits: Limits) -> None:
         self._apply = model.apply
         self._limits = limits
-        self._closed = sorted((one for one in operations if not one.is_open), key=attrgetter("invoked"))
-        self._unknown = _groups(one for one in operations if one.is_open and not one.only_reads)
+        self._completed = sorted((one for one in operations if not one.is_open), key=attrgetter("invoked"))
+        self._unknown = _group_identical(one for one in operations if one.is_open and not one.is_read_only)
         self._seen: dict[tuple[int, int, State], list[int]] = {}
-        self._kept = 0
+        self._cache_size = 0
         self._deepest = _Configuration(0, 0, 0, model.initial, None, None)
         self.steps = 0
 
     def run(self) -> Verdict:
-        goal, limits = len(self._closed), self._limits
+        goal, limits = len(self._completed), self._limits
         stack = [self._deepest]
         while stack:
             here = stack.pop()
-            if here.low == goal:
+            if here.prefix_length == goal:
                 return Verdict.LINEARIZABLE
             if not self._is_new(here):
                 continue
-            if self.steps >= limits.steps or self._kept >= limits.configurations:
+            if self.steps >= limits.steps or self._cache_size >= limits.configurations:
                 return Verdict.UNDECIDED
             if here.depth > self._deepest.depth:
                 self._deepest = here
-            stack.extend(self._next(here))
+            stack.extend(self._successors(here))
         return Verdict.VIOLATED
 
     def _is_new(self, here: _Configuration) -> bool:
         """Cache a configuration. Return False if a visited configuration subsumes it."""
-        key = here.low, here.done, here.state
+        key = here.prefix_length, here.done, here.state
         seen = self._seen.get(key)
         if seen is None:
-            self._seen[key] = [here.used]
-        elif any(used & here.used == used for used in seen):
+            self._seen[key] = [here.used_unknown]
+        elif any(used & here.used_unknown == used for used in seen):
             return False
         else:
-            seen.append(here.used)
-        self._kept += 1
+            seen.append(here.used_unknown)
+        self._cache_size += 1
         return True
 
-    def _next(self, here: _Configuration) -> list[_Configuration]:
+    def _successors(self, here: _Configuration) -> list[_Configuration]:
         """Return the successor configurations, the most promising last.
 
         The operation that returns first must precede all later invocations, so successors that let it be linearized are
         tried first. The others follow in order of return, and operations with an unknown outcome come last.
         """
-        found: list[tuple[float, _Configuration]] = []
+        successors: list[tuple[float, _Configuration]] = []
         urgent: Operation | None = None
         bound = float("inf")
         for position, operation in self._candidates(here):
@@ -196,14 +196,14 @@ class _Search:
             self.steps += 1
             state, output = self._apply(here.state, operation)
             if output == operation.output:
-                step = _with(here, position, state, operation)
-                if operation.only_reads:
-                    return [step]
-                found.append((operation.returned, step))
-        found.sort(key=itemgetter(0))
-        further = [configuration for _, configuration in found]
-        further.extend(self._with_unknown(here, bound))
-        if urgent is not None and not any(one.by is urgent for one in further):
+                successor = _extend(here, position, state, operation)
+                if operation.is_read_only:
+                    return [successor]
+                successors.append((operation.returned, successor))
+        successors.sort(key=itemgetter(0))
+        further = [configuration for _, configuration in successors]
+        further.extend(self._unknown_successors(here, bound))
+        if urgent is not None and not any(one.last_operation is urgent for one in further):
             further.sort(key=lambda one: self._apply(one.state, urgent)[1] != urgent.output)
         further.reverse()
         return further
@@ -213,7 +213,7 @@ class _Search:
 
         These are the remaining operations that were invoked before any other remaining operation returned.
         """
-        closed, low, done = self._closed, here.low, here.done
+        closed, low, done = self._completed, here.prefix_length, here.done
         bound = float("inf")
         for index in range(low, len(closed)):
             operation = closed[index]
@@ -224,16 +224,16 @@ class _Search:
                 bound = min(bound, operation.returned)
                 yield index - low, operation
 
-    def _with_unknown(self, here: _Configuration, bound: float) -> Iterator[_Configuration]:
+    def _unknown_successors(self, here: _Configuration, bound: float) -> Iterator[_Configuration]:
         for first, equal in self._unknown:
-            used = (here.used >> first & (1 << len(equal)) - 1).bit_count()
+            used = (here.used_unknown >> first & (1 << len(equal)) - 1).bit_count()
             if used == len(equal) or equal[used].invoked > bound:
                 continue
             self.steps += 1
             state, _ = self._apply(here.state, equal[used])
             if state != here.state:
-                mark = 1 << (first + used)
-                yield _Configuration(here.low, here.done, here.used | mark, state, here, equal[used])
+                bit = 1 << (first + used)
+                yield _Configuration(here.prefix_length, here.done, here.used_unknown | bit, state, here, equal[used])
 
     def explain(self, key: str) -> Violation:
         """Explain why the deepest configuration cannot be extended."""
@@ -241,33 +241,33 @@ class _Search:
         stuck = sorted((operation for _, operation in self._candidates(end)), key=lambda one: one.returned or 0.0)
         prefix: list[Operation] = []
         here: _Configuration | None = end
-        while here is not None and here.by is not None:
-            prefix.append(here.by)
+        while here is not None and here.last_operation is not None:
+            prefix.append(here.last_operation)
             here = here.parent
-        possible = self._possible(stuck[0], end)
-        return Violation(key, tuple(prefix[::-1]), end.state, tuple(stuck), possible, len(self._closed) - end.depth)
+        possible = self._possible_outputs(stuck[0], end)
+        return Violation(key, tuple(prefix[::-1]), end.state, tuple(stuck), possible, len(self._completed) - end.depth)
 
-    def _possible(self, operation: Operation, end: _Configuration) -> tuple[Any, ...]:
+    def _possible_outputs(self, operation: Operation, end: _Configuration) -> tuple[Any, ...]:
         """Return the outputs that an operation could have had after ``end`` or in other visited configurations."""
-        found = [self._apply(end.state, operation)[1]]
-        for low, done, state in islice(self._seen, POSSIBLE_FROM):
-            if len(found) == POSSIBLE:
+        outputs = [self._apply(end.state, operation)[1]]
+        for low, done, state in islice(self._seen, MAX_SCANNED_CONFIGURATIONS):
+            if len(outputs) == MAX_EXPECTED_OUTPUTS:
                 break
             here = _Configuration(low, done, 0, state, None, None)
             if any(candidate is operation for _, candidate in self._candidates(here)):
                 output = self._apply(state, operation)[1]
-                if output not in found:
-                    found.append(output)
-        return tuple(found)
+                if output not in outputs:
+                    outputs.append(output)
+        return tuple(outputs)
 
 
-def _with(here: _Configuration, position: int, state: State, operation: Operation) -> _Configuration:
+def _extend(here: _Configuration, position: int, state: State, operation: Operation) -> _Configuration:
     done = here.done | 1 << position
     leading = (~done & (done + 1)).bit_length() - 1  # number of trailing one bits
-    return _Configuration(here.low + leading, done >> leading, here.used, state, here, operation)
+    return _Configuration(here.prefix_length + leading, done >> leading, here.used_unknown, state, here, operation)
 
 
-def _groups(operations: Iterable[Operation]) -> list[tuple[int, list[Operation]]]:
+def _group_identical(operations: Iterable[Operation]) -> list[tuple[int, list[Operation]]]:
     """Group identical operations in invocation order. Return each group with its first bit position."""
     groups: dict[tuple[Any, Any], list[Operation]] = defaultdict(list)
     for operation in sorted(operations, key=attrgetter("invoked")):

@@ -36,14 +36,14 @@ from rayraft.lab.history.operations import History, Kind, Operation, Recording
 VERSION: Final = 1
 
 
-class Recorded(NamedTuple):
+class ParsedHistory(NamedTuple):
     """A history and its model."""
 
     model: Model
     history: History
 
 
-def read(path: Path) -> Recorded:
+def read(path: Path) -> ParsedHistory:
     """Read a history file, accepting a byte-order mark and UTF-16. Raises BadHistory or OSError."""
     content = path.read_bytes()  # read only once, since it may be a pipe
     encoding = detect_encoding(content)  # works because every format starts with an ASCII character
@@ -54,14 +54,14 @@ def read(path: Path) -> Recorded:
     return parse(text, path.name)
 
 
-def parse(text: str, name: str = "history") -> Recorded:
+def parse(text: str, name: str = "history") -> ParsedHistory:
     """Parse a history from a string. Raises BadHistory, whose message refers to the input as ``name``."""
     text = text.removeprefix("\ufeff")  # the caller's decoder may have left a byte-order mark
     lines = [(number, line.strip()) for number, line in enumerate(text.split("\n"), 1) if line.strip()]
     if not lines:
         raise BadHistory(f"{name} is empty")
     number, first = lines[0]
-    readers = {_LOG: _read_log, r"\{\s*:": _read_maps, r'\{\s*"': _read_own}  # keyed by first-line pattern
+    readers = {_LOG_PREFIX: _read_log, r"\{\s*:": _read_maps, r'\{\s*"': _read_native}  # keyed by first-line pattern
 
     def through() -> Iterator[str]:
         nonlocal number  # the current line, for error messages
@@ -95,59 +95,59 @@ class _Event(NamedTuple):
     value: Any
 
 
-_LOG: Final = r"INFO\s+jepsen\.util\s+-\s+"
+_LOG_PREFIX: Final = r"INFO\s+jepsen\.util\s+-\s+"
 _TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*"|[\[\]"]|[^\s,\[\]"]+')
 _KINDS: Final = {kind.value: kind for kind in Kind} | {"get": Kind.READ, "put": Kind.WRITE}
 
 
-def _read_log(lines: Iterator[str]) -> Recorded:
+def _read_log(lines: Iterator[str]) -> ParsedHistory:
     def event(line: str) -> _Event:
-        if (begin := re.match(_LOG, line)) is None:
+        if (begin := re.match(_LOG_PREFIX, line)) is None:
             raise ValueError(f"not a Jepsen log line: {line!r}")
-        values = _edn(line[begin.end() :])
+        values = _parse_edn(line[begin.end() :])
         if len(values) != 4:
             raise ValueError(f"expected a process, a type, a function and a value, not {line[begin.end() :]!r}")
         process, kind, function, value = values
         return _Event(process, kind, function, "register", value)
 
-    return Recorded(Register(), _pair(map(event, lines), {Kind.READ, Kind.WRITE, Kind.CAS}, absent=None))
+    return ParsedHistory(Register(), _pair_events(map(event, lines), {Kind.READ, Kind.WRITE, Kind.CAS}, absent=None))
 
 
-def _read_maps(lines: Iterator[str]) -> Recorded:
+def _read_maps(lines: Iterator[str]) -> ParsedHistory:
     def event(line: str) -> _Event:
         if not (line.startswith("{") and line.endswith("}")):
             raise ValueError(f"not an EDN map: {line!r}")
-        values = _edn(line[1:-1])
+        values = _parse_edn(line[1:-1])
         fields = dict(zip(values[::2], values[1::2], strict=False))
         if len(values) != 2 * len(fields) or not {"process", "type", "f", "key", "value"} <= fields.keys():
             raise ValueError(f"expected a map of :process, :type, :f, :key and :value, not {line!r}")
         return _Event(fields["process"], fields["type"], fields["f"], str(fields["key"]), fields["value"])
 
-    return Recorded(Text(), _pair(map(event, lines), {Kind.READ, Kind.WRITE, Kind.APPEND}, absent=""))
+    return ParsedHistory(Text(), _pair_events(map(event, lines), {Kind.READ, Kind.WRITE, Kind.APPEND}, absent=""))
 
 
-def _edn(text: str) -> list[Any]:
+def _parse_edn(text: str) -> list[Any]:
     """Parse the EDN values in ``text``. Apart from keywords, nil and optional commas, the syntax is JSON."""
     json = ""
     for token in _TOKEN.findall(text):
         json += "," if json and token != "]" and not json.endswith("[") else ""
         json += f'{{"":"{token[1:]}"}}' if token.startswith(":") else "null" if token == "nil" else token
     try:
-        return [_plain(value) for value in msgspec.json.decode(f"[{json}]")]
+        return [_from_json(value) for value in msgspec.json.decode(f"[{json}]")]
     except ValueError as error:
         raise ValueError(f"cannot parse {text!r}") from error
 
 
-def _plain(value: Any) -> Any:
+def _from_json(value: Any) -> Any:
     if isinstance(value, dict):
         return _Keyword(value[""])
-    return tuple(map(_plain, value)) if isinstance(value, list) else value
+    return tuple(map(_from_json, value)) if isinstance(value, list) else value
 
 
-def _pair(events: Iterator[_Event], known: set[Kind], absent: Any) -> History:
+def _pair_events(events: Iterator[_Event], known: set[Kind], absent: Any) -> History:
     """Pair invocations with completions. Line order serves as time, and a read of nil becomes ``absent``."""
     recording = Recording()
-    under_way: dict[Any, tuple[int, _Event]] = {}
+    pending: dict[Any, tuple[int, _Event]] = {}
     for event in events:
         if event.process == "nemesis":  # Jepsen's fault injector sends no requests to the store
             continue
@@ -155,28 +155,30 @@ def _pair(events: Iterator[_Event], known: set[Kind], absent: Any) -> History:
         if kind not in known or kind is None:
             raise ValueError(f"this format does not support the function {event.function!r}")
         if event.type == "invoke":
-            if event.process in under_way:
+            if event.process in pending:
                 raise ValueError(f"process {event.process} invokes an operation before its previous one has completed")
             ticket = recording.begin(event.process, kind, event.key, _input(kind, event.value, type(absent)))
-            under_way[event.process] = ticket, event
+            pending[event.process] = ticket, event
             continue
-        if event.process not in under_way:
+        if event.process not in pending:
             raise ValueError(f"process {event.process} completes an operation that it never invoked")
-        ticket, begun = under_way[event.process]
+        ticket, begun = pending[event.process]
         if (begun.function, begun.key) != (event.function, event.key):
             raise ValueError(f"process {event.process} completes a different operation from the one it invoked")
         _complete(recording, ticket, kind, begun, event, absent)
         if event.type != "info":  # a process is not reused after an unknown outcome
-            del under_way[event.process]
+            del pending[event.process]
     return recording.history()
 
 
-def _input(kind: Kind, value: Any, of: type) -> Any:
+def _input(kind: Kind, value: Any, value_type: type) -> Any:
     if kind is Kind.READ:
         return None
     if kind is Kind.CAS and not (isinstance(value, tuple) and len(value) == 2):
         raise ValueError(f"a cas takes [expected new], not {value!r}")
-    if kind is not Kind.CAS and (isinstance(value, (_Keyword, tuple)) or (of is str and not isinstance(value, str))):
+    if kind is not Kind.CAS and (
+        isinstance(value, (_Keyword, tuple)) or (value_type is str and not isinstance(value, str))
+    ):
         raise ValueError(f"invalid value for {kind.value}: {value!r}")
     return value
 
@@ -206,19 +208,19 @@ def _output(kind: Kind, value: Any, absent: Any) -> Any:
 # --- native format ----------------------------------------------------------------------------------------------------
 
 
-class _Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _NativeHeader(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rayraft_history: int
     model: str
 
 
-def _read_own(lines: Iterator[str]) -> Recorded:
-    header = msgspec.json.decode(next(lines), type=_Header)
+def _read_native(lines: Iterator[str]) -> ParsedHistory:
+    header = msgspec.json.decode(next(lines), type=_NativeHeader)
     if header.rayraft_history != VERSION:
         raise ValueError(f"unsupported format version {header.rayraft_history}: only version {VERSION} is supported")
     if header.model not in MODELS:
         raise ValueError(f"unknown model {header.model!r}: use {', '.join(MODELS)}")
     decoder = msgspec.json.Decoder(Operation)
-    return Recorded(MODELS[header.model], History([hashable(decoder.decode(line)) for line in lines]))
+    return ParsedHistory(MODELS[header.model], History([hashable(decoder.decode(line)) for line in lines]))
 
 
 def hashable(read: Operation) -> Operation:

@@ -30,7 +30,7 @@ class Kind(enum.Enum):
 
 
 Client: TypeAlias = int | str
-SHOWN: Final = 60  # maximum characters displayed for a value
+MAX_VALUE_CHARS: Final = 60  # maximum characters displayed for a value
 
 
 class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -50,7 +50,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.returned is None
 
     @property
-    def only_reads(self) -> bool:
+    def is_read_only(self) -> bool:
         """Whether its output shows that it left the state unchanged, wherever it is linearized."""
         return self.kind is Kind.READ or (self.kind is Kind.CAS and self.output is False and not self.is_open)
 
@@ -66,22 +66,22 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
     def __str__(self) -> str:
         match self.kind:
             case Kind.READ:
-                asked = "read"
+                request = "read"
             case Kind.CAS:
-                asked = f"cas {show(self.input[0])} -> {show(self.input[1])}"
+                request = f"cas {format_value(self.input[0])} -> {format_value(self.input[1])}"
             case _:
-                asked = f"{self.kind.value} {show(self.input)}"
+                request = f"{self.kind.value} {format_value(self.input)}"
         if self.returned is None:
-            return f"client {self.client}: {asked} => no reply  [{self.invoked:.10g} ..]"
-        answered = "" if self.output is None and self.kind is not Kind.READ else f" => {show(self.output)}"
-        return f"client {self.client}: {asked}{answered}  [{self.invoked:.10g} .. {self.returned:.10g}]"
+            return f"client {self.client}: {request} => no reply  [{self.invoked:.10g} ..]"
+        result = "" if self.output is None and self.kind is not Kind.READ else f" => {format_value(self.output)}"
+        return f"client {self.client}: {request}{result}  [{self.invoked:.10g} .. {self.returned:.10g}]"
 
 
-def show(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Format a value for display. A long value keeps both ends, since strings and lists grow at the end."""
     text = repr(value)
-    half = SHOWN // 2
-    return text if len(text) <= SHOWN else f"{text[:half]} … {text[-half:]}"
+    half = MAX_VALUE_CHARS // 2
+    return text if len(text) <= MAX_VALUE_CHARS else f"{text[:half]} … {text[-half:]}"
 
 
 class History:
@@ -95,10 +95,10 @@ class History:
 
     def by_key(self) -> dict[str, list[Operation]]:
         """Split the history by key. It is linearizable if and only if every part is (Herlihy and Wing)."""
-        found: dict[str, list[Operation]] = defaultdict(list)
+        histories: dict[str, list[Operation]] = defaultdict(list)
         for operation in self.operations:
-            found[operation.key].append(operation)
-        return found
+            histories[operation.key].append(operation)
+        return histories
 
 
 class Recording:

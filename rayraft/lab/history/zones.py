@@ -28,7 +28,7 @@ class _Cluster:
     invoked: float  # the latest invocation
 
 
-def decide(operations: Sequence[Operation], initial: State) -> bool | None:
+def check_zones(operations: Sequence[Operation], initial: State) -> bool | None:
     """Return whether the operations are linearizable, or None if a value repeats or a cas or the like occurs."""
     reads, clusters = list[Operation](), {initial: _Cluster(-float("inf"), -float("inf"), -float("inf"))}
     for one in operations:
@@ -38,17 +38,17 @@ def decide(operations: Sequence[Operation], initial: State) -> bool | None:
         elif one.kind is not Kind.WRITE or one.output is not None or one.input in clusters:
             return None
         else:
-            clusters[one.input] = _Cluster(one.invoked, _end(one), one.invoked)
+            clusters[one.input] = _Cluster(one.invoked, _return_time(one), one.invoked)
     for one in reads:
         cluster = clusters.get(one.output)
-        if cluster is None or _end(one) < cluster.written:
+        if cluster is None or _return_time(one) < cluster.written:
             return False
-        cluster.returned, cluster.invoked = min(cluster.returned, _end(one)), max(cluster.invoked, one.invoked)
+        cluster.returned, cluster.invoked = min(cluster.returned, _return_time(one)), max(cluster.invoked, one.invoked)
     # An unacknowledged write that no read saw has an unbounded backward zone, which lies inside no other zone.
-    return _fit(list(clusters.values()))
+    return _zones_are_consistent(list(clusters.values()))
 
 
-def _fit(clusters: list[_Cluster]) -> bool:
+def _zones_are_consistent(clusters: list[_Cluster]) -> bool:
     forward = sorted((each.returned, each.invoked) for each in clusters if each.returned < each.invoked)
     if any(end > begin for (_, end), (begin, _) in pairwise(forward)):
         return False
@@ -62,5 +62,5 @@ def _fit(clusters: list[_Cluster]) -> bool:
     return True
 
 
-def _end(operation: Operation) -> float:
+def _return_time(operation: Operation) -> float:
     return float("inf") if operation.returned is None else operation.returned
