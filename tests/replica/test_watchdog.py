@@ -260,10 +260,10 @@ def standstill(kind: Effect, patch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(calm(1, snapshot_entries=50))
     nodes, invariants, scheduler = simulation.world.nodes, simulation.invariants, simulation.scheduler
     scheduler.run_until(5.0)
-    (old,) = [node for node in nodes.values() if node.leads]
+    (old,) = [node for node in nodes.values() if node.is_leader]
     assert old.raft is not None
     term, committed = old.raft.term, invariants.committed
-    point, stalled = Effects.point, False
+    point, stalled = Effects.fault_point, False
 
     def stall(self: Effects, effect: Effect) -> None:
         nonlocal stalled
@@ -272,10 +272,10 @@ def standstill(kind: Effect, patch: pytest.MonkeyPatch) -> None:
             stalled = True
             self.elapsed += STANDSTILL
 
-    patch.setattr(Effects, "point", stall)
+    patch.setattr(Effects, "fault_point", stall)
     scheduler.run_until(15.0)
     assert stalled
-    (new,) = [node for node in nodes.values() if node.leads and node is not old]
+    (new,) = [node for node in nodes.values() if node.is_leader and node is not old]
     assert new.raft is not None
     assert new.raft.term > term, "the others have elected one of them,"
     assert invariants.committed > committed + 5, "and serve,"
@@ -305,11 +305,11 @@ def check_leadership_is_not_passed_on_and_on() -> None:
         simulation = Simulation(busy)
         nodes, scheduler = simulation.world.nodes, simulation.scheduler
         scheduler.run_until(5.0)
-        old = next(node for node in nodes.values() if node.leads)
+        old = next(node for node in nodes.values() if node.is_leader)
         before = len(simulation.invariants.leaders)
         old.kill("an operator's kill")
         for node in nodes.values():
-            scheduler.after(0.01, partial(node.alarm, old.id))
+            scheduler.after(0.01, partial(node.report_down, old.id))
         scheduler.run_until(35.0)
         leaders += len(simulation.invariants.leaders) - before
     assert leaders <= 4

@@ -11,8 +11,8 @@ from rayraft.lab.history import Kind
 from rayraft.lab.simulation.clients import Client
 from rayraft.lab.simulation.effects import Crash
 from rayraft.lab.simulation.model import Notebook
-from rayraft.lab.simulation.node import Ask, ClientCall, Node, WatchedMachine
-from rayraft.lab.simulation.plan import SPOILING, Operation, Plan, draw_plan, stream
+from rayraft.lab.simulation.node import CheckedMachine, ClientCall, Node, RequestKind
+from rayraft.lab.simulation.plan import DISK_LOSS_FAULTS, Operation, Plan, draw_plan, random_stream
 from rayraft.lab.simulation.record import Call
 from rayraft.lab.simulation.run import Report, Simulation
 from rayraft.machine.calls import decode_call
@@ -42,13 +42,13 @@ def with_killers(plan: Plan, killing: Killing) -> Plan:
     If a node can survive such a command, no node may leave or lose its disk for good: it may be the only one that has
     applied and answered a command that crashes all others.
     """
-    plan = replace(plan, rings=False, counts_deaths=True)
+    plan = replace(plan, with_timers=False, detects_poison_commands=True)
     if killing is Killing.ALL:
         return plan
     calm = (Operation.TRANSFER, Operation.PREFER)
     return replace(
         plan,
-        faults=tuple(fault for fault in plan.faults if fault not in SPOILING),
+        faults=tuple(fault for fault in plan.faults if fault not in DISK_LOSS_FAULTS),
         operations=tuple(one for one in plan.operations if one in calm),
     )
 
@@ -77,7 +77,7 @@ class Killer(Client):
 
     def _draw_command(self) -> Call:
         if self._rng.random() < 0.1:
-            return self.record.draw(Kind.WRITE, FATAL, self._rng.randint(0, 3))
+            return self.history.make_call(Kind.WRITE, FATAL, self._rng.randint(0, 3))
         return super()._draw_command()
 
 
@@ -91,11 +91,11 @@ class Deadly(Simulation):
         self._poll()
 
     def new_client(self, number: int) -> Client:
-        return Killer(self.world, self.record, number)
+        return Killer(self.world, self.history, number)
 
-    def new_machine(self, node: Node) -> WatchedMachine:
-        luck = self._luck.setdefault(node.id, stream(self.plan.seed, f"luck of node {node.id}"))
-        return WatchedMachine(node, FragileMachine(self._killing, luck, lambda: node.world.now >= self.plan.seconds))
+    def new_machine(self, node: Node) -> CheckedMachine:
+        luck = self._luck.setdefault(node.id, random_stream(self.plan.seed, f"luck of node {node.id}"))
+        return CheckedMachine(node, FragileMachine(self._killing, luck, lambda: node.world.now >= self.plan.seconds))
 
     def _poll(self) -> None:
         self.scheduler.after(POLL_EVERY, self._poll)
@@ -112,11 +112,11 @@ class Deadly(Simulation):
         stuck = max(found, key=lambda one: one.index)
         applied = any(one.reached >= stuck.index for one in found)
         if FATAL in stuck.command and stuck.place is not None and not applied:
-            leader = next((node for node in nodes if node.leads), nodes[0])
+            leader = next((node for node in nodes if node.is_leader), nodes[0])
             repair = Repair(stuck.index, skipped=stuck.place)
             if repair not in self._skipped:
                 self._skipped.add(repair)
-                self.went_on_at = self.scheduler.now
+                self.last_intervention_at = self.scheduler.now
             self._order(leader, RepairEntry(repair))
             return
         statuses = {node.id: node.replica.status() for node in nodes if node.replica is not None}
@@ -124,11 +124,11 @@ class Deadly(Simulation):
             self._order(self.world.nodes[id], TryAgain(own.index))
 
     def _order(self, node: Node, order: Order) -> None:
-        self.world.story.fault(f"surgeon: {type(order).__name__}", "{}, at node {}", order, node.id)
-        self.world.send(ADDRESS, node.id, ClientCall(encode_order(order), Ask.ORDER, self._answered))
+        self.world.trace.log_fault(f"surgeon: {type(order).__name__}", "{}, at node {}", order, node.id)
+        self.world.send(ADDRESS, node.id, ClientCall(encode_order(order), RequestKind.ADMIN, self._answered))
 
     def _answered(self, data: bytes, at: float) -> None:
-        self.world.story.counts[f"surgeon: {Status(data[0]).name.lower()}"] += 1
+        self.world.trace.counts[f"surgeon: {Status(data[0]).name.lower()}"] += 1
 
 
 def simulate(seed: int, killing: Killing, seconds: float = 20.0) -> Report:

@@ -8,8 +8,8 @@ from typing import Any
 from rayraft.lab.history import Kind
 from rayraft.lab.simulation.clients import Client
 from rayraft.lab.simulation.model import Replies
-from rayraft.lab.simulation.node import Node, WatchedMachine
-from rayraft.lab.simulation.plan import Plan, draw_plan, stream
+from rayraft.lab.simulation.node import CheckedMachine, Node
+from rayraft.lab.simulation.plan import Plan, draw_plan, random_stream
 from rayraft.lab.simulation.record import Call
 from rayraft.lab.simulation.run import Report, Simulation
 from rayraft.machine.calls import encode_call
@@ -36,7 +36,7 @@ def lacking(plan: Plan, share: float, node: Node) -> Lacks:
             return False
         at = module, int(node.world.now / SLICE)
         if at not in known:
-            known[at] = stream(plan.seed, f"node {node.id} {at}").random() < share
+            known[at] = random_stream(plan.seed, f"node {node.id} {at}").random() < share
         return known[at]
 
     return lacks
@@ -58,17 +58,17 @@ def _open(module: str, value: Any) -> Any:
     return value
 
 
-class PoorMachine(WatchedMachine):
+class PoorMachine(CheckedMachine):
     """Opens arguments with the modules of its node."""
 
     def __init__(self, node: Node, lacks: Lacks) -> None:
         super().__init__(node)
         self._lacks = lacks
 
-    def carry_out(self, entry: Entry) -> Replies:
+    def apply_unchecked(self, entry: Entry) -> Replies:
         Provisions.lacks = self._lacks
         try:
-            return super().carry_out(entry)
+            return super().apply_unchecked(entry)
         finally:
             Provisions.lacks = None
 
@@ -95,9 +95,9 @@ class Poor(Simulation):
         super().__init__(plan)
 
     def new_client(self, number: int) -> Client:
-        return Carrier(self.world, self.record, number)
+        return Carrier(self.world, self.history, number)
 
-    def new_machine(self, node: Node) -> WatchedMachine:
+    def new_machine(self, node: Node) -> CheckedMachine:
         lacks = self._lacks.setdefault(node.id, lacking(self.plan, self._share, node))
         return PoorMachine(node, lacks)
 

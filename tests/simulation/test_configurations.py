@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rayraft.lab.simulation.members import is_quorum, overlap
+from rayraft.lab.simulation.quorums import is_quorum, quorums_overlap
 from rayraft.raft.types import Configuration
 
 
@@ -33,5 +33,5 @@ def test_a_joint_quorum_needs_both_majorities() -> None:
     ],
 )
 def test_overlap(one: Configuration, other: Configuration, expected: bool) -> None:
-    assert overlap(one, other) is expected
-    assert overlap(other, one) is expected
+    assert quorums_overlap(one, other) is expected
+    assert quorums_overlap(other, one) is expected

@@ -9,7 +9,7 @@ import pytest
 from rayraft.lab.history import Recording, Report
 from rayraft.lab.simulation import simulate
 from rayraft.lab.simulation.invariants import Invariants
-from rayraft.lab.simulation.record import OPERATIONS_PER_KEY, Record
+from rayraft.lab.simulation.record import OPERATIONS_PER_KEY, ClientHistory
 from rayraft.machine.sessions import SessionTable
 from rayraft.replica.reading import Reading
 from tests.simulation.mutations import MUTATIONS
@@ -27,7 +27,7 @@ def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPa
             self._run_pending(pending)
 
     monkeypatch.setattr(Reading, "begin", answer_at_once)
-    monkeypatch.setattr(Invariants, "read_answered", lambda self, *given: None)
+    monkeypatch.setattr(Invariants, "on_read_reply", lambda self, *given: None)
     failure = first_failure(simulate, range(LIMIT), seconds=15.0)
     assert failure.violation.name == "linearizable history"
     assert "cannot be linearized; expected" in str(failure.violation)
@@ -35,7 +35,7 @@ def test_stale_reads_are_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPa
 
 def test_a_command_applied_twice_is_found_by_the_clients_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other checks, which would find this first, are switched off."""
-    monkeypatch.setattr("rayraft.lab.simulation.model.Model.apply", lambda self, entry, replies: "")
+    monkeypatch.setattr("rayraft.lab.simulation.model.ReferenceModel.apply", lambda self, entry, replies: "")
     for blind in ("command_answered", "read_answered", "_same_as_model"):
         monkeypatch.setattr(Invariants, blind, lambda *_: None)
     monkeypatch.setattr(SessionTable, "check", lambda self: None)
@@ -46,15 +46,15 @@ def test_a_command_applied_twice_is_found_by_the_clients_alone(monkeypatch: pyte
     assert failure.violation.name == "linearizable history"
 
 
-def reports(monkeypatch: pytest.MonkeyPatch, seeds: range) -> list[tuple[Record, Report]]:
-    found: list[tuple[Record, Report]] = []
-    real: Callable[[Record], Report] = Record.check
+def reports(monkeypatch: pytest.MonkeyPatch, seeds: range) -> list[tuple[ClientHistory, Report]]:
+    found: list[tuple[ClientHistory, Report]] = []
+    real: Callable[[ClientHistory], Report] = ClientHistory.check
 
-    def check(self: Record) -> Report:
+    def check(self: ClientHistory) -> Report:
         found.append((self, real(self)))
         return found[-1][1]
 
-    monkeypatch.setattr(Record, "check", check)
+    monkeypatch.setattr(ClientHistory, "check", check)
     for seed in seeds:
         simulate(seed, seconds=15.0)
     return found

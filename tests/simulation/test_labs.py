@@ -38,7 +38,7 @@ class Calm(Simulation):
             wake_latency=0.0, sync_latency=0.001, snapshot_entries=snapshot_entries, snapshot_trailing=0, clients=0,
             max_append_bytes=1 << 20, standby_delay=0.0, digest_entries=0, faults=(), operations=(), drift=None,
             clock_rates=(1.0, 1.0), witnesses=0, consistencies=(Consistency.LINEARIZABLE,), idle_after=None,
-            rings=False, session_ttl_ms=0, leaving=0.0, snapshot_delay=0.0, commit_notice_delay=0.02,
+            with_timers=False, session_ttl_ms=0, session_end_probability=0.0, snapshot_delay=0.0, commit_notice_delay=0.02,
         )  # fmt: skip
         self.sent: Counter[type] = Counter()
         self.bytes = self.refused = 0
@@ -53,7 +53,7 @@ class Calm(Simulation):
             send(link, at, deliver, item)  # type: ignore[arg-type]
 
         self.world.network.send = counting  # type: ignore[method-assign]
-        self.client = Client(self.world, self.record, 1)
+        self.client = Client(self.world, self.history, 1)
         self.client.stopped = True
         self.wait(lambda: self.leader is not None and self.client.idle)
 
@@ -76,7 +76,7 @@ class Calm(Simulation):
 
     def work(self, requests: int) -> None:
         for _ in range(requests):
-            self.client.command()
+            self.client.send_command()
             self.wait(lambda: self.client.idle)
 
     def cut_off(self, *nodes: int) -> Callable[[], None]:
@@ -96,7 +96,7 @@ class Calm(Simulation):
     def agree(self) -> None:
         """Have a command answered, and applied by all nodes."""
         self.work(1)
-        self.wait(self.settled)
+        self.wait(self.converged)
         self.world.compare_states()
 
 
@@ -126,7 +126,7 @@ def test_without_a_quorum_nothing_is_committed(seed: int) -> None:
     connects = [group.cut_off(node) for node in (1, 2, 3)]
     group.rest(2.0)
     before = group.invariants.committed
-    group.client.command()
+    group.client.send_command()
     group.rest(3.0)
     assert not group.client.idle
     assert group.invariants.committed == before
@@ -153,7 +153,7 @@ def test_who_was_away_for_long_gets_a_snapshot() -> None:
     group.work(40)
     connect()
     group.agree()
-    assert group.world.nodes[away].installed
+    assert group.world.nodes[away].snapshots_installed
 
 
 # --- what it costs ----------------------------------------------------------------------------------------------------

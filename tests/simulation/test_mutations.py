@@ -77,5 +77,5 @@ def test_a_failure_tells_its_story(monkeypatch: pytest.MonkeyPatch) -> None:
     text = str(failure)
     assert f"seed {failure.seed}" in text
     assert failure.violation.name == "durable before ack"
-    assert f"event {failure.violation.step}" in text
+    assert f"event {failure.violation.event_count}" in text
     assert "starts" in text

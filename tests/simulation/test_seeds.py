@@ -6,7 +6,7 @@ import pytest
 
 from rayraft.lab.simulation import simulate
 from rayraft.lab.simulation.campaign import Setting, Totals, run_seeds
-from rayraft.lab.simulation.plan import Cut, Fault, Operation
+from rayraft.lab.simulation.plan import Fault, Operation, PartitionShape
 from rayraft.machine.requests import Consistency
 
 QUICK = 100  # the known bugs of `tests/museum.md` need 42 at most
@@ -22,7 +22,7 @@ def run(first: int, count: int) -> Totals:
     for outcome in run_seeds(range(first, first + count), SETTING):
         totals.add(outcome)
     for failure in totals.failures[:3]:
-        print(failure.story, "\nreplay it:", SETTING.command(failure.seed))
+        print(failure.story, "\nreplay it:", SETTING.replay_command(failure.seed))
     return totals
 
 
@@ -66,7 +66,7 @@ def test_the_runs_are_worth_something(quick: Totals) -> None:
     """The runs must contain every kind of fault, and much work in spite of them, or they prove nothing."""
     faults = quick.faults
     assert {fault.value for fault in Fault} <= set(faults)
-    assert {f"partition: {cut.value}" for cut in Cut} <= set(faults)
+    assert {f"partition: {cut.value}" for cut in PartitionShape} <= set(faults)
     assert faults["lost messages"] > 10_000
     assert faults["duplicated messages"] > 10_000
     assert {f"operator: {what.value}" for what in Operation} <= set(faults)

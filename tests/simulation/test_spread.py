@@ -22,7 +22,7 @@ HUNTED = 40
 
 
 def simulate_spread(seed: int) -> Report:
-    return Setting(seconds=15.0, spread=True).prepare(seed).run()
+    return Setting(seconds=15.0, spread=True).create_run(seed).run()
 
 
 def test_the_invariants_hold() -> None:
@@ -49,13 +49,13 @@ def test_a_seed_replays_its_run() -> None:
 
 
 def test_a_failure_tells_the_story_of_its_own_group() -> None:
-    run = Setting(seconds=5.0, spread=True).prepare(0)
+    run = Setting(seconds=5.0, spread=True).create_run(0)
     world = run.worlds[2]
-    world.nodes[1].spoilt = "its disk is said to be damaged"
+    world.nodes[1].disk_damage = "its disk is said to be damaged"
     world.nodes[1].kill("crash")
     with pytest.raises(SimulationFailed, match="started even though its disk is said to be damaged") as caught:
         run.run()
-    assert world.story.text().splitlines()[-1] in str(caught.value)
+    assert world.trace.text().splitlines()[-1] in str(caught.value)
 
 
 # --- planted bugs -----------------------------------------------------------------------------------------------------

@@ -115,18 +115,18 @@ def a_resized_semaphore_has_many_more(patch: pytest.MonkeyPatch) -> None:
 
 def a_closed_connection_is_taken_for_a_death(patch: pytest.MonkeyPatch) -> None:
     """The nodes take a process that is cut off for dead at once."""
-    be_cut_off = Worker._be_cut_off
+    be_cut_off = Worker._isolate
 
     def mutant(self: Worker, seconds: float) -> None:
         for node in self.world.nodes.values():
-            node.hear_ends([self.name])
+            node.report_process_exits([self.name])
         be_cut_off(self, seconds)
 
-    patch.setattr(Worker, "_be_cut_off", mutant)
+    patch.setattr(Worker, "_isolate", mutant)
 
 
 def who_is_cut_off_does_not_notice_it(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Worker, "_be_trusted", lambda self, asked, news: None)
+    patch.setattr(Worker, "_renew_lease", lambda self, asked, news: None)
 
 
 def the_run_of_a_dead_worker_stays_pending(patch: pytest.MonkeyPatch) -> None:

@@ -66,7 +66,7 @@ def simulate(
     if story:
         if seed is None:
             raise typer.BadParameter("requires --seed to select the run to trace", param_hint="--trace")
-        raise typer.Exit(campaign.print_story(seed, setting))
+        raise typer.Exit(campaign.print_trace(seed, setting))
     chosen = range(first, first + seeds) if seed is None else range(seed, seed + 1)
     totals = campaign.run_with_progress(chosen, setting, jobs, make_console(), err)
     raise typer.Exit(1 if totals.failures else 0)

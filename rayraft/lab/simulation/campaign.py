@@ -19,11 +19,11 @@ from rich.table import Table
 
 from rayraft.lab.simulation.plan import display_name, draw_plan, with_workers
 from rayraft.lab.simulation.run import Report, Run, Simulation, SimulationFailed
-from rayraft.lab.simulation.spread import Spread
+from rayraft.lab.simulation.sharded import ShardedSimulation
 
-MAX_STORIES = 3
+MAX_TRACES = 3
 # The `Report` fields that are summed over all runs, with their display names.
-FIGURES = {
+SUMMED_METRICS = {
     "simulated_seconds": "simulated seconds",
     "commits": "commits",
     "acknowledged": "acknowledged commands",
@@ -31,7 +31,7 @@ FIGURES = {
     "terms": "elections won",
     "snapshots_installed": "snapshots installed",
 }
-CHUNK = 5  # seeds handed to a worker process at a time
+SEEDS_PER_TASK = 5  # seeds handed to a worker process at a time
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,18 +43,18 @@ class Setting:
     workers: bool = False
     spread: bool = False  # simulate a sharded object that is resharded during the run
 
-    def prepare(self, seed: int) -> Run:
+    def create_run(self, seed: int) -> Run:
         if self.spread:
-            return Spread(draw_plan(seed, 3, self.seconds))
+            return ShardedSimulation(draw_plan(seed, 3, self.seconds))
         plan = draw_plan(seed, self.nodes, self.seconds)
         return Simulation(with_workers(plan) if self.workers else plan)
 
-    def command(self, seed: int) -> str:
+    def replay_command(self, seed: int) -> str:
         """Return the command line that replays one seed."""
         nodes = f" --nodes {self.nodes}" if self.nodes is not None else ""
         kind = " --workers" if self.workers else " --sharded" if self.spread else ""
-        story = "" if self.spread else " --trace"
-        return f"rayraft simulate --seed {seed}{nodes} --seconds {self.seconds:g}{kind}{story}"
+        trace_flag = "" if self.spread else " --trace"
+        return f"rayraft simulate --seed {seed}{nodes} --seconds {self.seconds:g}{kind}{trace_flag}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,20 +93,20 @@ class Totals:
             self.failures.append(outcome.result)
             return
         self.cpu_seconds += outcome.cpu_seconds
-        self.sums.update({name: getattr(outcome.result, name) for name in FIGURES})
+        self.sums.update({name: getattr(outcome.result, name) for name in SUMMED_METRICS})
         self.faults.update(outcome.result.faults)
 
 
 def run_seed(seed: int, setting: Setting) -> Outcome:
-    begun, disabled = time.process_time(), logging.root.manager.disable
+    started, disabled = time.process_time(), logging.root.manager.disable
     logging.disable(logging.WARNING)  # nodes log warnings about the injected faults
     try:
-        result: Report | Failure = setting.prepare(seed).run()
+        result: Report | Failure = setting.create_run(seed).run()
     except SimulationFailed as failed:
         result = Failure(seed, failed.violation.name, str(failed))
     finally:
         logging.disable(disabled)
-    return Outcome(result, time.process_time() - begun)
+    return Outcome(result, time.process_time() - started)
 
 
 def run_seeds(seeds: Sequence[int], setting: Setting, *, jobs: int | None = None) -> Iterator[Outcome]:
@@ -116,25 +116,25 @@ def run_seeds(seeds: Sequence[int], setting: Setting, *, jobs: int | None = None
         yield from (run_seed(seed, setting) for seed in seeds)
         return
     with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
-        yield from pool.map(run_seed, seeds, repeat(setting), chunksize=CHUNK)
+        yield from pool.map(run_seed, seeds, repeat(setting), chunksize=SEEDS_PER_TASK)
 
 
 # --- console output ---------------------------------------------------------------------------------------------------
 
 
-def print_story(seed: int, setting: Setting) -> int:
+def print_trace(seed: int, setting: Setting) -> int:
     """Run one seed and print its trace. Return the exit code: 0 if all invariants held, otherwise 1."""
-    simulation = setting.prepare(seed)
-    story = simulation.worlds[0].story
+    simulation = setting.create_run(seed)
+    trace = simulation.worlds[0].trace
     print(simulation.plan.describe())
     try:
-        found = simulation.run()
+        report = simulation.run()
     except SimulationFailed as failure:
-        print(f"{story.text()}\n=> {failure.violation}")
+        print(f"{trace.text()}\n=> {failure.violation}")
         return 1
     print(
-        f"{story.text()}\n=> all invariants held: {found.acknowledged} commands acknowledged, {found.reads} reads, "
-        f"{found.terms} leaders, converged {found.recovery:.2f} s after healing; digest {found.digest}"
+        f"{trace.text()}\n=> all invariants held: {report.acknowledged} commands acknowledged, {report.reads} reads, "
+        f"{report.terms} leaders, converged {report.recovery:.2f} s after healing; digest {report.digest}"
     )
     return 0
 
@@ -150,8 +150,8 @@ def run_with_progress(seeds: Sequence[int], setting: Setting, jobs: int | None, 
         task = progress.add_task("", total=len(seeds), note="")
         for outcome in run_seeds(seeds, setting, jobs=jobs):
             totals.add(outcome)
-            if isinstance(outcome.result, Failure) and len(totals.failures) <= MAX_STORIES:
-                _print_plain(out, f"{outcome.result.story}\nto replay: {setting.command(outcome.result.seed)}\n")
+            if isinstance(outcome.result, Failure) and len(totals.failures) <= MAX_TRACES:
+                _print_plain(out, f"{outcome.result.story}\nto replay: {setting.replay_command(outcome.result.seed)}\n")
             note = f"{totals.speed:.0f} simulated s per CPU second, {len(totals.failures)} failed"
             progress.update(task, advance=1, note=note)
     _print_totals(totals, out)
@@ -168,7 +168,7 @@ def _print_totals(totals: Totals, out: Console) -> None:
     table.add_column("total", justify="right")
     table.add_row("CPU seconds", f"{totals.cpu_seconds:,.1f}")
     table.add_row("simulated seconds per CPU second", f"{totals.speed:.1f}")
-    for name, title in FIGURES.items():
+    for name, title in SUMMED_METRICS.items():
         table.add_row(title, f"{totals.sums[name]:,.0f}")
     table.add_section()
     for fault, count in sorted((display_name(kind), count) for kind, count in totals.faults.items()):

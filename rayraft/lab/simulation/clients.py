@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from rayraft.lab.simulation.node import Ask, ClientCall
-from rayraft.lab.simulation.plan import stream
-from rayraft.lab.simulation.record import Call, Record
+from rayraft.lab.simulation.node import ClientCall, RequestKind
+from rayraft.lab.simulation.plan import random_stream
+from rayraft.lab.simulation.record import Call, ClientHistory
 from rayraft.lab.simulation.world import World
 from rayraft.machine.calls import Raised, decode_results
 from rayraft.machine.requests import (
@@ -26,9 +26,9 @@ from rayraft.machine.requests import (
 )
 from rayraft.raft.types import NodeId
 
-READS = -1  # takes the place of the session ID in the request key of a read
-PATIENCE = 4  # attempts before the client abandons a stale read
-REPEATED = (Status.NOT_LEADER, Status.FAILED, Status.BUSY, Status.OUT_OF_ORDER, Status.TOO_STALE)
+READ_SESSION = -1  # takes the place of the session ID in the request key of a read
+MAX_STALE_READ_ATTEMPTS = 4  # attempts before the client abandons a stale read
+RETRYABLE_STATUSES = (Status.NOT_LEADER, Status.FAILED, Status.BUSY, Status.OUT_OF_ORDER, Status.TOO_STALE)
 
 Purpose = TypeVar("Purpose")
 
@@ -43,7 +43,7 @@ class Request(Generic[Purpose]):
     attempt: int = 0
 
 
-class Caller(ABC, Generic[Purpose]):
+class SessionClient(ABC, Generic[Purpose]):
     """A client's session with one group. A request keeps its sequence number across all retries.
 
     ``acknowledged`` and ``read`` count the successful commands and reads.
@@ -54,27 +54,27 @@ class Caller(ABC, Generic[Purpose]):
         self.world = world
         self.acknowledged = self.read = 0
         self.stopped = False  # if set, send no new requests, but keep retrying the pending ones
-        self._rng = stream(world.plan.seed, f"client {number}")
-        self._target = self._any_node()
-        self._reads = 0
-        self._open: dict[RequestKey, Request[Purpose]] = {}
+        self._rng = random_stream(world.plan.seed, f"client {number}")
+        self._target = self._random_node()
+        self._last_read_number = 0
+        self._pending: dict[RequestKey, Request[Purpose]] = {}
         self._open_session()
 
     @property
     def idle(self) -> bool:
-        return not self._open
+        return not self._pending
 
     @abstractmethod
     def _on_results(self, purpose: Purpose, results: list[Any]) -> None:
         """Handle the results of a successful request."""
 
-    def _on_session(self, session: int) -> None:
+    def _on_session_opened(self, session: int) -> None:
         self._session = session
 
-    def _on_expiry(self) -> None:
+    def _on_session_expired(self) -> None:
         raise self.world.fail("liveness", f"the session of client {self.id} has expired")
 
-    def _any_node(self) -> NodeId:
+    def _random_node(self) -> NodeId:
         return self._rng.choice(list(self.world.invariants.configuration.members()))
 
     # --- sending and retrying -----------------------------------------------------------------------------------------
@@ -84,129 +84,133 @@ class Caller(ABC, Generic[Purpose]):
         nonce = self._rng.getrandbits(63) or 1
         self._send((NEW_SESSION, nonce), Request(encode_opening(nonce, self.world.plan.session_ttl_ms)))
 
-    def _unanswered(self) -> list[RequestKey]:
+    def _pending_commands(self) -> list[RequestKey]:
         """Return the keys of this session's pending commands."""
-        return [key for key in self._open if key[0] == self._session]
+        return [key for key in self._pending if key[0] == self._session]
 
     def _submit(self, calls: list[bytes], purpose: Purpose) -> None:
         """Send the session's next request, confirming all replies before the oldest pending request."""
         self._last_number += 1
         key = self._session, self._last_number
-        _, first_open = min([key, *self._unanswered()])
+        _, first_open = min([key, *self._pending_commands()])
         self._send(key, Request(encode_request(*key, first_open - 1, calls), purpose))
 
     def _query(self, call: bytes, how: Consistency, purpose: Purpose) -> None:
-        self._reads += 1
+        self._last_read_number += 1
         data = encode_queries(pack([call]), how, self.world.plan.max_age if how is Consistency.STALE else 0.0)
-        self._send((READS, self._reads), Request(data, purpose, how))
+        self._send((READ_SESSION, self._last_read_number), Request(data, purpose, how))
 
     def _send(self, key: RequestKey, request: Request[Purpose]) -> None:
-        self._open[key] = request
+        self._pending[key] = request
         how = request.consistency
-        kind, node = (Ask.COMMAND, self._target) if how is None else (Ask.READ, self._whom_to_read_from(how))
-        self.world.ask(self.id, node, kind, request.data, partial(self._on_answer, key))
-        self._repeat(key, request, self._rng.uniform(0.5, 2.0), elsewhere=True)
+        kind, node = (
+            (RequestKind.COMMAND, self._target) if how is None else (RequestKind.READ, self._pick_read_target(how))
+        )
+        self.world.request(self.id, node, kind, request.data, partial(self._on_reply, key))
+        self._schedule_retry(key, request, self._rng.uniform(0.5, 2.0), elsewhere=True)
 
-    def _whom_to_read_from(self, consistency: Consistency) -> NodeId:
+    def _pick_read_target(self, consistency: Consistency) -> NodeId:
         """Pick a node to read from, favoring the leader with the lowest term, which may have been deposed."""
         dice = self._rng.random()
         if consistency in (Consistency.FOLLOWER, Consistency.STALE) and dice < 0.7:
-            return self._any_node()
+            return self._random_node()
         if dice < 0.4 and (leaders := self.world.leaders):
             return min(leaders, key=lambda raft: raft.term).id
-        return self._any_node() if dice < 0.6 else self._target
+        return self._random_node() if dice < 0.6 else self._target
 
-    def _repeat(self, key: RequestKey, request: Request[Purpose], timeouts: float, *, elsewhere: bool = False) -> None:
+    def _schedule_retry(
+        self, key: RequestKey, request: Request[Purpose], timeouts: float, *, elsewhere: bool = False
+    ) -> None:
         """Resend a request after ``timeouts`` election timeouts, unless a reply arrives first."""
         request.attempt += 1
         attempt = request.attempt
 
         def again() -> None:
-            if self._open.get(key) is request and request.attempt == attempt:
+            if self._pending.get(key) is request and request.attempt == attempt:
                 if elsewhere:
-                    self._target = self._any_node()
+                    self._target = self._random_node()
                 self._send(key, request)
 
         self.world.scheduler.after(self.world.plan.election_timeout * timeouts, again)
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
-    def _on_answer(self, key: RequestKey, data: bytes) -> None:
-        request = self._open.get(key)
+    def _on_reply(self, key: RequestKey, data: bytes) -> None:
+        request = self._pending.get(key)
         if request is None:
             return
         status, body = Status(data[0]), data[1:]
         if status is Status.OK:
-            del self._open[key]
-            self.world.story.trace_bytes(data)
+            del self._pending[key]
+            self.world.trace.hash_bytes(data)
             self._on_success(request, body)
-        elif status is Status.TOO_STALE and request.attempt >= PATIENCE:
-            del self._open[key]
-        elif status in REPEATED:
+        elif status is Status.TOO_STALE and request.attempt >= MAX_STALE_READ_ATTEMPTS:
+            del self._pending[key]
+        elif status in RETRYABLE_STATUSES:
             if status is Status.NOT_LEADER:
-                self._target = decode_hint(body)[0] or self._any_node()
+                self._target = decode_hint(body)[0] or self._random_node()
             elif status is Status.FAILED:  # from a removed node or a witness
-                self._target = self._any_node()
-            self._repeat(key, request, self._rng.uniform(0.02, 0.2))
+                self._target = self._random_node()
+            self._schedule_retry(key, request, self._rng.uniform(0.02, 0.2))
         elif status is Status.SESSION_EXPIRED and key[0] not in self.world.invariants.model.sessions:
-            self._on_expiry()
+            self._on_session_expired()
         else:
             raise self.world.fail("exactly once", f"request {key} of client {self.id} was lost: {status}")
 
     def _on_success(self, request: Request[Purpose], body: bytes) -> None:
         if request.purpose is None:
-            self._on_session(int.from_bytes(body, "little"))
+            self._on_session_opened(int.from_bytes(body, "little"))
             return
         if request.consistency is None:
             self.acknowledged += 1
         else:
             self.read += 1
-            self.world.story.counts[f"reads: {request.consistency.name.lower()}"] += 1
+            self.world.trace.counts[f"reads: {request.consistency.name.lower()}"] += 1
         self._on_results(request.purpose, decode_results(body))
 
 
-class Client(Caller[list[int]]):
+class Client(SessionClient[list[int]]):
     """Keeps up to ``window`` random requests in flight. A request's ``purpose`` is its `ClientHistory` tickets."""
 
-    def __init__(self, world: World, record: Record, number: int) -> None:
+    def __init__(self, world: World, record: ClientHistory, number: int) -> None:
         super().__init__(world, number)
-        self.record = record
-        self._endings = stream(world.plan.seed, f"client {number} leaves")
-        self._think()
+        self.history = record
+        self._session_end_rng = random_stream(world.plan.seed, f"client {number} leaves")
+        self._tick()
 
-    def _think(self) -> None:
+    def _tick(self) -> None:
         if self.stopped:
             return
-        if self._session != NEW_SESSION and len(self._open) < self.world.plan.window:
+        if self._session != NEW_SESSION and len(self._pending) < self.world.plan.window:
             if self._rng.random() < 0.3:
                 self._begin_read()
             else:
-                self.command()
-        self.world.scheduler.after(self._rng.expovariate(1 / self.world.plan.think_time), self._think)
+                self.send_command()
+        self.world.scheduler.after(self._rng.expovariate(1 / self.world.plan.think_time), self._tick)
 
-    def nudge(self) -> None:
+    def ensure_command_in_flight(self) -> None:
         """Keep a command in flight until one has been acknowledged."""
         if not self.acknowledged and self.idle:
             if self._session == NEW_SESSION:
                 self._open_session()
             else:
-                self.command()
+                self.send_command()
 
-    def command(self) -> None:
+    def send_command(self) -> None:
         """Send a request of one or three commands."""
         calls = [self._draw_command() for _ in range(self._rng.choice((1, 1, 3)))]
-        self._submit([*map(self._encode, calls)], [self.record.begin(self.id, *call) for call in calls])
+        self._submit([*map(self._encode, calls)], [self.history.begin(self.id, *call) for call in calls])
 
     def _draw_command(self) -> Call:
-        return self.record.draw_command(self._rng)
+        return self.history.draw_command(self._rng)
 
     def _encode(self, call: Call) -> bytes:
         return call.encode()
 
     def _begin_read(self) -> None:
-        call, how = self.record.draw_read(self._rng), self._rng.choice(self.world.plan.consistencies)
+        call, how = self.history.draw_read(self._rng), self._rng.choice(self.world.plan.consistencies)
         # The history contains only linearizable operations. `Invariants.on_read_reply` checks stale reads.
-        self._query(call.encode(), how, [] if how is Consistency.STALE else [self.record.begin(self.id, *call)])
+        self._query(call.encode(), how, [] if how is Consistency.STALE else [self.history.begin(self.id, *call)])
 
     def _on_success(self, request: Request[list[int]], body: bytes) -> None:
         """Occasionally end the session and open a new one, if no command is in flight.
@@ -216,35 +220,35 @@ class Client(Caller[list[int]]):
         super()._on_success(request, body)
         if request.purpose is None or request.consistency is not None or self.stopped:
             return
-        if self._endings.random() < self.world.plan.leaving and not self._unanswered():
-            ending = ClientCall(encode_ending(self._session), Ask.COMMAND, lambda data, at: None)
+        if self._session_end_rng.random() < self.world.plan.session_end_probability and not self._pending_commands():
+            ending = ClientCall(encode_ending(self._session), RequestKind.COMMAND, lambda data, at: None)
             self.world.send(self.id, self._target, ending)
-            self.world.story.counts["sessions ended"] += 1
+            self.world.trace.counts["sessions ended"] += 1
             self._open_session()
 
     def _on_results(self, tickets: list[int], results: list[Any]) -> None:
         """Record the results. A command that was rejected, or skipped by an operator, had no effect."""
         for ticket, result in zip(tickets, results, strict=bool(tickets)):
             if type(result) is Raised:
-                self.record.drop(ticket)
+                self.history.drop(ticket)
             else:
-                self.record.end(ticket, result)
+                self.history.end(ticket, result)
 
-    def _on_expiry(self) -> None:
+    def _on_session_expired(self) -> None:
         """Replace the expired session with a new one.
 
         Its pending requests were either applied before the expiry or never will be. A real client cannot tell which,
         but the model can, so the history stays exact.
         """
-        self.world.story.counts["sessions expired"] += 1
+        self.world.trace.counts["sessions expired"] += 1
         replies = self.world.invariants.model.first_reply
-        for key in self._unanswered():
-            tickets = self._open.pop(key).purpose or []
+        for key in self._pending_commands():
+            tickets = self._pending.pop(key).purpose or []
             if key in replies:
                 self._on_results(tickets, decode_results(replies[key][1:]))
             else:
                 for ticket in tickets:
-                    self.record.drop(ticket)
+                    self.history.drop(ticket)
         self._session = NEW_SESSION
         if not self.stopped:
             self._open_session()

@@ -21,22 +21,24 @@ from rayraft.storage.rules import last_to_keep
 if TYPE_CHECKING:
     from rayraft.lab.simulation.invariants import Invariants
 
-ALL = 1 << 62
-GUARD_AGE = 30  # how many writes the sync watermark can lag behind
+MAX_INDEX = 1 << 62
+MAX_WATERMARK_LAG = 30  # how many writes the sync watermark can lag behind
 
 
 class Drive:
     """The latency and fault state of one disk. I/O time is charged to ``effects``."""
 
-    def __init__(self, scheduler: Scheduler, of_process: effects.Effects, rng: random.Random, latency: float) -> None:
-        self.effects = of_process
+    def __init__(
+        self, scheduler: Scheduler, process_effects: effects.Effects, rng: random.Random, latency: float
+    ) -> None:
+        self.effects = process_effects
         self.latency = latency
-        self.fails = False
+        self.fail_next_sync = False
         self.full_until = self.slow_until = 0.0
         self._scheduler, self._rng = scheduler, rng
 
     def heal(self) -> None:
-        self.fails = False
+        self.fail_next_sync = False
         self.full_until = self.slow_until = 0.0
         self.latency = min(self.latency, 0.01)
 
@@ -51,8 +53,8 @@ class Drive:
         """Simulate the latency of one sync, or raise DiskFailed."""
         slow = self._scheduler.now < self.slow_until
         self.effects.elapsed += self._rng.uniform(0.1, 1.0) if slow else self.latency * self._rng.uniform(0.5, 2.0)
-        if self.fails:
-            self.fails = False
+        if self.fail_next_sync:
+            self.fail_next_sync = False
             raise DiskFailed("the simulated disk failed a sync")
 
 
@@ -68,11 +70,11 @@ class SimulatedLog(MemoryLogStore):
         super().__init__(initial)
         self.node = node
         self.durable = HardState()
-        self.dirty_from = ALL
+        self.dirty_from = MAX_INDEX
         self.truncated = 0  # entries overwritten since the node's last iteration
-        self._synced = 0  # total number of synced writes
-        self._past: list[Undo] = []  # undo records for the most recent synced writes
-        self._damage: tuple[bytes, bytes] | None = None
+        self._synced_writes = 0  # total number of synced writes
+        self._synced_undo: list[Undo] = []  # undo records for the most recent synced writes
+        self._corrupt_record: tuple[bytes, bytes] | None = None
         self._drive = drive
         self._effects = drive.effects
         self._invariants = invariants
@@ -80,42 +82,42 @@ class SimulatedLog(MemoryLogStore):
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         cut = max(0, self.last_index() + 1 - entries[0].index) if entries else 0
         effect = effects.TRUNCATE if cut else effects.WRITE
-        self._effects.point(effect)
+        self._effects.fault_point(effect)
         self._drive.write()
-        self._invariants.writing(self, entries)
+        self._invariants.before_write(self, entries)
         super().write(hard_state, entries)
         self.truncated += cut
         if entries:
             self.dirty_from = min(self.dirty_from, entries[0].index)
-        self._effects.point(effect)
+        self._effects.fault_point(effect)
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
-        self._effects.point(effects.SYNC)
+        self._effects.fault_point(effects.SYNC)
         self._drive.sync()
-        self._synced += self.unsynced
-        self._past = [*self._past, *self._undo][-GUARD_AGE:]
+        self._synced_writes += self.unsynced
+        self._synced_undo = [*self._synced_undo, *self._undo][-MAX_WATERMARK_LAG:]
         super().sync()
-        self._settled()
-        self._effects.point(effects.SYNC)
+        self._mark_durable()
+        self._effects.fault_point(effects.SYNC)
         if then is not None:
             then()
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
-        self._effects.point(effects.COMPACT)
+        self._effects.fault_point(effects.COMPACT)
         self._drive.write()
-        self._invariants.compacting(self, snapshot)
+        self._invariants.before_compact(self, snapshot)
         super().compact(snapshot, first_index)
-        self._past = []
-        self._effects.point(effects.COMPACT)
+        self._synced_undo = []
+        self._effects.fault_point(effects.COMPACT)
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState) -> None:
-        self._effects.point(effects.INSTALL)
+        self._effects.fault_point(effects.INSTALL)
         self._drive.write()
-        self._invariants.compacting(self, snapshot)
+        self._invariants.before_compact(self, snapshot)
         super().install(snapshot, hard_state)
-        self._past = []
-        self._settled()
-        self._effects.point(effects.INSTALL)
+        self._synced_undo = []
+        self._mark_durable()
+        self._effects.fault_point(effects.INSTALL)
 
     def crash(self, keep: int = 0, rng: random.Random | None = None) -> None:
         """Simulate a power loss. The first lost write may be torn, which its checksum must detect."""
@@ -128,18 +130,18 @@ class SimulatedLog(MemoryLogStore):
                 pass
             else:
                 raise self._invariants.fail("damage", f"node {self.node} accepted a partially written record")
-        kept = self._find_end(self._synced + keep)
-        undone, self._undo, self._past = self._past, [*self._past, *self._undo], []
-        super().crash(kept - self._synced + len(undone))
-        self._synced = kept
-        self._settled()
+        kept = self._last_surviving_write(self._synced_writes + keep)
+        undone, self._undo, self._synced_undo = self._synced_undo, [*self._synced_undo, *self._undo], []
+        super().crash(kept - self._synced_writes + len(undone))
+        self._synced_writes = kept
+        self._mark_durable()
 
-    def _find_end(self, held: int) -> int:
+    def _last_surviving_write(self, held: int) -> int:
         """Return the last write to keep. The write after ``held`` is lost, but later writes may have survived."""
         rng = random.Random(held)  # a separate generator, so these draws do not affect the rest of the run
-        guard = self._synced - rng.randint(0, len(self._past))
-        behind = [self._synced] if held < self._synced + self.unsynced and rng.random() < 0.5 else []
-        return last_to_keep(held, guard, behind)
+        watermark = self._synced_writes - rng.randint(0, len(self._synced_undo))
+        behind = [self._synced_writes] if held < self._synced_writes + self.unsynced and rng.random() < 0.5 else []
+        return last_to_keep(held, watermark, behind)
 
     def flip_bit(self, rng: random.Random) -> None:
         """Flip a bit in the on-disk encoding of the hard state or an entry."""
@@ -148,26 +150,26 @@ class SimulatedLog(MemoryLogStore):
             entry = rng.choice(self._entries)
             key = entry_key(entry.index)
             stored = pack(key, entry)
-        self._damage = key, flipped(stored, rng)
+        self._corrupt_record = key, flip_random_bit(stored, rng)
 
     def open(self) -> None:
         """Verify the log, as a process does at startup. Raise DamagedLog if a checksum does not match."""
-        if self._damage is not None:
+        if self._corrupt_record is not None:
             try:
-                unpack(*self._damage)
+                unpack(*self._corrupt_record)
             except BadRecord as error:
                 raise DamagedLog(str(error)) from error
 
-    def _settled(self) -> None:
-        self.durable, self.dirty_from = self.hard_state(), ALL
-        self._invariants.synced(self)
+    def _mark_durable(self) -> None:
+        self.durable, self.dirty_from = self.hard_state(), MAX_INDEX
+        self._invariants.after_sync(self)
 
     def configurations(self) -> list[Configuration]:
         """Return the snapshot's configuration and all later ones, in order."""
         entries = [self.entries(index, index + 1, 0)[0] for index in self.configuration_indexes()]
         return [self.snapshot().configuration, *(decode_configuration(entry.data) for entry in entries)]
 
-    def holds(self, index: int, term: int) -> bool:
+    def has_synced(self, index: int, term: int) -> bool:
         """Return whether the entry of ``term`` at ``index`` is synced or covered by a snapshot."""
         if index < self.first_index():
             return True
@@ -188,47 +190,47 @@ class SimulatedSnapshots(MemorySnapshotStore):
         self._effects = drive.effects
 
     def save(self, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
-        self._effects.point(effects.SAVE)
+        self._effects.fault_point(effects.SAVE)
         self._drive.write()
         self._drive.sync()
         size = super().save(meta, write)
-        self._effects.point(effects.SAVE)
+        self._effects.fault_point(effects.SAVE)
         return size
 
     def read(self, meta: SnapshotMeta, offset: int, length: int) -> bytes:
         return super().read(meta, offset, min(length, self._chunk_bytes))
 
     def load(self, meta: SnapshotMeta) -> BinaryIO:
-        self._effects.point(effects.RESTORE)
+        self._effects.fault_point(effects.RESTORE)
         self.loaded = meta
         return super().load(meta)
 
     def receive(self, meta: SnapshotMeta, offset: int, data: bytes, total: int = 0) -> int:
-        self._effects.point(effects.RECEIVE)
+        self._effects.fault_point(effects.RECEIVE)
         self._drive.write()
         return super().receive(meta, offset, data, total)
 
     def finish(self, meta: SnapshotMeta) -> None:
-        self._effects.point(effects.RECEIVE)
+        self._effects.fault_point(effects.RECEIVE)
         self._drive.sync()
         super().finish(meta)
-        self._effects.point(effects.RECEIVE)
+        self._effects.fault_point(effects.RECEIVE)
 
     def discard_except(self, keep: SnapshotMeta) -> None:
-        self._effects.point(effects.DISCARD)
+        self._effects.fault_point(effects.DISCARD)
         super().discard_except(keep)
-        self._effects.point(effects.DISCARD)
+        self._effects.fault_point(effects.DISCARD)
 
     def flip_bit(self, meta: SnapshotMeta, rng: random.Random) -> bool:
         """Corrupt a saved snapshot. Return False if it does not exist."""
         name = meta.index, meta.term
         if name not in self._saved:
             return False
-        self._saved[name] = flipped(self._saved[name], rng)
+        self._saved[name] = flip_random_bit(self._saved[name], rng)
         return True
 
 
-def flipped(data: bytes, rng: random.Random) -> bytes:
+def flip_random_bit(data: bytes, rng: random.Random) -> bytes:
     """Return ``data`` with one bit flipped."""
     damaged = bytearray(data)
     damaged[rng.randrange(len(damaged))] ^= 1 << rng.randrange(8)

@@ -37,34 +37,34 @@ class Effects:
     so far, in seconds, so a slow disk delays the messages that follow.
     """
 
-    __slots__ = ("_armed", "_crash_at", "_crash_in", "_stall", "_stall_in", "elapsed")
+    __slots__ = ("_armed", "_crash_effect", "_points_until_crash", "_points_until_stall", "_stall_seconds", "elapsed")
 
     def __init__(self) -> None:
         self.elapsed = 0.0
-        self.calm()
+        self.disarm()
 
-    def calm(self) -> None:
+    def disarm(self) -> None:
         """Cancel any scheduled crash or stall."""
-        self._crash_in = self._stall_in = NEVER
-        self._crash_at: Effect | None = None
-        self._stall = 0.0
+        self._points_until_crash = self._points_until_stall = NEVER
+        self._crash_effect: Effect | None = None
+        self._stall_seconds = 0.0
         self._armed = False
 
     def crash_after(self, count: int, kind: Effect | None = None) -> None:
         """Crash at the ``count``-th fault point from now. If ``kind`` is given, count only points of that kind."""
-        self._crash_in, self._crash_at, self._armed = count, kind, True
+        self._points_until_crash, self._crash_effect, self._armed = count, kind, True
 
     def stall_after(self, count: int, seconds: float) -> None:
         """Stall for ``seconds`` at the ``count``-th fault point from now."""
-        self._stall_in, self._stall, self._armed = count, seconds, True
+        self._points_until_stall, self._stall_seconds, self._armed = count, seconds, True
 
-    def point(self, kind: Effect) -> None:
+    def fault_point(self, kind: Effect) -> None:
         if not self._armed:
             return
-        if self._crash_at is None or self._crash_at is kind:
-            self._crash_in -= 1
-            if self._crash_in <= 0:
+        if self._crash_effect is None or self._crash_effect is kind:
+            self._points_until_crash -= 1
+            if self._points_until_crash <= 0:
                 raise Crash
-        self._stall_in -= 1
-        if self._stall_in == 0:
-            self.elapsed += self._stall
+        self._points_until_stall -= 1
+        if self._points_until_stall == 0:
+            self.elapsed += self._stall_seconds

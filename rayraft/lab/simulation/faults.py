@@ -7,17 +7,17 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from rayraft.lab.simulation.effects import Effect
-from rayraft.lab.simulation.members import may_lose_disk
 from rayraft.lab.simulation.network import Link, bridge, one_way, ring, split
 from rayraft.lab.simulation.node import Node
-from rayraft.lab.simulation.plan import Cut, Fault, stream
+from rayraft.lab.simulation.plan import Fault, PartitionShape, random_stream
+from rayraft.lab.simulation.quorums import may_lose_disk
 from rayraft.raft.types import NodeId
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.world import World
 
 
-class Faults:
+class FaultInjector:
     """Injects faults in bursts separated by quiet periods, until the world heals. Most faults target leaders.
 
     Each `Fault` is implemented by the method of the same name, which takes the target node and an approximate duration
@@ -26,44 +26,44 @@ class Faults:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._rng = stream(world.plan.seed, "faults")
-        self._storm_until = 0.0
+        self._rng = random_stream(world.plan.seed, "faults")
+        self._burst_until = 0.0
 
     def schedule(self) -> None:
         plan, now = self._world.plan, self._world.now
         delay = self._rng.expovariate(1 / plan.fault_interval)
-        if now + delay > self._storm_until:
-            delay += plan.lull * self._rng.uniform(0.5, 1.5)
-            self._storm_until = now + delay + plan.storm * self._rng.uniform(0.5, 1.5)
-        self._world.scheduler.after(delay, self._strike)
+        if now + delay > self._burst_until:
+            delay += plan.quiet_seconds * self._rng.uniform(0.5, 1.5)
+            self._burst_until = now + delay + plan.burst_seconds * self._rng.uniform(0.5, 1.5)
+        self._world.scheduler.after(delay, self._inject)
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         if self._world.healed:
             return
         rng, timeout = self._rng, self._world.plan.election_timeout
         seconds = timeout * rng.choice((0.05, 0.3, 1.0, 3.0)) * rng.uniform(0.5, 1.5)
-        strike: Callable[[Node, float], None] = getattr(self, f"_{rng.choice(self._world.plan.faults).name.lower()}")
-        strike(self._victim(), seconds)
+        inject: Callable[[Node, float], None] = getattr(self, f"_{rng.choice(self._world.plan.faults).name.lower()}")
+        inject(self._pick_target(), seconds)
         self.schedule()
 
-    def _victim(self) -> Node:
-        nodes = self._world.usable
-        leaders = [node for node in nodes if node.leads]
+    def _pick_target(self) -> Node:
+        nodes = self._world.usable_nodes
+        leaders = [node for node in nodes if node.is_leader]
         return self._rng.choice(leaders if leaders and self._rng.random() < 0.6 else nodes)
 
     def _log(self, fault: Fault, text: str, *args: object) -> None:
-        self._world.story.fault(fault.value, text, *args)
+        self._world.trace.log_fault(fault.value, text, *args)
 
     # --- processes ----------------------------------------------------------------------------------------------------
 
     def _crash(self, node: Node, seconds: float) -> None:
-        alone = all(other.alive for other in self._world.usable)
+        alone = all(other.alive for other in self._world.usable_nodes)
         # If all other nodes are up, this one may stay down long enough to need a snapshot.
         node.restart_after = seconds * (self._rng.choice((1, 4, 12)) if alone else 1)
         node.kill(Fault.CRASH.value)
         if self._rng.random() < 0.5:  # the other nodes may be notified immediately, as in an actor system
             for other in self._world.nodes.values():
-                self._world.scheduler.after(self._rng.uniform(0.005, 0.05), partial(other.alarm, node.id))
+                self._world.scheduler.after(self._rng.uniform(0.005, 0.05), partial(other.report_down, node.id))
 
     def _crash_in_turn(self, node: Node, seconds: float) -> None:
         node.restart_after = seconds
@@ -73,7 +73,7 @@ class Faults:
             node.effects.crash_after(self._rng.choice((1, 3, 10, 30)) + self._rng.randint(0, 9))
 
     def _blackout(self, _: Node, seconds: float) -> None:
-        for node in self._world.usable:
+        for node in self._world.usable_nodes:
             node.restart_after = seconds * self._rng.random()
             node.effects.crash_after(self._rng.randint(1, 12))
             if self._rng.random() < 0.5:
@@ -92,7 +92,7 @@ class Faults:
         self._log(Fault.ALARM, "node {} reported as down", node.id)
         for other in self._world.nodes.values():
             if other is not node and self._rng.random() < 0.7:
-                other.alarm(node.id)
+                other.report_down(node.id)
 
     def _clock(self, node: Node, _: float) -> None:
         rate = self._rng.uniform(*self._world.plan.clock_rates)
@@ -108,33 +108,33 @@ class Faults:
     # --- network ------------------------------------------------------------------------------------------------------
 
     def _partition(self, node: Node, seconds: float) -> None:
-        cut = self._rng.choice(self._world.plan.cuts)
-        links = self._links_of(cut, node.id)
+        cut = self._rng.choice(self._world.plan.partition_shapes)
+        links = self._links_to_cut(cut, node.id)
         seconds *= self._rng.choice((1, 4, 8))
-        self._world.story.counts[f"partition: {cut.value}"] += 1
+        self._world.trace.counts[f"partition: {cut.value}"] += 1
         self._log(Fault.PARTITION, "{}, around node {}, for {:.2f} s", cut.value, node.id, seconds)
         self._world.scheduler.after(seconds, self._world.network.cut(links))
 
-    def _links_of(self, cut: Cut, victim: NodeId) -> set[Link]:
+    def _links_to_cut(self, cut: PartitionShape, victim: NodeId) -> set[Link]:
         rng, nodes = self._rng, self._world.nodes
         others = [node for node in nodes if node != victim]
         rng.shuffle(others)
         middle = rng.randint(0, max(0, len(others) - 1))
         group, rest = [victim, *others[:middle]], others[middle:]
-        if cut is Cut.ALONE:
+        if cut is PartitionShape.ISOLATE_NODE:
             return split([victim], others)
-        if cut is Cut.PRIMARIES:
+        if cut is PartitionShape.ISOLATE_LEADERS:
             leaders = [raft.id for raft in self._world.leaders]
             return set().union(*(split([leader], [node for node in nodes if node != leader]) for leader in leaders))
-        if cut is Cut.HALVES:
+        if cut is PartitionShape.HALVES:
             return split(group, rest)
-        if cut is Cut.DEAF:
+        if cut is PartitionShape.DROP_INBOUND:
             return one_way(others, [victim])
-        if cut is Cut.MUTE:
+        if cut is PartitionShape.DROP_OUTBOUND:
             return one_way([victim], others)
-        if cut is Cut.ONE_WAY:
+        if cut is PartitionShape.ONE_WAY:
             return one_way(group, rest)
-        return bridge([victim, *others]) if cut is Cut.BRIDGE else ring([victim, *others])
+        return bridge([victim, *others]) if cut is PartitionShape.BRIDGE else ring([victim, *others])
 
     def _clog(self, node: Node, seconds: float) -> None:
         network, until = self._world.network, self._world.now + seconds * self._rng.choice((1, 3, 8))
@@ -145,9 +145,9 @@ class Faults:
             if self._rng.random() > share:
                 continue
             if inward:
-                network.clog((other, node.id), until)
+                network.delay_link((other, node.id), until)
             if outward:
-                network.clog((node.id, other), until)
+                network.delay_link((node.id, other), until)
 
     # --- disks --------------------------------------------------------------------------------------------------------
 
@@ -164,22 +164,22 @@ class Faults:
         if self._rng.random() < 0.2 and may_lose_disk(self._world.nodes, node):
             node.restart_after = seconds
             self._log(Fault.DAMAGE, "a bit flips on node {}'s disk", node.id)
-            node.spoil("a bit flipped on its disk", node.flip_bit)
+            node.destroy_disk("a bit flipped on its disk", node.flip_bit)
 
     def _lost_disk(self, node: Node, seconds: float) -> None:
         if self._rng.random() < 0.2 and may_lose_disk(self._world.nodes, node):
             node.restart_after = seconds
             self._log(Fault.LOST_DISK, "node {} gets an empty disk", node.id)
-            node.spoil("its disk was wiped", node.wipe_disk)
+            node.destroy_disk("its disk was wiped", node.wipe_disk)
 
     def _wrong_disk(self, node: Node, seconds: float) -> None:
         other = self._rng.choice(list(self._world.nodes.values()))
         if other is not node:
             self._log(Fault.WRONG_DISK, "node {} is started from node {}'s disk", node.id, other.id)
             node.restart_after = seconds
-            node.misplaced = other.identity
+            node.wrong_disk = other.identity
             node.kill(Fault.CRASH.value)
 
     def _disk_failure(self, node: Node, seconds: float) -> None:
         node.restart_after = seconds
-        node.drive.fails = True
+        node.drive.fail_next_sync = True

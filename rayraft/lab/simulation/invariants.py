@@ -45,9 +45,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from rayraft.lab.simulation.disk import SimulatedLog
-from rayraft.lab.simulation.logtime import LogTime
-from rayraft.lab.simulation.members import is_quorum, overlap
-from rayraft.lab.simulation.model import Model, Replies
+from rayraft.lab.simulation.logtime import LogTimeChecker
+from rayraft.lab.simulation.model import ReferenceModel, Replies
+from rayraft.lab.simulation.quorums import is_quorum, quorums_overlap
 from rayraft.machine.calls import decode_call, decode_results, unwrap
 from rayraft.machine.requests import Consistency, query_header, query_packet, request_header, unpack
 from rayraft.raft.membership import decode_configuration
@@ -70,10 +70,10 @@ from rayraft.raft.types import (
 )
 
 if TYPE_CHECKING:
-    from rayraft.lab.simulation.node import Node, WatchedMachine
+    from rayraft.lab.simulation.node import CheckedMachine, Node
     from rayraft.lab.simulation.world import World
 
-_OF_LEADERS = (AppendEntries, Heartbeat, InstallSnapshot)
+_LEADER_MESSAGES = (AppendEntries, Heartbeat, InstallSnapshot)
 
 
 class InvariantViolated(AssertionError):
@@ -84,53 +84,53 @@ class InvariantViolated(AssertionError):
     """
 
     def __init__(self, name: str, message: str, world: World) -> None:
-        self.name, self.story = name, world.story
-        self.step, self.time = world.scheduler.events, world.scheduler.now
-        super().__init__(f"{name}: {message} (event {self.step}, {self.time:.4f} s)")
+        self.name, self.trace = name, world.trace
+        self.event_count, self.time = world.scheduler.events, world.scheduler.now
+        super().__init__(f"{name}: {message} (event {self.event_count}, {self.time:.4f} s)")
 
 
 @dataclass(slots=True)
-class Memory:
+class ObservedState:
     """The last observed state of one node."""
 
     disk: SimulatedLog  # the node's original disk
-    settled: Configuration  # the latest configuration that the node has seen committed
+    committed_configuration: Configuration  # the latest configuration that the node has seen committed
     configuration: Configuration
     term: int = 0
     commit: int = 0
     applied: int = 0
-    led: int = 0  # the last term in which the node was leader
-    leading: int = 0  # the node's term if it was leader at the end of its last iteration, otherwise 0
+    last_leader_term: int = 0  # the last term in which the node was leader
+    current_leader_term: int = 0  # the node's term if it was leader at the end of its last iteration, otherwise 0
     match: dict[NodeId, int] = field(default_factory=dict)  # as leader, the match index of each follower
-    promised_term: int = 0  # the highest synced term; a restart must not go below it
+    synced_term: int = 0  # the highest synced term; a restart must not go below it
 
 
 class Invariants:
     """Observes all nodes. Each hook raises InvariantViolated if a check fails."""
 
-    def __init__(self, world: World, founders: Configuration, model: Model) -> None:
+    def __init__(self, world: World, initial_configuration: Configuration, model: ReferenceModel) -> None:
         self.model = model
         self.fail = world.fail
         self.leaders: dict[int, NodeId] = {}
         self._world = world
         self._nodes = world.nodes
-        self._memory: dict[NodeId, Memory] = {}
-        self._configurations = [(0, founders)]  # committed configurations, with their indexes
-        self._campaigns: dict[int, set[NodeId]] = {0: set()}  # the candidates in each term
-        self._accepted = {0}  # terms that some node accepted from a legitimate candidate
+        self._observed: dict[NodeId, ObservedState] = {}
+        self._configurations = [(0, initial_configuration)]  # committed configurations, with their indexes
+        self._candidates: dict[int, set[NodeId]] = {0: set()}  # the candidates in each term
+        self._accepted_terms = {0}  # terms that some node accepted from a legitimate candidate
         self._votes: dict[tuple[NodeId, int], NodeId] = {}
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}  # (entry, previous term) by (index, term)
         self._committed: list[int] = []  # the term of each committed entry
-        self._committed_in: list[int] = []  # the term in which each entry was committed
-        self._committed_at: list[float] = []  # the time at which each entry was committed
+        self._commit_terms: list[int] = []  # the term in which each entry was committed
+        self._commit_times: list[float] = []  # the time at which each entry was committed
         self._applied: list[tuple[Entry, Replies]] = []  # entries applied by at least one node, in order
         self._digests: dict[int, bytes] = {}
-        self.log_time = LogTime(world, self._committed)
+        self.log_time = LogTimeChecker(world, self._committed)
 
-    def watch(self, node: Node) -> None:
+    def register(self, node: Node) -> None:
         self.log_time.advance()
         configuration = node.store.snapshot().configuration
-        self._memory[node.id] = Memory(node.store, configuration, configuration)
+        self._observed[node.id] = ObservedState(node.store, configuration, configuration)
 
     @property
     def configuration(self) -> Configuration:
@@ -144,7 +144,7 @@ class Invariants:
 
     # --- disk ---------------------------------------------------------------------------------------------------------
 
-    def writing(self, log: SimulatedLog, entries: Sequence[Entry]) -> None:
+    def before_write(self, log: SimulatedLog, entries: Sequence[Entry]) -> None:
         if not entries:
             return
         first, node = entries[0].index, self._nodes[log.node]
@@ -153,30 +153,30 @@ class Invariants:
             raise self.fail("leader append-only", f"leader {log.node} overwrote its own entry at index {first}")
         if first <= min(self.committed, log.last_index()) and log.term(first) == self._committed[first - 1]:
             # This node is dropping a committed entry.
-            self._in_every_quorum(first, self.configuration, without=log.node)
+            self._check_in_every_quorum(first, self.configuration, without=log.node)
         if node.witness:
             for entry in entries:
-                self._at_witness(log.node, entry)
+                self._check_witness_entry(log.node, entry)
             return
         before = log.term(first - 1)
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION and raft is not None and raft.is_leader:
-                self._changing(raft, entry)
+                self._check_configuration_change(raft, entry)
             if (entry.index, entry.term) not in self._entries:
-                self.log_time.writing(node, entry, before)
+                self.log_time.before_write(node, entry, before)
             known = self._entries.setdefault((entry.index, entry.term), (entry, before))
             if known[1] != before or (known[0] is not entry and known[0] != entry):
                 raise self.fail("log matching", f"node {log.node} wrote {entry} after term {before}; expected {known}")
             before = entry.term
 
-    def _at_witness(self, node: NodeId, entry: Entry) -> None:
+    def _check_witness_entry(self, node: NodeId, entry: Entry) -> None:
         if entry.data and entry.kind is not EntryKind.CONFIGURATION:
             raise self.fail("witness", f"witness {node} stored the data of {entry}")
         known = self._entries.get((entry.index, entry.term))
         if known is None or known[0].kind is not entry.kind:
             raise self.fail("witness", f"witness {node} stored {entry}, which no full node has written")
 
-    def _changing(self, raft: Raft, entry: Entry) -> None:
+    def _check_configuration_change(self, raft: Raft, entry: Entry) -> None:
         """Check a configuration that a leader appends (8).
 
         The previous configuration and an entry from the leader's term must be committed, and the quorums of the two
@@ -192,49 +192,49 @@ class Invariants:
                 f"leader {raft.id} changed the membership at index {entry.index} before committing both the change "
                 f"at index {before} and an entry from its own term; the commit index is {raft.log.commit}",
             )
-        if not overlap(known.at(before), decode_configuration(entry.data)):
+        if not quorums_overlap(known.at(before), decode_configuration(entry.data)):
             raise self.fail(
                 "configurations", f"quorums do not overlap: leader {raft.id} changed {known.at(before)} to {entry}"
             )
 
-    def _in_every_quorum(self, index: int, configuration: Configuration, without: NodeId = NO_NODE) -> None:
+    def _check_in_every_quorum(self, index: int, configuration: Configuration, without: NodeId = NO_NODE) -> None:
         term = self._committed[index - 1]
         lacking = [
             node.id
             for node in self._nodes.values()
-            if not node.spoilt and (node.id == without or not node.store.holds(index, term))
+            if not node.disk_damage and (node.id == without or not node.store.has_synced(index, term))
         ]
         if is_quorum(configuration, lacking):
             raise self.fail("leader completeness", f"nodes {lacking} form a quorum and lack committed entry {index}")
 
-    def compacting(self, log: SimulatedLog, snapshot: SnapshotMeta) -> None:
+    def before_compact(self, log: SimulatedLog, snapshot: SnapshotMeta) -> None:
         """Check that a snapshot that replaces entries has the configuration in effect at its index."""
         expected = next(one for index, one in reversed(self._configurations) if index <= snapshot.index)
         if snapshot.configuration != expected:
             raise self.fail("configurations", f"node {log.node} stored {snapshot}, but the configuration is {expected}")
 
-    def synced(self, log: SimulatedLog) -> None:
-        state, memory = log.durable, self._memory[log.node]
-        if state.term < memory.promised_term:
-            raise self.fail("monotonic", f"node {log.node} stored term {state.term} after {memory.promised_term}")
-        memory.promised_term = state.term
+    def after_sync(self, log: SimulatedLog) -> None:
+        state, memory = log.durable, self._observed[log.node]
+        if state.term < memory.synced_term:
+            raise self.fail("monotonic", f"node {log.node} stored term {state.term} after {memory.synced_term}")
+        memory.synced_term = state.term
         if state.vote != NO_NODE:
-            self._vote(log.node, state.term, state.vote)
+            self._check_vote(log.node, state.term, state.vote)
 
-    def _vote(self, node: NodeId, term: int, vote: NodeId) -> None:
+    def _check_vote(self, node: NodeId, term: int, vote: NodeId) -> None:
         known = self._votes.setdefault((node, term), vote)
         if known != vote:
             raise self.fail("one vote per term", f"node {node} voted for both {known} and {vote} in term {term}")
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
-    def sending(self, log: SimulatedLog, message: AnyMessage) -> None:
+    def before_send(self, log: SimulatedLog, message: AnyMessage) -> None:
         durable, src, term = log.durable, log.node, message.term
-        if log is not self._memory[src].disk:
+        if log is not self._observed[src].disk:
             raise self.fail("lost disk", f"node {src} sent {message} while running from the wrong disk")
-        if type(message) in _OF_LEADERS:
+        if type(message) in _LEADER_MESSAGES:
             if self.leaders.get(term) != src:
-                self._leading(src, term)
+                self._check_single_leader(src, term)
         elif isinstance(message, AppendResponse):
             if message.success and message.index >= (dirty := min(log.dirty_from, log.last_index() + 1)):
                 raise self.fail("durable before ack", f"{message} was sent with only entries below {dirty} synced")
@@ -242,19 +242,19 @@ class Invariants:
             if message.pre_vote:
                 return
             if isinstance(message, RequestVote):
-                self._campaigns.setdefault(term, set()).add(src)
-                self._sending_vote(log, message, src)
+                self._candidates.setdefault(term, set()).add(src)
+                self._check_vote_durable(log, message, src)
             elif message.granted:
-                self._sending_vote(log, message, message.dst)
+                self._check_vote_durable(log, message, message.dst)
         if durable.term < term:
             raise self.fail("durable before ack", f"{message} was sent with only term {durable.term} synced")
 
-    def _sending_vote(self, log: SimulatedLog, message: AnyMessage, vote: NodeId) -> None:
-        self._vote(log.node, message.term, vote)
+    def _check_vote_durable(self, log: SimulatedLog, message: AnyMessage, vote: NodeId) -> None:
+        self._check_vote(log.node, message.term, vote)
         if log.durable.term == message.term and log.durable.vote != vote:
             raise self.fail("durable before ack", f"{message} was sent with only {log.durable} synced")
 
-    def _leading(self, node: NodeId, term: int) -> None:
+    def _check_single_leader(self, node: NodeId, term: int) -> None:
         if self._nodes[node].witness:
             raise self.fail("witness", f"witness {node} is leader in term {term}")
         known = self.leaders.setdefault(term, node)
@@ -263,13 +263,13 @@ class Invariants:
 
     # --- node state after each iteration ------------------------------------------------------------------------------
 
-    def started(self, raft: Raft, stored: SimulatedLog) -> None:
+    def after_start(self, raft: Raft, stored: SimulatedLog) -> None:
         """Check a process that has just started from its disk."""
-        node, memory = raft.id, self._memory[raft.id]
+        node, memory = raft.id, self._observed[raft.id]
         if stored is not memory.disk:
             raise self.fail("lost disk", f"node {node} started from a disk other than its original one")
-        if raft.term < memory.promised_term:
-            raise self.fail("monotonic", f"node {node} started in term {raft.term} after {memory.promised_term}")
+        if raft.term < memory.synced_term:
+            raise self.fail("monotonic", f"node {node} started in term {raft.term} after {memory.synced_term}")
         least = max(stored.snapshot().index, min(stored.hard_state().commit, stored.last_index()))
         if raft.log.commit < least or raft.log.applied != stored.snapshot().index:
             raise self.fail(
@@ -281,16 +281,18 @@ class Invariants:
                 f"node {node} started at index {raft.log.applied}, but its state machine is at {memory.applied}",
             )
         memory.term, memory.commit = raft.term, raft.log.commit
-        memory.settled = raft.log.configurations.at(raft.log.commit)  # the stored commit index may be older
+        memory.committed_configuration = raft.log.configurations.at(
+            raft.log.commit
+        )  # the stored commit index may be older
         memory.match.clear()
-        self._in_force(raft, memory)
+        self._check_active_configuration(raft, memory)
 
-    def turned(self, raft: Raft, *, whole: bool) -> bool:
+    def after_turn(self, raft: Raft, *, completed: bool) -> bool:
         """Check a node after an iteration, and return whether it has just become leader.
 
         ``completed`` is False if the process crashed during the iteration.
         """
-        node, memory = raft.id, self._memory[raft.id]
+        node, memory = raft.id, self._observed[raft.id]
         term, log, leads = raft.term, raft.log, raft.is_leader
         if term < memory.term or log.commit < memory.commit:
             raise self.fail(
@@ -298,44 +300,44 @@ class Invariants:
                 f"node {node} went from term {memory.term}, commit {memory.commit} to term {term}, commit {log.commit}",
             )
         if term > memory.term:
-            self._new_term(raft, memory)
+            self._check_new_term(raft, memory)
             memory.match.clear()
         memory.term = term
-        if raft.configuration is not memory.configuration and whole:
-            self._in_force(raft, memory)
-        news = leads and memory.led != term
+        if raft.configuration is not memory.configuration and completed:
+            self._check_active_configuration(raft, memory)
+        newly_elected = leads and memory.last_leader_term != term
         if leads:
-            self._match_grows(raft, memory)
-            if news:
-                memory.led = term
-                self._elected(raft)
+            self._check_match_monotonic(raft, memory)
+            if newly_elected:
+                memory.last_leader_term = term
+                self._check_new_leader(raft)
             if raft.config.max_clock_drift is not None:
-                self._lease(raft, news=news, whole=whole)
+                self._check_lease(raft, newly_elected=newly_elected, completed=completed)
         if log.commit > memory.commit:
-            self._committing(raft)
-        memory.settled = log.configurations.at(log.commit)
-        memory.leading = term if leads else 0
-        return news
+            self._check_commit(raft)
+        memory.committed_configuration = log.configurations.at(log.commit)
+        memory.current_leader_term = term if leads else 0
+        return newly_elected
 
-    def _elected(self, raft: Raft) -> None:
-        self._leading(raft.id, raft.term)
+    def _check_new_leader(self, raft: Raft) -> None:
+        self._check_single_leader(raft.id, raft.term)
         if raft.id not in raft.configuration.all_voters() | raft.log.configurations.at(raft.log.commit).all_voters():
             raise self.fail("configurations", f"node {raft.id} is leader in term {raft.term} but is not a voter")
-        self._complete(raft, bisect_left(self._committed_in, raft.term))
+        self._check_leader_completeness(raft, bisect_left(self._commit_terms, raft.term))
 
-    def _lease(self, raft: Raft, *, news: bool, whole: bool) -> None:
+    def _check_lease(self, raft: Raft, *, newly_elected: bool, completed: bool) -> None:
         node, newest = raft.id, max(self.leaders)
-        superseded = whole and raft.term < newest  # a process that crashed mid-iteration may have a stale time
+        superseded = completed and raft.term < newest  # a process that crashed mid-iteration may have a stale time
         if superseded and raft.leading is not None and raft.leading.holds_lease(raft.now):
             raise self.fail("lease", f"leader {node} of term {raft.term} holds a lease, but term {newest} has a leader")
-        for old in self._world.leaders if news else ():
+        for old in self._world.leaders if newly_elected else ():
             if old.term < raft.term and holds_lease(old, self._nodes[old.id].clock_now()):
                 raise self.fail(
                     "lease",
                     f"node {node} is leader in term {raft.term} while node {old.id} holds a lease in term {old.term}",
                 )
 
-    def _match_grows(self, raft: Raft, memory: Memory) -> None:
+    def _check_match_monotonic(self, raft: Raft, memory: ObservedState) -> None:
         known = memory.match
         for other, progress in raft.progress.items():
             match, before = progress.match, known.get(other, 0)
@@ -343,27 +345,27 @@ class Invariants:
                 raise self.fail("monotonic", f"leader {raft.id}'s match index for node {other} fell below {before}")
             known[other] = match
 
-    def _new_term(self, raft: Raft, memory: Memory) -> None:
+    def _check_new_term(self, raft: Raft, memory: ObservedState) -> None:
         node, term = raft.id, raft.term
         if raft.vote == node:
-            self._campaigns.setdefault(term, set()).add(node)
+            self._candidates.setdefault(term, set()).add(node)
             return
-        candidates = self._campaigns.get(term)
+        candidates = self._candidates.get(term)
         if candidates is None:
             raise self.fail("terms", f"node {node} is in term {term}, which had no candidate")
-        if term not in self._accepted:
-            if all(is_outcast(candidate, memory.settled) for candidate in candidates):
+        if term not in self._accepted_terms:
+            if all(is_former_member(candidate, memory.committed_configuration) for candidate in candidates):
                 raise self.fail("removed nodes", f"node {node} accepted term {term} from removed nodes {candidates}")
-            self._accepted.add(term)
+            self._accepted_terms.add(term)
 
-    def _in_force(self, raft: Raft, memory: Memory) -> None:
+    def _check_active_configuration(self, raft: Raft, memory: ObservedState) -> None:
         """Check that the configuration a node has switched to is the latest one on its disk."""
         newest = self._nodes[raft.id].store.configurations()[-1]
         if raft.configuration != newest:
             raise self.fail("configurations", f"node {raft.id} uses {raft.configuration}, but its disk has {newest}")
         memory.configuration = raft.configuration
 
-    def _complete(self, raft: Raft, upto: int) -> None:
+    def _check_leader_completeness(self, raft: Raft, upto: int) -> None:
         """Check that a leader has all committed entries up to ``upto``. By log matching, the last one suffices."""
         if upto and upto >= raft.log.first_index() - 1 and raft.log.term(upto) != self._committed[upto - 1]:
             raise self.fail(
@@ -371,9 +373,9 @@ class Invariants:
                 f"leader {raft.id} of term {raft.term} lacks entry {upto} of term {self._committed[upto - 1]}",
             )
 
-    def _committing(self, raft: Raft) -> None:
+    def _check_commit(self, raft: Raft) -> None:
         """Check a node whose commit index has advanced."""
-        node, memory = raft.id, self._memory[raft.id]
+        node, memory = raft.id, self._observed[raft.id]
         index, known = raft.log.commit, len(self._committed)
         memory.commit = index
         term = raft.log.term(index)
@@ -384,27 +386,27 @@ class Invariants:
                 raise self.fail("state machine safety", f"node {node} committed a different entry at index {index}")
             return
         # In one iteration, a node can commit, see a later term and, if its own vote is a quorum, be reelected.
-        if raft.is_leader and term not in (raft.term, memory.leading):
+        if raft.is_leader and term not in (raft.term, memory.current_leader_term):
             raise self.fail("commit rule", f"leader {node} of term {raft.term} committed entry {index} of term {term}")
-        configuration = self._held_by_quorum(index, term, raft)
+        configuration = self._check_synced_by_quorum(index, term, raft)
         for i in range(known + 1, index + 1):
             of_entry = raft.log.term(i)
             if of_entry is None:
                 raise self.fail("snapshot", f"node {node} has a snapshot covering uncommitted index {i}")
             self._committed.append(of_entry)
-            self._committed_in.append(term)
-            self._committed_at.append(self._world.now)
+            self._commit_terms.append(term)
+            self._commit_times.append(self._world.now)
             entry = self._entries[i, of_entry][0]
             if entry.kind is EntryKind.CONFIGURATION:
                 self._configurations.append((i, decode_configuration(entry.data)))
             elif entry.kind is EntryKind.REPAIR:
-                self._repaired(node, decode_repair(entry.data))
-        self._in_every_quorum(index, configuration)
+                self._check_repair(node, decode_repair(entry.data))
+        self._check_in_every_quorum(index, configuration)
         for leader in self._world.leaders:
             if leader.term > term:
-                self._complete(leader, index)
+                self._check_leader_completeness(leader, index)
 
-    def _repaired(self, node: NodeId, repair: Repair) -> None:
+    def _check_repair(self, node: NodeId, repair: Repair) -> None:
         if repair.skipped is None:
             return
         skipped = self.model.skipped.setdefault(repair.index, set())
@@ -412,13 +414,13 @@ class Invariants:
             raise self.fail("repairs", f"node {node} committed {repair}, but another node has applied that entry")
         skipped.add(repair.skipped)
 
-    def _held_by_quorum(self, index: int, term: int, raft: Raft) -> Configuration:
+    def _check_synced_by_quorum(self, index: int, term: int, raft: Raft) -> Configuration:
         """Check that a quorum has synced an entry, and return that quorum's configuration.
 
         This is the configuration at ``index`` or a later one in the same log. A disk that was lost afterward still
         counts with the entries it had, because its node never votes again.
         """
-        holders = [node for node, memory in self._memory.items() if memory.disk.holds(index, term)]
+        holders = [node for node, memory in self._observed.items() if memory.disk.has_synced(index, term)]
         known = raft.log.configurations
         for configuration in (known.at(index), *(known.at(later) for later in known.indexes if later > index)):
             if is_quorum(configuration, holders):
@@ -427,11 +429,11 @@ class Invariants:
 
     # --- state machine ------------------------------------------------------------------------------------------------
 
-    def applying(self, node: NodeId, entry: Entry) -> None:
-        memory, raft = self._memory[node], self._nodes[node].raft
+    def before_apply(self, node: NodeId, entry: Entry) -> None:
+        memory, raft = self._observed[node], self._nodes[node].raft
         assert raft is not None
         if raft.log.commit > memory.commit:
-            self._committing(raft)
+            self._check_commit(raft)
         index = entry.index
         if self._nodes[node].witness:
             if entry.data and entry.kind is EntryKind.COMMAND:
@@ -448,15 +450,15 @@ class Invariants:
                     "state machine safety", f"node {node} applied {entry}, but another node applied {known}"
                 )
 
-    def applied(self, node: NodeId, entry: Entry, replies: Replies) -> None:
-        index = self._memory[node].applied = entry.index
+    def after_apply(self, node: NodeId, entry: Entry, replies: Replies) -> None:
+        index = self._observed[node].applied = entry.index
         if self._nodes[node].witness:
             if replies:
                 raise self.fail("witness", f"witness {node} replied with {replies}")
             return
         if index <= len(self._applied):
             _, known = self._applied[index - 1]
-            if not self.model.are_same(known, replies):
+            if not self.model.replies_equal(known, replies):
                 raise self.fail(
                     "state machine safety", f"node {node} produced different replies at index {index}: {replies}"
                 )
@@ -465,19 +467,19 @@ class Invariants:
         if wrong := self.model.apply(entry, replies):
             raise self.fail("exactly once", f"node {node} at index {index}: {wrong}")
 
-    def saved(self, node: NodeId, machine: WatchedMachine) -> None:
-        index, digest = self._memory[node].applied, machine.digest()
+    def after_snapshot_save(self, node: NodeId, machine: CheckedMachine) -> None:
+        index, digest = self._observed[node].applied, machine.digest()
         if index > self.committed:
             raise self.fail("snapshot", f"node {node} saved a snapshot at uncommitted index {index}")
         if self._nodes[node].witness:
             if machine.state():
                 raise self.fail("witness", f"witness {node} has application state: {machine.state()}")
             return
-        self._same_as_model(node, index, machine)
+        self._check_matches_model(node, index, machine)
         if self._digests.setdefault(index, digest) != digest:
             raise self.fail("state machine safety", f"node {node}'s state at index {index} differs from another node's")
 
-    def _same_as_model(self, node: NodeId, index: int, machine: WatchedMachine) -> None:
+    def _check_matches_model(self, node: NodeId, index: int, machine: CheckedMachine) -> None:
         state, sessions = self.model.history[index]
         table = machine.sessions
         if (
@@ -487,37 +489,37 @@ class Invariants:
         ):
             raise self.fail("snapshot", f"node {node}'s state at index {index} differs from the model")
 
-    def restored(self, node: NodeId, snapshot: SnapshotMeta, machine: WatchedMachine) -> None:
-        memory, digest = self._memory[node], machine.digest()
+    def after_restore(self, node: NodeId, snapshot: SnapshotMeta, machine: CheckedMachine) -> None:
+        memory, digest = self._observed[node], machine.digest()
         if snapshot.index > self.committed:
             raise self.fail("snapshot", f"node {node} restored {snapshot}, which is not committed")
         if self._nodes[node].witness:
             memory.applied = snapshot.index
             return
-        self._same_as_model(node, snapshot.index, machine)
+        self._check_matches_model(node, snapshot.index, machine)
         if snapshot.index < memory.applied:
             raise self.fail("monotonic", f"node {node} rolled back from {memory.applied} to snapshot {snapshot.index}")
         if self._digests.get(snapshot.index) != digest:
             raise self.fail("snapshot", f"node {node} restored a state at index {snapshot.index} that was never saved")
         memory.applied = snapshot.index
 
-    def stopped(self, node: NodeId) -> None:
+    def after_stop(self, node: NodeId) -> None:
         """Record that the process has exited and lost its in-memory state machine."""
-        self._memory[node].applied = 0
+        self._observed[node].applied = 0
         self.log_time.forget(node)
 
     # --- clients ------------------------------------------------------------------------------------------------------
 
-    def read_answered(self, node: NodeId, committed: int, queries: bytes, answer: bytes) -> None:
+    def on_read_reply(self, node: NodeId, committed: int, queries: bytes, answer: bytes) -> None:
         """Check the reply to a packet of queries. ``committed`` is the commit index when the queries arrived."""
         how, max_age = query_header(queries)
         name, least = "linearizable reads", committed
         if how is Consistency.STALE:
             # With a drift bound, the node's own clock measures the age. Without one, any node's clock may.
             judges = [node] if self._world.plan.drift is not None else self._nodes
-            oldest = self._world.now - max_age / min(self._nodes[judge].clock.slowest for judge in judges)
-            name, least = "stale reads", bisect_right(self._committed_at, oldest)
-        applied = self._memory[node].applied
+            oldest = self._world.now - max_age / min(self._nodes[judge].clock.min_rate for judge in judges)
+            name, least = "stale reads", bisect_right(self._commit_times, oldest)
+        applied = self._observed[node].applied
         if applied < least:
             raise self.fail(name, f"node {node} served a {how.name} read at index {applied}; expected at least {least}")
         state, _ = self.model.history[applied]
@@ -526,7 +528,7 @@ class Invariants:
         if given != expected:
             raise self.fail(name, f"node {node} returned {given} at index {applied}; expected {expected}")
 
-    def command_answered(self, node: NodeId, request: bytes, answer: bytes) -> None:
+    def on_command_reply(self, node: NodeId, request: bytes, answer: bytes) -> None:
         """Check the successful reply to a request, unless the request opens a session."""
         key = request_header(request).key
         if key[0] and not self.model.is_first_reply(key, answer):
@@ -546,6 +548,6 @@ def holds_lease(raft: Raft, now: float) -> bool:
     )
 
 
-def is_outcast(node: NodeId, configuration: Configuration) -> bool:
+def is_former_member(node: NodeId, configuration: Configuration) -> bool:
     """Return whether ``node`` is a former member of ``configuration``. IDs increase and are never reused."""
     return node <= configuration.highest_id and node not in set(configuration.members())

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 UNKNOWN = math.inf, 0  # no command yet
 
 
-class Heard(NamedTuple):
+class LastHeartbeat(NamedTuple):
     """The log time in the last heartbeat that a node received."""
 
     term: int
@@ -24,39 +24,41 @@ class Heard(NamedTuple):
     ahead: float  # how far the log time was ahead of `LogTimeChecker._elapsed`
 
 
-class LogTime:
+class LogTimeChecker:
     """Compares log time with the clocks of all nodes. ``committed`` holds the term of each committed entry."""
 
     def __init__(self, world: World, committed: list[int]) -> None:
         self._world, self._committed = world, committed
-        self._heard: dict[NodeId, Heard] = {}
+        self._last_heartbeats: dict[NodeId, LastHeartbeat] = {}
         self._clocks: dict[NodeId, float] = {}  # the last reading of each node's clock
-        self._passed = 0.0  # seconds since the start, by whichever clock was fastest at each moment
+        self._elapsed = 0.0  # seconds since the start, by whichever clock was fastest at each moment
         # For each entry: how far log time was ahead of `_elapsed` at the last command, and that command's term.
         self._ahead: dict[tuple[int, int], tuple[float, int]] = {}
 
     def advance(self) -> None:
         """Advance the elapsed time to now. Must also be called before a clock changes its rate."""
         clocks = {node.id: node.clock_now() for node in self._world.nodes.values()}
-        self._passed += max((clocks[node] - known for node, known in self._clocks.items()), default=0.0)
+        self._elapsed += max((clocks[node] - known for node, known in self._clocks.items()), default=0.0)
         self._clocks = clocks
 
-    def heard(self, node: Node, heartbeat: Heartbeat) -> None:
+    def on_heartbeat(self, node: Node, heartbeat: Heartbeat) -> None:
         """Check and record the log time in a heartbeat, if the node has entries from that leader's term."""
         raft = node.raft
         if raft is None or not heartbeat.time or not heartbeat.term == raft.term == raft.log.last_term():
             return
         self.advance()
-        ahead = heartbeat.time / 1000 - self._passed
+        ahead = heartbeat.time / 1000 - self._elapsed
         known, last_term = self._ahead.get((heartbeat.commit, raft.log.term(heartbeat.commit) or 0), UNKNOWN)
         if last_term == heartbeat.term:
-            self._not_ahead(ahead, known, f"at {heartbeat}")
-        self._heard[node.id] = Heard(heartbeat.term, heartbeat.time, node.clock_now() + node.turn_so_far(), ahead)
+            self._check_not_ahead(ahead, known, f"at {heartbeat}")
+        self._last_heartbeats[node.id] = LastHeartbeat(
+            heartbeat.term, heartbeat.time, node.clock_now() + node.turn_elapsed(), ahead
+        )
 
     def forget(self, node: NodeId) -> None:
-        self._heard.pop(node, None)
+        self._last_heartbeats.pop(node, None)
 
-    def writing(self, node: Node, entry: Entry, before: int) -> None:
+    def before_write(self, node: Node, entry: Entry, before: int) -> None:
         """Check the log time of an entry that is being written for the first time."""
         known, last_term = self._ahead.get((entry.index - 1, before), UNKNOWN)
         if entry.kind is EntryKind.COMMAND:
@@ -64,26 +66,28 @@ class LogTime:
             if raft is not None and raft.is_leader and entry.term == raft.term:
                 self.advance()
                 time = decode_batch(entry.data).time
-                ahead = time / 1000 - self._passed
+                ahead = time / 1000 - self._elapsed
                 if last_term < entry.term:
-                    known = self._goes_on(node, entry, time, known, last_term)
-                self._not_ahead(ahead - node.turn_so_far(), known, f"at entry {entry.index} of term {entry.term}")
+                    known = self._check_first_entry_of_term(node, entry, time, known, last_term)
+                self._check_not_ahead(
+                    ahead - node.turn_elapsed(), known, f"at entry {entry.index} of term {entry.term}"
+                )
                 known = min(known, ahead) if last_term == entry.term else ahead
             else:  # the leader sent the entry and crashed before writing it locally
                 known = math.inf
             last_term = entry.term
         self._ahead[entry.index, entry.term] = known, last_term
 
-    def _not_ahead(self, ahead: float, known: float, when: str) -> None:
+    def _check_not_ahead(self, ahead: float, known: float, when: str) -> None:
         if (more := ahead - known) > 0.002:
             raise self._world.fail("log time", f"{when}, log time is {more:.3f} s ahead of the fastest clock")
 
-    def _goes_on(self, node: Node, entry: Entry, time: int, known: float, last_term: int) -> float:
+    def _check_first_entry_of_term(self, node: Node, entry: Entry, time: int, known: float, last_term: int) -> float:
         """Check the first log time that a leader writes, and return how far ahead it may be.
 
         ``last_term`` is the term of the previous command.
         """
-        heard, raft = self._heard.get(node.id), node.raft
+        heard, raft = self._last_heartbeats.get(node.id), node.raft
         assert raft is not None
         if heard is None or last_term > heard.term:
             return known

@@ -27,11 +27,11 @@ from rayraft.machine.requests import (
 from rayraft.machine.state import object_state
 from rayraft.raft.types import Entry, EntryKind
 
-HOUR = 3_600_000  # ms
-KEPT_EVENTS = 4  # a small feed, so that watches fall behind
+HOUR_MS = 3_600_000  # ms
+MAX_FEED_EVENTS = 4  # a small feed, so that watches fall behind
 SKIPPED = "skipped by an operator"
-RUNG = "rung"  # the key under which `Ringing` counts its timer calls
-RING_SECONDS = 0.3
+TIMER_COUNT_KEY = "rung"  # the key under which `Ringing` counts its timer calls
+TIMER_DELAY_SECONDS = 0.3
 
 Replies: TypeAlias = list[tuple[RequestKey, bytes]]
 
@@ -51,37 +51,37 @@ class Ringing(Notebook):
 
     @command
     def append(self, key: str, item: Any) -> int:
-        after(RING_SECONDS * (item + 1), self.ring, item)
+        after(TIMER_DELAY_SECONDS * (item + 1), self.ring, item)
         return super().append(key, item)
 
     def ring(self, item: int) -> None:
-        count, _ = self._data.get(RUNG, (0, 0))
-        self._set(RUNG, (count + 1, item))
+        count, _ = self._data.get(TIMER_COUNT_KEY, (0, 0))
+        self._set(TIMER_COUNT_KEY, (count + 1, item))
 
 
-def machine_of(plan: Plan) -> ObjectMachine:
+def initial_machine(plan: Plan) -> ObjectMachine:
     """Return a group's initial state machine. Shards beyond the initial ones start empty."""
-    machine = ObjectMachine(Coordinator if plan.works else Ringing if plan.rings else Notebook)
+    machine = ObjectMachine(Coordinator if plan.with_workers else Ringing if plan.with_timers else Notebook)
     if plan.shard is not None:
         number, of = plan.shard
         machine.services.shard.found(number, of, empty=number >= of)
     return machine
 
 
-def state_of(machine: ObjectMachine) -> dict[str, Any]:
+def comparable_state(machine: ObjectMachine) -> dict[str, Any]:
     """Return the replicated object's state in a comparable form."""
     return {"digest": machine.digest()} if isinstance(machine._object, Coordinator) else object_state(machine._object)
 
 
 @dataclass(slots=True)
 class Session:
-    lifetime: int
-    used: int  # log time of the last use
+    ttl_ms: int
+    last_used: int  # log time of the last use
     applied: int = 0
     confirmed: int = 0
 
 
-class Model:
+class ReferenceModel:
     """An independent implementation of the state machine that applies committed entries to plain dicts.
 
     It shares no code with `rayraft.machine`, except for decoding requests and replies.
@@ -96,8 +96,8 @@ class Model:
 
     def __init__(self, *, rings: bool = False) -> None:
         self.rings = rings
-        self.waiting: dict[int, tuple[int, int]] = {}  # (due time, argument) by timer number
-        self._ordered = 0
+        self.pending_timers: dict[int, tuple[int, int]] = {}  # (due time, argument) by timer number
+        self._timers_scheduled = 0
         self.state: dict[str, Any] = {}
         self.history: list[tuple[dict[str, Any], dict[int, int]]] = [({}, {})]  # state and sessions after each index
         self.first_reply: dict[RequestKey, bytes] = {}
@@ -107,40 +107,42 @@ class Model:
 
     def apply(self, entry: Entry, replies: Replies) -> str:
         """Apply the next entry and check a node's replies. Return the mismatch, or an empty string."""
-        wrong = self._entry(entry, replies)
+        wrong = self._apply_entry(entry, replies)
         applied = {number: session.applied for number, session in self.sessions.items()}
         self.history.append((dict(self.state), applied))  # values are never mutated, so a shallow copy is enough
         return wrong
 
-    def _entry(self, entry: Entry, replies: Replies) -> str:
+    def _apply_entry(self, entry: Entry, replies: Replies) -> str:
         if entry.kind is not EntryKind.COMMAND:
             return "got a reply to an entry without commands" if replies else ""
         batch = decode_batch(entry.data)
         requests = batch.requests
         self.time = max(self.time, batch.time)
         # Sessions expire by log time (thesis §6.3).
-        self.sessions = {number: one for number, one in self.sessions.items() if one.used + one.lifetime >= self.time}
+        self.sessions = {
+            number: one for number, one in self.sessions.items() if one.last_used + one.ttl_ms >= self.time
+        }
         if len(requests) != len(replies):
             return f"got {len(replies)} replies to {len(requests)} requests"
         skipped = self.skipped.get(entry.index, set())
         for position, (request, (key, answer)) in enumerate(zip(requests, replies, strict=True)):
-            wrong = self._request(request, key, answer, {call for at, call in skipped if at == position})
+            wrong = self._apply_request(request, key, answer, {call for at, call in skipped if at == position})
             if wrong:
                 return f"{key}: {wrong}"
         return ""
 
-    def _request(self, request: bytes, key: RequestKey, answer: bytes, skipped: set[int]) -> str:
+    def _apply_request(self, request: bytes, key: RequestKey, answer: bytes, skipped: set[int]) -> str:
         owner, number, answered = header = request_header(request)
         if header.key != key:
             return f"the reply is for {key}"
         status, body = Status(answer[0]), answer[1:]
         if owner == TIMERS:
-            return self._ring(request_commands(request))
+            return self._fire_timers(request_commands(request))
         if owner == NEW_SESSION:
             opened = int.from_bytes(body, "little")
             if status is not Status.OK or opened in self.sessions:
                 return f"no new session was opened: {status.name} {opened}"
-            self.sessions[opened] = Session(answered or HOUR, self.time)
+            self.sessions[opened] = Session(answered or HOUR_MS, self.time)
             return ""
         if (session := self.sessions.get(owner)) is None:
             return "" if status is Status.SESSION_EXPIRED else f"got {status.name} for a session that is not open"
@@ -152,42 +154,42 @@ class Model:
             if self.is_first_reply(key, answer) or (number <= session.confirmed and status is not Status.OK):
                 return ""  # a request whose reply the client has confirmed may be rejected
             return f"the retry got {answer!r}, but the first reply was {self.first_reply[key]!r}"
-        if self._refuses(owner, request):
+        if self._is_wrong_shard(owner, request):
             return "" if status is Status.ELSEWHERE else f"got {status.name} for another shard's keys"
         if number > session.applied + 1:
             return "" if status is Status.OUT_OF_ORDER else f"got {status.name} for an out-of-order request"
-        session.applied, session.used, session.confirmed = number, self.time, max(session.confirmed, answered)
+        session.applied, session.last_used, session.confirmed = number, self.time, max(session.confirmed, answered)
         self.first_reply[key] = answer
         calls = request_commands(request)
-        expected = [SKIPPED if number in skipped else self._run(data) for number, data in enumerate(calls)]
+        expected = [SKIPPED if number in skipped else self._apply_call(data) for number, data in enumerate(calls)]
         if status is not Status.OK:
             return f"got {status.name} {body!r}; expected {expected}"
         results = [_comparable(result) for result in decode_results(body)]
         return "" if results == expected else f"got {results}; expected {expected}"
 
-    def are_same(self, replies: Replies, others: Replies) -> bool:
+    def replies_equal(self, replies: Replies, others: Replies) -> bool:
         return replies == others
 
     def is_first_reply(self, key: RequestKey, answer: bytes) -> bool:
-        return key in self.first_reply and self.are_same([(key, self.first_reply[key])], [(key, answer)])
+        return key in self.first_reply and self.replies_equal([(key, self.first_reply[key])], [(key, answer)])
 
-    def _refuses(self, session: int, request: bytes) -> bool:
+    def _is_wrong_shard(self, session: int, request: bytes) -> bool:
         """Return whether this request, or an earlier one in its session, uses keys that another shard owns."""
         return False
 
-    def _ring(self, calls: list[bytes]) -> str:
+    def _fire_timers(self, calls: list[bytes]) -> str:
         for data in calls:
             number = decode_call(data).args[0]
-            if number not in self.waiting:
+            if number not in self.pending_timers:
                 continue  # this timer has already fired
-            due, item = self.waiting.pop(number)
+            due, item = self.pending_timers.pop(number)
             if due > self.time:
                 return f"timer {number} fired at {self.time} but is due at {due}"
-            count, _ = self.state.get(RUNG, (0, 0))
-            self.state[RUNG] = (count + 1, item)
+            count, _ = self.state.get(TIMER_COUNT_KEY, (0, 0))
+            self.state[TIMER_COUNT_KEY] = (count + 1, item)
         return ""
 
-    def _run(self, data: bytes) -> Any:
+    def _apply_call(self, data: bytes) -> Any:
         method, args, _ = decode_call(data)
         if method == REFUSED:
             return args[0]
@@ -197,8 +199,11 @@ class Model:
             return state[key]
         if method == "append":
             if self.rings:
-                self._ordered += 1
-                self.waiting[self._ordered] = self.time + int(RING_SECONDS * (args[1] + 1) * 1000), args[1]
+                self._timers_scheduled += 1
+                self.pending_timers[self._timers_scheduled] = (
+                    self.time + int(TIMER_DELAY_SECONDS * (args[1] + 1) * 1000),
+                    args[1],
+                )
             state[key] = [*state.get(key, []), args[1]]
             return len(state[key])
         if method == "compare_and_swap":
@@ -219,7 +224,7 @@ def _comparable(result: Any) -> Any:
     return SKIPPED if SKIPPED in text else text
 
 
-class Shadow(Model):
+class ShadowModel(ReferenceModel):
     """The model for workers and sharded objects: a real state machine that runs alongside the nodes.
 
     It tracks sessions like `ReferenceModel` and records every emitted event. Results are not computed independently,
@@ -229,20 +234,20 @@ class Shadow(Model):
 
     def __init__(self, plan: Plan) -> None:
         super().__init__()
-        self.machine = machine_of(plan)
+        self.machine = initial_machine(plan)
         self.events: list[Numbered] = []  # every event emitted so far
-        self.state = state_of(self.machine)
+        self.state = comparable_state(self.machine)
 
-    def _entry(self, entry: Entry, replies: Replies) -> str:
-        wrong = super()._entry(entry, replies)
+    def _apply_entry(self, entry: Entry, replies: Replies) -> str:
+        wrong = super()._apply_entry(entry, replies)
         self.events += self.machine.services.feed.since(len(self.events))
-        self.state = state_of(self.machine)
+        self.state = comparable_state(self.machine)
         return wrong
 
-    def _ring(self, calls: list[bytes]) -> str:
+    def _fire_timers(self, calls: list[bytes]) -> str:
         self.machine.apply(pack(calls))
         return ""
 
-    def _run(self, data: bytes) -> Any:
+    def _apply_call(self, data: bytes) -> Any:
         [result] = decode_results(self.machine.apply(pack([data])))
         return _comparable(result)

@@ -15,8 +15,8 @@ from rayraft.raft.types import NodeId
 
 Action: TypeAlias = Callable[[], None]
 Link: TypeAlias = tuple[NodeId, NodeId]
-LONGEST_DELAY = 8.0
-DELAYS = 512  # the number of delays drawn per run; each message picks one
+MAX_DELAY = 8.0
+DELAY_SAMPLES = 512  # the number of delays drawn per run; each message picks one
 
 
 class Scheduler:
@@ -54,23 +54,23 @@ class Scheduler:
 class Clock:
     """A node's clock, which is monotonic but runs at its own rate."""
 
-    __slots__ = ("_here", "_there", "rate", "slowest")
+    __slots__ = ("_base_reading", "_base_time", "min_rate", "rate")
 
     def __init__(self, offset: float, rate: float) -> None:
-        self._there, self._here, self.rate = 0.0, offset, rate
-        self.slowest = rate  # the lowest rate so far
+        self._base_time, self._base_reading, self.rate = 0.0, offset, rate
+        self.min_rate = rate  # the lowest rate so far
 
     def read(self, time: float) -> float:
         """Return the clock's reading at the simulated ``time``."""
-        return self._here + (time - self._there) * self.rate
+        return self._base_reading + (time - self._base_time) * self.rate
 
-    def when(self, reading: float) -> float:
+    def time_of_reading(self, reading: float) -> float:
         """Return the simulated time just after the clock reaches ``reading``."""
-        return self._there + (reading - self._here) / self.rate + 1e-6
+        return self._base_time + (reading - self._base_reading) / self.rate + 1e-6
 
     def set_rate(self, time: float, rate: float) -> None:
-        self._there, self._here, self.rate = time, self.read(time), rate
-        self.slowest = min(self.slowest, rate)
+        self._base_time, self._base_reading, self.rate = time, self.read(time), rate
+        self.min_rate = min(self.min_rate, rate)
 
 
 class Network:
@@ -79,15 +79,15 @@ class Network:
     def __init__(self, scheduler: Scheduler, rng: random.Random, plan: Plan) -> None:
         self.loss = plan.loss
         self.duplicates = plan.duplicates
-        self._echo = plan.echo
+        self._max_duplicate_delay = plan.max_duplicate_delay
         self.lost = 0
-        self.repeated = 0
+        self.duplicated = 0
         self._delays = draw_delays(rng, plan.delay, plan.delay_spread)
         self._median = plan.delay
         self._scheduler = scheduler
         self._rng = rng
         self._blocked: Counter[Link] = Counter()  # the number of partitions that block each link
-        self._clogged: dict[Link, float] = {}
+        self._delayed_until: dict[Link, float] = {}
 
     def send(self, link: Link, at: float, deliver: Callable[[Any], None], item: Any) -> None:
         """Call ``deliver(item)`` shortly after ``at``: once, twice or never."""
@@ -95,14 +95,16 @@ class Network:
         if link in self._blocked or (self.loss and rng.random() < self.loss):
             self.lost += 1
             return
-        clogged = self._clogged.get(link)
+        clogged = self._delayed_until.get(link)
         earliest = at if clogged is None or clogged < at else clogged
         action = partial(deliver, item)
-        self._scheduler.at(earliest + self._delays[int(rng.random() * DELAYS)], action)
+        self._scheduler.at(earliest + self._delays[int(rng.random() * DELAY_SAMPLES)], action)
         if self.duplicates and rng.random() < self.duplicates:
-            self.repeated += 1
-            late = rng.uniform(0.0, self._echo) if self._echo and rng.random() < 0.5 else 0.0
-            self._scheduler.at(earliest + late + self._delays[int(rng.random() * DELAYS)], action)
+            self.duplicated += 1
+            late = (
+                rng.uniform(0.0, self._max_duplicate_delay) if self._max_duplicate_delay and rng.random() < 0.5 else 0.0
+            )
+            self._scheduler.at(earliest + late + self._delays[int(rng.random() * DELAY_SAMPLES)], action)
 
     def cut(self, links: Iterable[Link]) -> Action:
         """Block ``links``, and return a function that restores them."""
@@ -114,21 +116,21 @@ class Network:
 
         return mend
 
-    def clog(self, link: Link, until: float) -> None:
+    def delay_link(self, link: Link, until: float) -> None:
         """Delay the messages on ``link`` until the time ``until``."""
-        self._clogged[link] = until
+        self._delayed_until[link] = until
 
     def heal(self) -> None:
         """Deliver every message from now on, promptly and exactly once."""
-        self._clogged.clear()
+        self._delayed_until.clear()
         self._blocked.clear()
-        self.loss = self.duplicates = self._echo = 0.0
+        self.loss = self.duplicates = self._max_duplicate_delay = 0.0
         self._delays = draw_delays(self._rng, min(self._median, 0.01), 0.2)
 
 
 def draw_delays(rng: random.Random, median: float, spread: float) -> list[float]:
     """Draw log-normal message delays. A wide ``spread`` reorders many messages."""
-    return [min(LONGEST_DELAY, median * exp(rng.gauss(0.0, spread))) for _ in range(DELAYS)]
+    return [min(MAX_DELAY, median * exp(rng.gauss(0.0, spread))) for _ in range(DELAY_SAMPLES)]
 
 
 def split(left: Sequence[NodeId], right: Sequence[NodeId]) -> set[Link]:

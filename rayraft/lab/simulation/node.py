@@ -15,10 +15,10 @@ from rayraft.errors import ClassNotLoadable, DiskFailed, LostDisk, StorageError
 from rayraft.lab.simulation.disk import DelayedSnapshotter, Drive, SimulatedLog, SimulatedSnapshots
 from rayraft.lab.simulation.effects import ANSWER, APPLY, RESTORE, SEND, Crash, Effects
 from rayraft.lab.simulation.invariants import InvariantViolated
-from rayraft.lab.simulation.members import is_wise
-from rayraft.lab.simulation.model import KEPT_EVENTS, Replies, machine_of, state_of
+from rayraft.lab.simulation.model import MAX_FEED_EVENTS, Replies, comparable_state, initial_machine
 from rayraft.lab.simulation.network import Clock
-from rayraft.lab.simulation.plan import Fault, stream
+from rayraft.lab.simulation.plan import Fault, random_stream
+from rayraft.lab.simulation.quorums import is_survivable
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
@@ -32,16 +32,16 @@ if TYPE_CHECKING:
     from rayraft.lab.simulation.world import World
 
 GROUP = "simulated"
-NOON = 1_000.0  # initial wall clock, in seconds; large enough that no jump goes back past the epoch
+WALL_CLOCK_START = 1_000.0  # initial wall clock, in seconds; large enough that no jump goes back past the epoch
 CHECK_EVERY = 16  # iterations between full checks of the in-memory log
-RESTART = 0.2  # seconds before restarting a process that could not load a class
+RESTART_DELAY_SECONDS = 0.2  # seconds before restarting a process that could not load a class
 SPIN_TURNS, SPIN_SECONDS = 4096, 0.05  # this many iterations in this little time indicate a busy loop
 
 
-class Ask(enum.Enum):
+class RequestKind(enum.Enum):
     COMMAND = "command"
     READ = "read"
-    ORDER = "order"
+    ADMIN = "order"
     POLL = "poll"
 
 
@@ -50,47 +50,47 @@ class ClientCall:
     """A request to a node. ``reply`` is called with the response and the simulated time it was sent."""
 
     data: bytes
-    kind: Ask
+    kind: RequestKind
     reply: Callable[[bytes, float], None]
 
 
-class WatchedMachine(ReplicatedMachine):
+class CheckedMachine(ReplicatedMachine):
     """The real state machine, with invariant checks and a fault point before and after each side effect."""
 
     __slots__ = ("_node",)
 
     def __init__(self, node: Node, machine: ObjectMachine | None = None) -> None:
-        machine = machine or machine_of(node.world.plan)
-        if node.world.plan.works:
-            machine.services.feed.max_events = KEPT_EVENTS
+        machine = machine or initial_machine(node.world.plan)
+        if node.world.plan.with_workers:
+            machine.services.feed.max_events = MAX_FEED_EVENTS
         super().__init__(machine)
         self._node = node
 
     def apply(self, entry: Entry) -> Replies:
         node = self._node
-        node.effects.point(APPLY)
-        node.world.invariants.applying(node.id, entry)
-        replies = self.carry_out(entry)
-        node.world.invariants.applied(node.id, entry, replies)
-        node.effects.point(APPLY)
+        node.effects.fault_point(APPLY)
+        node.world.invariants.before_apply(node.id, entry)
+        replies = self.apply_unchecked(entry)
+        node.world.invariants.after_apply(node.id, entry, replies)
+        node.effects.fault_point(APPLY)
         return replies
 
-    def carry_out(self, entry: Entry) -> Replies:
+    def apply_unchecked(self, entry: Entry) -> Replies:
         return super().apply(entry)
 
     def save(self, stream: BinaryIO) -> None:
         super().save(stream)
-        self._node.world.invariants.saved(self._node.id, self)
+        self._node.world.invariants.after_snapshot_save(self._node.id, self)
 
     def restore(self, stream: BinaryIO) -> None:
-        self._node.effects.point(RESTORE)
+        self._node.effects.fault_point(RESTORE)
         super().restore(stream)
-        self._node.installed += self._node.alive
-        self._node.world.invariants.restored(self._node.id, self._node.snapshots.loaded, self)
+        self._node.snapshots_installed += self._node.alive
+        self._node.world.invariants.after_restore(self._node.id, self._node.snapshots.loaded, self)
 
     def state(self) -> dict[str, Any]:
         """Return the replicated object's state, for comparison with the model."""
-        return {} if self._node.witness and self._node.world.plan.works else state_of(self.machine)
+        return {} if self._node.witness and self._node.world.plan.with_workers else comparable_state(self.machine)
 
 
 class Node:
@@ -100,7 +100,7 @@ class Node:
     receives them all.
     """
 
-    def __init__(self, world: World, node: NodeId, founders: Configuration, *, witness: bool) -> None:
+    def __init__(self, world: World, node: NodeId, initial_configuration: Configuration, *, witness: bool) -> None:
         """``initial_configuration`` is empty for a node that joins a running group."""
         plan = world.plan
         self.id = node
@@ -111,41 +111,41 @@ class Node:
             cluster_id=GROUP,
             node_id=node,
             disk_id=f"disk {node}",
-            voters=founders.voters,
-            witnesses=founders.witnesses,
+            voters=initial_configuration.voters,
+            witnesses=initial_configuration.witnesses,
             sealed=True,
         )
-        self.misplaced: Identity | None = None  # another node's disk, which the next process opens instead of its own
-        self._at_end: Callable[[], None] | None = None  # damages the disk once the process has exited
+        self.wrong_disk: Identity | None = None  # another node's disk, which the next process opens instead of its own
+        self._damage_on_exit: Callable[[], None] | None = None  # damages the disk once the process has exited
         self.removed = False  # removed from the group and permanently stopped
-        self.spoilt = ""  # why the disk is permanently unusable, or empty if it is intact
+        self.disk_damage = ""  # why the disk is permanently unusable, or empty if it is intact
         self.effects = Effects()
-        self.rng = stream(plan.seed, f"node {node}")
+        self.rng = random_stream(plan.seed, f"node {node}")
         self.drive = Drive(world.scheduler, self.effects, self.rng, plan.sync_latency)
-        self.clock = Clock(self.rng.uniform(0, 1000), plan.draw_rate(self.rng))
+        self.clock = Clock(self.rng.uniform(0, 1000), plan.draw_clock_rate(self.rng))
         self.wall_skew = self.rng.uniform(-0.5, 0.5)
-        self._empty_disk(founders)
+        self._create_empty_disk(initial_configuration)
         self.replica: Replica | None = None
-        self.machine: WatchedMachine | None = None
-        self.life = 0
-        self.installed = 0  # snapshots received from a leader
+        self.machine: CheckedMachine | None = None
+        self.incarnation = 0
+        self.snapshots_installed = 0  # snapshots received from a leader
         self.restart_after = 0.0
         self._inbox: list[AnyMessage | ClientCall] = []
-        self._free_at = 0.0
+        self._busy_until = 0.0
         self._wake_at = math.inf
         self._turns = 0
-        self._spin_watched = 0.0
-        self._pardons = 0
+        self._last_spin_check = 0.0
+        self._kill_generation = 0
 
-    def _empty_disk(self, founders: Configuration) -> None:
-        self.store = SimulatedLog(self.id, founders, self.drive, self.world.invariants)
+    def _create_empty_disk(self, initial_configuration: Configuration) -> None:
+        self.store = SimulatedLog(self.id, initial_configuration, self.drive, self.world.invariants)
         self.snapshots = SimulatedSnapshots(self.drive, self.world.plan.chunk_bytes)
-        self.deaths = DeathNotes()
+        self.crash_markers = DeathNotes()
 
     def clock_now(self) -> float:
         return self.clock.read(self.world.scheduler.now)
 
-    def turn_so_far(self) -> float:
+    def turn_elapsed(self) -> float:
         """Return the duration of the current iteration so far, by this node's clock."""
         return self.effects.elapsed * self.clock.rate
 
@@ -156,14 +156,14 @@ class Node:
     @property
     def usable(self) -> bool:
         """Whether the node still has its disk and has not been removed from the group."""
-        return not self.spoilt and not self.removed
+        return not self.disk_damage and not self.removed
 
     @property
     def raft(self) -> Raft | None:
         return None if self.replica is None else self.replica.raft
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.replica is not None and self.replica.raft.is_leader
 
     # --- process lifecycle --------------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ class Node:
         if self.replica is not None or self.removed:
             return
         world = self.world
-        self.life += 1
+        self.incarnation += 1
         self._inbox.clear()
         self.effects.elapsed = 0.0
         snapshotter = DelayedSnapshotter(self.snapshots, world.plan.snapshot_delay, world.scheduler)
@@ -188,59 +188,59 @@ class Node:
                 self,
                 rng=random.Random(self.rng.getrandbits(64)),
                 now=self.clock_now(),
-                wall_clock=lambda: NOON + world.now + self.wall_skew,
+                wall_clock=lambda: WALL_CLOCK_START + world.now + self.wall_skew,
                 clock=lambda: self.clock.read(world.scheduler.now + self.effects.elapsed),
-                deaths=Deaths(self.deaths) if world.plan.counts_deaths else None,
+                deaths=Deaths(self.crash_markers) if world.plan.detects_poison_commands else None,
             )
         except Crash:
-            self._end("crash in a turn", "crashes during startup")
+            self._terminate("crash in a turn", "crashes during startup")
             return
         except InvariantViolated:
             raise
         except StorageError as error:
-            self._refuse(error)
+            self._refuse_to_start(error)
             return
         except Exception as error:
-            raise self._unexpected(error) from error
-        world.invariants.started(self.replica.raft, self.store)
-        if self.spoilt:
+            raise self._unexpected_error(error) from error
+        world.invariants.after_start(self.replica.raft, self.store)
+        if self.disk_damage:
             name = "lost disk" if self.identity is None else "damage"
-            raise world.fail(name, f"node {self.id} started even though {self.spoilt}")
-        self._free_at, self._wake_at = 0.0, math.inf
-        world.story.headline("node {} starts: {}", self.id, self.store.hard_state())
-        self._plan_wake()
+            raise world.fail(name, f"node {self.id} started even though {self.disk_damage}")
+        self._busy_until, self._wake_at = 0.0, math.inf
+        world.trace.log("node {} starts: {}", self.id, self.store.hard_state())
+        self._schedule_wake()
 
     def _open_disk(self) -> None:
         """Run the real startup checks on the disk. Raise StorageError if the disk must not be used."""
-        misplaced, self.misplaced = self.misplaced, None
-        found = misplaced or self.identity
-        if found is None:
+        misplaced, self.wrong_disk = self.wrong_disk, None
+        identity = misplaced or self.identity
+        if identity is None:
             raise LostDisk(f"node {self.id} is known to its group, but its disk is empty")
-        check_identity(found, directory="disk", group=GROUP, cluster_id=GROUP, node_id=self.id)
+        check_identity(identity, directory="disk", group=GROUP, cluster_id=GROUP, node_id=self.id)
         if misplaced is not None:
             raise self.world.fail("lost disk", f"node {self.id} started from node {misplaced.node_id}'s disk")
         self.store.open()
         self.store.check()
 
-    def _refuse(self, error: StorageError) -> None:
+    def _refuse_to_start(self, error: StorageError) -> None:
         """Refuse to start from a bad disk. A node that has lost its votes is worse than a missing node."""
         world, self.replica = self.world, None
-        world.story.headline("node {} refuses to start: {}", self.id, error)
-        world.invariants.stopped(self.id)
-        if not self.spoilt:
+        world.trace.log("node {} refuses to start: {}", self.id, error)
+        world.invariants.after_stop(self.id)
+        if not self.disk_damage:
             world.scheduler.after(self.restart_after + 0.01, self.start)
 
-    def spoil(self, what: str, harm: Callable[[], None]) -> None:
+    def destroy_disk(self, reason: str, damage: Callable[[], None]) -> None:
         """Kill the process, and call ``damage`` to make its disk permanently unusable."""
-        self.spoilt = what
+        self.disk_damage = reason
         if self.replica is None:
-            harm()
+            damage()
         else:
-            self._at_end = harm
+            self._damage_on_exit = damage
             self.kill(Fault.CRASH.value)
 
     def wipe_disk(self) -> None:
-        self._empty_disk(Configuration())
+        self._create_empty_disk(Configuration())
         self.identity = None
 
     def flip_bit(self) -> None:
@@ -253,65 +253,68 @@ class Node:
         """Kill the process as soon as its in-flight disk I/O completes."""
         if self.replica is None:
             return
-        if self._free_at > self.world.now:
-            doomed = self.life, self._pardons
+        if self._busy_until > self.world.now:
+            doomed = self.incarnation, self._kill_generation
             self.world.scheduler.at(
-                self._free_at, lambda: self.kill(kind) if (self.life, self._pardons) == doomed else None
+                self._busy_until,
+                lambda: self.kill(kind) if (self.incarnation, self._kill_generation) == doomed else None,
             )
         else:
-            self._end(kind)
+            self._terminate(kind)
 
-    def _end(self, kind: str, how: str = "exits") -> None:
+    def _terminate(self, kind: str, how: str = "exits") -> None:
         world, unsynced = self.world, self.store.unsynced
         kept = self.rng.randint(0, unsynced)
-        world.story.fault(kind, "node {} {}; {} of {} unsynced writes reached its disk", self.id, how, kept, unsynced)
+        world.trace.log_fault(
+            kind, "node {} {}; {} of {} unsynced writes reached its disk", self.id, how, kept, unsynced
+        )
         self.replica = None
-        self.effects.calm()
-        self.drive.fails = False
+        self.effects.disarm()
+        self.drive.fail_next_sync = False
         self.store.crash(kept, self.rng)
         self.snapshots.crash()
-        if self._at_end is not None:
-            self._at_end()
-            self._at_end = None
-        world.invariants.stopped(self.id)
+        if self._damage_on_exit is not None:
+            self._damage_on_exit()
+            self._damage_on_exit = None
+        world.invariants.after_stop(self.id)
         world.scheduler.after(self.restart_after + self.effects.elapsed, self.start)
 
     def pause(self, seconds: float) -> None:
         """Pause the process for at least ``seconds`` from now."""
-        self._free_at = max(self._free_at, self.world.now + seconds)
-        self._plan_wake()
+        self._busy_until = max(self._busy_until, self.world.now + seconds)
+        self._schedule_wake()
 
     def heal(self) -> None:
         """Clear all faults, including a pause and any deferred `kill`, and start the process if it is down."""
-        self.effects.calm()
+        self.effects.disarm()
         self.drive.heal()
         self.clock.set_rate(self.world.now, 1.0)
-        self.restart_after, self.misplaced = 0.0, None
+        self.restart_after, self.wrong_disk = 0.0, None
         if self.usable:
-            self._pardons += 1
-            self._free_at = min(self._free_at, self.world.now)
-            self._plan_wake()
+            self._kill_generation += 1
+            self._busy_until = min(self._busy_until, self.world.now)
+            self._schedule_wake()
             self.start()
 
-    def alarm(self, other: NodeId) -> None:
+    def report_down(self, other: NodeId) -> None:
         """Report to this node that the process of ``other`` has exited. The report may be false."""
         if self.replica is not None and other != self.id:
             self.replica.raft.report_down(other, self.clock_now())
-            self._plan_wake()
+            self._schedule_wake()
 
-    def hear_ends(self, processes: list[str]) -> None:
+    def report_process_exits(self, processes: list[str]) -> None:
         """Report to this node that these client processes have exited."""
         if self.replica is not None:
             self.replica.processes_ended(processes)
-            self._plan_wake()
+            self._schedule_wake()
 
-    def give_up(self) -> int:
+    def report_liveness_unknown(self) -> int:
         """Report that the liveness of the awaited processes is unknown. Return how many were declared dead."""
         assert self.replica is not None
         liveness = self.replica.liveness
         before = liveness.news
         liveness.give_up(self.replica.awaited_processes)
-        self._plan_wake()
+        self._schedule_wake()
         return liveness.news - before
 
     # --- event loop ---------------------------------------------------------------------------------------------------
@@ -323,35 +326,35 @@ class Node:
         self._inbox.append(item)
         now = self.world.scheduler.now
         due = now + self.world.plan.wake_latency
-        if due <= now >= self._free_at:
+        if due <= now >= self._busy_until:
             self._turn()
         elif due < self._wake_at:
-            self._wake(max(due, self._free_at))
+            self._schedule_turn_at(max(due, self._busy_until))
 
-    def _wake(self, at: float) -> None:
+    def _schedule_turn_at(self, at: float) -> None:
         """Schedule an iteration for the time ``at``, unless an earlier one is scheduled."""
         if at < self._wake_at:
             self._wake_at = at
-            self.world.scheduler.at(at, partial(self._woken, self.life, at))
+            self.world.scheduler.at(at, partial(self._on_wake, self.incarnation, at))
 
-    def _woken(self, life: int, at: float) -> None:
-        if life != self.life or self.replica is None or at != self._wake_at:
+    def _on_wake(self, incarnation: int, at: float) -> None:
+        if incarnation != self.incarnation or self.replica is None or at != self._wake_at:
             return
         self._wake_at = math.inf
         now = self.world.scheduler.now
-        if self._free_at > now:
-            self._wake(self._free_at)
+        if self._busy_until > now:
+            self._schedule_turn_at(self._busy_until)
         elif self._inbox or self.clock.read(now) >= self.replica.next_deadline:
             self._turn()
         else:
-            self._plan_wake()
+            self._schedule_wake()
 
-    def _plan_wake(self) -> None:
+    def _schedule_wake(self) -> None:
         if self.replica is None:
             return
-        due = self._free_at if self._inbox else self.clock.when(self.replica.next_deadline)
+        due = self._busy_until if self._inbox else self.clock.time_of_reading(self.replica.next_deadline)
         if due < self._wake_at:
-            self._wake(max(due, self._free_at, self.world.scheduler.now + 1e-6))
+            self._schedule_turn_at(max(due, self._busy_until, self.world.scheduler.now + 1e-6))
 
     def _turn(self) -> None:
         replica, world, effects = self.replica, self.world, self.effects
@@ -367,19 +370,19 @@ class Node:
         except DiskFailed:
             ended = "disk failure"
         except ClassNotLoadable:
-            ended, self.restart_after = "missing module", max(self.restart_after, RESTART)
+            ended, self.restart_after = "missing module", max(self.restart_after, RESTART_DELAY_SECONDS)
         except InvariantViolated:
             raise
         except Exception as error:
-            raise self._unexpected(error) from error
-        self._check_turn(replica, now, whole=not ended)
+            raise self._unexpected_error(error) from error
+        self._check_turn(replica, now, completed=not ended)
         if ended:
-            self._end(ended)
+            self._terminate(ended)
             return
-        self._free_at = now + effects.elapsed
+        self._busy_until = now + effects.elapsed
         if replica.raft.removed and not replica.raft.is_leader:  # a removed leader transfers leadership first
             self._retire()
-        self._plan_wake()
+        self._schedule_wake()
 
     def _retire(self) -> None:
         """Stop permanently, because the node has seen its own removal."""
@@ -387,8 +390,8 @@ class Node:
         with suppress(Crash):  # the process exits either way
             self.replica.refuse_all(reply(Status.FAILED, b"removed"))
         self.removed, self.replica = True, None
-        self.world.story.headline("node {} stops because it was removed", self.id)
-        self.world.invariants.stopped(self.id)
+        self.world.trace.log("node {} stops because it was removed", self.id)
+        self.world.invariants.after_stop(self.id)
 
     def _drain_inbox(self, replica: Replica) -> None:
         inbox, self._inbox = self._inbox, []
@@ -396,40 +399,40 @@ class Node:
             if not isinstance(item, ClientCall):
                 replica.receive(item)
                 if type(item) is Heartbeat:
-                    self.world.invariants.log_time.heard(self, item)
-            elif item.kind is Ask.READ:
-                replica.query(item.data, self._answer(item))
-            elif item.kind is Ask.COMMAND:
-                replica.submit(item.data, self._answer(item))
-            elif item.kind is Ask.POLL:
-                replica.watch(item.data, self._answer(item))
-            elif is_wise(self.world.nodes, replica.raft.configuration, item.data):
-                replica.order(item.data, self._answer(item))
+                    self.world.invariants.log_time.on_heartbeat(self, item)
+            elif item.kind is RequestKind.READ:
+                replica.query(item.data, self._reply_callback(item))
+            elif item.kind is RequestKind.COMMAND:
+                replica.submit(item.data, self._reply_callback(item))
+            elif item.kind is RequestKind.POLL:
+                replica.watch(item.data, self._reply_callback(item))
+            elif is_survivable(self.world.nodes, replica.raft.configuration, item.data):
+                replica.order(item.data, self._reply_callback(item))
 
-    def _check_turn(self, replica: Replica, now: float, *, whole: bool) -> None:
+    def _check_turn(self, replica: Replica, now: float, *, completed: bool) -> None:
         world, raft, log = self.world, replica.raft, replica.raft.log
         if replica.state_check.found is not None:
             raise world.fail("state machine safety", f"node {self.id}: {replica.state_check.found}")
-        if world.invariants.turned(raft, whole=whole):
+        if world.invariants.after_turn(raft, completed=completed):
             text = "node {} becomes leader in term {}; last index {}, commit index {}"
-            world.story.headline(text, self.id, raft.term, log.last_index(), world.invariants.committed)
-        world.story.trace(self.id, raft.term, log.commit, log.last_index(), raft.is_leader)
+            world.trace.log(text, self.id, raft.term, log.last_index(), world.invariants.committed)
+        world.trace.hash_turn(self.id, raft.term, log.commit, log.last_index(), raft.is_leader)
         if self.store.truncated:
             text = "node {} overwrites {} uncommitted entries; last index {}"
-            world.story.headline(text, self.id, self.store.truncated, log.last_index())
+            world.trace.log(text, self.id, self.store.truncated, log.last_index())
             self.store.truncated = 0
         self._turns += 1
         if self._turns % SPIN_TURNS == 0:
-            if now - self._spin_watched < SPIN_SECONDS:
+            if now - self._last_spin_check < SPIN_SECONDS:
                 raise world.fail("liveness", f"node {self.id} is busy-looping without doing any work")
-            self._spin_watched = now
+            self._last_spin_check = now
         if self._turns % CHECK_EVERY == 0:
             try:
                 replica.check()
             except AssertionError as error:
-                raise self._unexpected(error) from error
+                raise self._unexpected_error(error) from error
 
-    def _unexpected(self, error: Exception) -> InvariantViolated:
+    def _unexpected_error(self, error: Exception) -> InvariantViolated:
         return self.world.fail("no unexpected error", f"node {self.id}: {type(error).__name__}: {error}")
 
     # --- outgoing messages and replies --------------------------------------------------------------------------------
@@ -440,23 +443,23 @@ class Node:
         nodes, network, invariants = world.nodes, world.network, world.invariants
         at = world.scheduler.now + effects.elapsed
         for message in messages:
-            effects.point(SEND)
-            invariants.sending(store, message)
+            effects.fault_point(SEND)
+            invariants.before_send(store, message)
             dst = message.dst
             network.send((self.id, dst), at, nodes[dst].deliver, message)
-        effects.point(SEND)
+        effects.fault_point(SEND)
 
-    def _answer(self, call: ClientCall) -> Callable[[bytes], None]:
+    def _reply_callback(self, call: ClientCall) -> Callable[[bytes], None]:
         """Return a callback that checks and sends the reply to a call that starts now."""
         invariants = self.world.invariants
         committed = invariants.committed
 
         def answer(data: bytes) -> None:
-            self.effects.point(ANSWER)
-            if data[0] == Status.OK and call.kind is Ask.READ:
-                invariants.read_answered(self.id, committed, call.data, data)
-            elif data[0] == Status.OK and call.kind is Ask.COMMAND:
-                invariants.command_answered(self.id, call.data, data)
+            self.effects.fault_point(ANSWER)
+            if data[0] == Status.OK and call.kind is RequestKind.READ:
+                invariants.on_read_reply(self.id, committed, call.data, data)
+            elif data[0] == Status.OK and call.kind is RequestKind.COMMAND:
+                invariants.on_command_reply(self.id, call.data, data)
             call.reply(data, self.world.now + self.effects.elapsed)
 
         return answer

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rayraft.lab.simulation.members import MAX_VOTERS
-from rayraft.lab.simulation.node import Ask, ClientCall
-from rayraft.lab.simulation.plan import Operation, stream
+from rayraft.lab.simulation.node import ClientCall, RequestKind
+from rayraft.lab.simulation.plan import Operation, random_stream
+from rayraft.lab.simulation.quorums import MAX_VOTERS
 from rayraft.machine.requests import Status
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.types import Configuration, NodeId
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 ADDRESS: NodeId = -1_000
 MAX_NODES = 16  # per run, including removed nodes
-FEWEST = 2  # operators always leave at least this many full voters
+MIN_FULL_VOTERS = 2  # operators always leave at least this many full voters
 
 
 class Operators:
@@ -31,32 +31,36 @@ class Operators:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._rng = stream(world.plan.seed, "operators")
+        self._rng = random_stream(world.plan.seed, "operators")
 
     def schedule(self) -> None:
-        self._world.scheduler.after(self._rng.expovariate(1 / self._world.plan.operation_interval), self._act)
+        self._world.scheduler.after(
+            self._rng.expovariate(1 / self._world.plan.operation_interval), self._send_random_request
+        )
 
-    def _act(self) -> None:
+    def _send_random_request(self) -> None:
         if self._world.healed:
             return
         what = self._rng.choice(self._world.plan.operations)
         draw: Callable[[Configuration], Order | None] = getattr(self, f"_{what.name.lower()}")
-        order = draw(self._world.invariants.configuration)
-        if order is not None:
-            self._send(what, order)
+        request = draw(self._world.invariants.configuration)
+        if request is not None:
+            self._send(what, request)
         self.schedule()
 
-    def _send(self, what: Operation, order: Order) -> None:
+    def _send(self, what: Operation, request: Order) -> None:
         world = self._world
-        leaders = [node for node in world.usable if node.leads]
-        node = self._rng.choice(leaders or world.usable)
-        world.story.fault(f"operator: {what.value}", "{}, at node {}", order, node.id)
-        world.send(ADDRESS, node.id, ClientCall(encode_order(order), Ask.ORDER, partial(self._answered, what)))
+        leaders = [node for node in world.usable_nodes if node.is_leader]
+        node = self._rng.choice(leaders or world.usable_nodes)
+        world.trace.log_fault(f"operator: {what.value}", "{}, at node {}", request, node.id)
+        world.send(
+            ADDRESS, node.id, ClientCall(encode_order(request), RequestKind.ADMIN, partial(self._on_reply, what))
+        )
 
-    def _answered(self, what: Operation, data: bytes, at: float) -> None:
+    def _on_reply(self, what: Operation, data: bytes, at: float) -> None:
         status = Status(data[0])
-        self._world.story.counts[f"admin requests: {status.name.lower()}"] += 1
-        self._world.story.headline("operator: {}: {}", what.value, status.name)
+        self._world.trace.counts[f"admin requests: {status.name.lower()}"] += 1
+        self._world.trace.log("operator: {}: {}", what.value, status.name)
 
     # --- node selection -----------------------------------------------------------------------------------------------
 
@@ -64,24 +68,24 @@ class Operators:
         world = self._world
         return world.add_node(Configuration(), witness=witness) if len(world.nodes) < MAX_NODES else None
 
-    def _one_to_go(self, configuration: Configuration) -> NodeId | None:
+    def _pick_member_to_remove(self, configuration: Configuration) -> NodeId | None:
         """Return a member that can be removed, or None. Prefer a member that has lost its disk."""
         nodes = self._world.nodes
         members = list(configuration.members())
-        spoilt = [node for node in members if nodes[node].spoilt]
+        spoilt = [node for node in members if nodes[node].disk_damage]
         if spoilt and self._rng.random() < 0.7:
             return self._rng.choice(spoilt)
         node = self._rng.choice(members)
         full = [voter for voter in configuration.voters if not nodes[voter].witness]
-        return None if node in full and len(full) <= FEWEST else node
+        return None if node in full and len(full) <= MIN_FULL_VOTERS else node
 
-    def _learners(self, configuration: Configuration) -> list[NodeId]:
-        return [node for node in configuration.learners if not self._world.nodes[node].spoilt]
+    def _intact_learners(self, configuration: Configuration) -> list[NodeId]:
+        return [node for node in configuration.learners if not self._world.nodes[node].disk_damage]
 
     # --- admin requests -----------------------------------------------------------------------------------------------
 
     def _add(self, configuration: Configuration) -> Order | None:
-        learners = self._learners(configuration)
+        learners = self._intact_learners(configuration)
         if learners and self._rng.random() < 0.7:
             return ChangeMembers([MembershipChange(ChangeKind.ADD_VOTER, self._rng.choice(learners))])
         if len(set(configuration.members())) >= MAX_VOTERS:
@@ -91,18 +95,18 @@ class Operators:
         return None if new is None else ChangeMembers([MembershipChange(kind, new)])
 
     def _add_witness(self, configuration: Configuration) -> Order | None:
-        if configuration.witnesses or len(configuration.voters) < FEWEST:
+        if configuration.witnesses or len(configuration.voters) < MIN_FULL_VOTERS:
             return None
         new = self._new_node(witness=True)
         return None if new is None else ChangeMembers([MembershipChange(ChangeKind.ADD_WITNESS, new)])
 
     def _remove(self, configuration: Configuration) -> Order | None:
-        gone = self._one_to_go(configuration)
+        gone = self._pick_member_to_remove(configuration)
         return None if gone is None else ChangeMembers([MembershipChange(ChangeKind.REMOVE, gone)])
 
     def _replace(self, configuration: Configuration) -> Order | None:
-        gone = self._one_to_go(configuration)
-        learners = self._learners(configuration)
+        gone = self._pick_member_to_remove(configuration)
+        learners = self._intact_learners(configuration)
         if gone is None or gone in configuration.witnesses:
             return None
         new = learners[0] if learners else self._new_node()
@@ -113,17 +117,17 @@ class Operators:
     def _reshape(self, configuration: Configuration) -> Order | None:
         """Add, remove and demote several voters in one change."""
         rng = self._rng
-        changes = [MembershipChange(ChangeKind.ADD_VOTER, node) for node in self._learners(configuration)[:2]]
+        changes = [MembershipChange(ChangeKind.ADD_VOTER, node) for node in self._intact_learners(configuration)[:2]]
         if len(configuration.voters) < MAX_VOTERS - 2 and (new := self._new_node()) is not None:
             changes.append(MembershipChange(ChangeKind.ADD_VOTER, new))
         going = [node for node in configuration.voters if not self._world.nodes[node].witness]
         rng.shuffle(going)
-        for node in going[: min(rng.randint(0, 2), len(going) + len(changes) - FEWEST)]:
+        for node in going[: min(rng.randint(0, 2), len(going) + len(changes) - MIN_FULL_VOTERS)]:
             changes.append(MembershipChange(rng.choice((ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)), node))
         return ChangeMembers(changes) if changes else None
 
     def _demote(self, configuration: Configuration) -> Order | None:
-        node = self._one_to_go(configuration)
+        node = self._pick_member_to_remove(configuration)
         if node is None or node in configuration.witnesses:
             return None
         return ChangeMembers([MembershipChange(ChangeKind.ADD_LEARNER, node)])

@@ -10,10 +10,10 @@ from rayraft.machine.requests import Consistency
 from rayraft.raft.ready import RaftConfig
 from rayraft.replica import ReplicaConfig
 
-SILENCE = 6.0  # seconds without a heartbeat before a client process is declared dead
+HEARTBEAT_TIMEOUT = 6.0  # seconds without a heartbeat before a client process is declared dead
 
 
-def stream(seed: int, name: str) -> random.Random:
+def random_stream(seed: int, name: str) -> random.Random:
     """Return an independent random generator for ``name``, so extra draws from it do not affect the others."""
     return random.Random(f"{seed}/{name}")
 
@@ -56,14 +56,14 @@ def display_name(kind: str) -> str:
     return _DISPLAY_NAMES.get(kind, kind)
 
 
-class Cut(enum.Enum):
+class PartitionShape(enum.Enum):
     """The shapes of a network partition."""
 
-    ALONE = "one node isolated"
-    PRIMARIES = "every leader isolated"
+    ISOLATE_NODE = "one node isolated"
+    ISOLATE_LEADERS = "every leader isolated"
     HALVES = "two sides"
-    DEAF = "one node cannot receive"
-    MUTE = "one node cannot send"
+    DROP_INBOUND = "one node cannot receive"
+    DROP_OUTBOUND = "one node cannot send"
     ONE_WAY = "two sides, one-way"
     BRIDGE = "two sides with a bridge node"
     RING = "ring of overlapping majorities"
@@ -82,7 +82,7 @@ class Operation(enum.Enum):
     PREFER = "prefer a leader"
 
 
-SPOILING = {Fault.DAMAGE, Fault.LOST_DISK}
+DISK_LOSS_FAULTS = {Fault.DAMAGE, Fault.LOST_DISK}
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ class Plan:
     heartbeat_interval: float
     loss: float
     duplicates: float
-    echo: float  # the maximum extra delay of a duplicate message
+    max_duplicate_delay: float  # the maximum extra delay of a duplicate message
     delay: float  # median message delay
     delay_spread: float  # log-normal sigma; above 1, some messages are very late
     wake_latency: float  # how long an idle process takes to read a message, so several can queue up
@@ -115,41 +115,43 @@ class Plan:
     window: int
     think_time: float
     faults: tuple[Fault, ...]
-    cuts: tuple[Cut, ...]
+    partition_shapes: tuple[PartitionShape, ...]
     fault_interval: float
-    storm: float  # approximate length of a burst of faults
-    lull: float  # approximate time between bursts, in which the group does work that the next burst can disrupt
+    burst_seconds: float  # approximate length of a burst of faults
+    quiet_seconds: (
+        float  # approximate time between bursts, in which the group does work that the next burst can disrupt
+    )
     # The slowest and fastest clock rates. Without ``drift``, most rates are near 1.
     clock_rates: tuple[float, float] = (0.5, 2.0)
     drift: float | None = None  # the clock drift bound that all nodes assume and all clocks obey; None disables leases
     witnesses: int = 0  # in the initial configuration
     session_ttl_ms: int = 0  # 0 selects the default TTL, which is longer than any run
-    leaving: float = 0.0  # the probability that a client with no command in flight replaces its session
+    session_end_probability: float = 0.0  # the probability that a client with no command in flight replaces its session
     consistencies: tuple[Consistency, ...] = (Consistency.LINEARIZABLE,)  # the read modes in use
     max_age: float = 0.0  # the maximum staleness that stale reads accept
     operations: tuple[Operation, ...] = ()
     operation_interval: float = 1.0
     max_promotion_lag: int = 1000
     idle_after: float | None = None  # idle time after which a leader sends heartbeats less often
-    rings: bool = False  # each append schedules a timer
+    with_timers: bool = False  # each append schedules a timer
     shard: tuple[int, int] | None = None  # (this group's shard number, initial shard count)
-    works: bool = False  # the object is a Coordinator, and the clients use locks, queues and watches
-    counts_deaths: bool = False  # nodes detect poison commands
+    with_workers: bool = False  # the object is a Coordinator, and the clients use locks, queues and watches
+    detects_poison_commands: bool = False  # nodes detect poison commands
 
     def describe(self) -> str:
         """Return a human-readable summary of the plan."""
-        cuts = ", ".join(cut.value for cut in self.cuts) if Fault.PARTITION in self.faults else "none"
+        cuts = ", ".join(cut.value for cut in self.partition_shapes) if Fault.PARTITION in self.faults else "none"
         ttl = f"{self.session_ttl_ms} ms" if self.session_ttl_ms else "default"
         faults = ", ".join(display_name(fault.value) for fault in self.faults) or "none"
         return (
             f"seed {self.seed}: {self.nodes} nodes, {self.seconds:g} s with faults, election timeout"
             f" {self.election_timeout} s\n"
-            f"network: loss {self.loss:.0%}, duplicates {self.duplicates:.0%} (late by up to {self.echo:.1f} s),"
+            f"network: loss {self.loss:.0%}, duplicates {self.duplicates:.0%} (late by up to {self.max_duplicate_delay:.1f} s),"
             f" delay {1000 * self.delay:.2f} ms (spread {self.delay_spread}); sync {1000 * self.sync_latency:.2f} ms\n"
             f"workload: {self.clients} clients, each with up to {self.window} requests in flight; a snapshot every"
             f" {self.snapshot_entries} entries, keeping {self.snapshot_trailing}\n"
             f"clocks: rates {self.clock_rates[0]:.2f} to {self.clock_rates[1]:.2f}, drift bound {self.drift};"
-            f" session TTL {ttl}, ended early {self.leaving:.0%};"
+            f" session TTL {ttl}, ended early {self.session_end_probability:.0%};"
             f" reads: {', '.join(one.name.lower() for one in self.consistencies)}\n"
             f"operators: {', '.join(one.value for one in self.operations) or 'none'}; witnesses: {self.witnesses}\n"
             f"faults: {faults}; partitions: {cuts}"
@@ -177,10 +179,10 @@ class Plan:
             snapshot_trailing=self.snapshot_trailing,
             digest_entries=self.digest_entries,
             max_entry_bytes=300,
-            silence=SILENCE,
+            silence=HEARTBEAT_TIMEOUT,
         )
 
-    def draw_rate(self, rng: random.Random) -> float:
+    def draw_clock_rate(self, rng: random.Random) -> float:
         """Draw a clock rate within ``clock_rates``. Without ``drift``, most rates are near 1."""
         low, high = self.clock_rates
         if self.drift is not None and rng.random() < 0.5:
@@ -191,7 +193,7 @@ class Plan:
 
 
 def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
-    rng = stream(seed, "plan")
+    rng = random_stream(seed, "plan")
     count = nodes or rng.choice((3, 3, 5))
     timeout = rng.choice((0.5, 1.0, 1.0))
 
@@ -210,7 +212,7 @@ def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
         heartbeat_interval=heartbeat,
         loss=sometimes(0.6, 0.0, 0.3),
         duplicates=sometimes(0.6, 0.0, 0.5),
-        echo=timeout * sometimes(0.6, 1.0, 20.0),
+        max_duplicate_delay=timeout * sometimes(0.6, 1.0, 20.0),
         delay=timeout * rng.choice((0.0005, 0.002, 0.01, 0.03)),
         delay_spread=rng.choice((0.2, 1.0, 1.5, 2.0)),
         wake_latency=timeout * rng.choice((0.0, 0.01, 0.02, 0.03)),
@@ -218,8 +220,8 @@ def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
         snapshot_entries=rng.choice((10, 10, 10, 20, 50, 100)),
         snapshot_trailing=rng.choice((0, 0, 2, 10)),
         snapshot_delay=rng.choice((0.0, 0.0, 0.05, 0.5)),
-        standby_delay=timeout * stream(seed, "standby").choice((0.0, 0.02, 0.1)),
-        digest_entries=stream(seed, "digests").choice((0, 0, 5, 30)),
+        standby_delay=timeout * random_stream(seed, "standby").choice((0.0, 0.02, 0.1)),
+        digest_entries=random_stream(seed, "digests").choice((0, 0, 5, 30)),
         chunk_bytes=rng.choice((150, 400, 100_000)),
         cache_bytes=rng.choice((0, 500, 1 << 20)),
         max_append_bytes=rng.choice((1, 300, 1 << 20)),
@@ -229,18 +231,18 @@ def draw_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
         window=rng.choice((1, 3, 6)),
         think_time=rng.choice((0.08, 0.2, 0.4)),
         faults=faults,
-        cuts=tuple(cut for cut in Cut if rng.random() < 0.5) or tuple(Cut),
-        storm=timeout * rng.choice((3.0, 6.0, 12.0)),
-        lull=timeout * rng.choice((2.0, 4.0, 8.0)),
+        partition_shapes=tuple(cut for cut in PartitionShape if rng.random() < 0.5) or tuple(PartitionShape),
+        burst_seconds=timeout * rng.choice((3.0, 6.0, 12.0)),
+        quiet_seconds=timeout * rng.choice((2.0, 4.0, 8.0)),
         fault_interval=timeout * rng.choice((0.5, 1.0, 2.0, 4.0)),
-        idle_after=stream(seed, "idle").choice((None, 0.0, timeout / 2)),
-        rings=stream(seed, "rings").random() < 0.3,
+        idle_after=random_stream(seed, "idle").choice((None, 0.0, timeout / 2)),
+        with_timers=random_stream(seed, "rings").random() < 0.3,
     )
-    plan = _with_features(plan, stream(seed, "features"))
+    plan = _with_features(plan, random_stream(seed, "features"))
     theme = rng.random()
     if theme < 0.15:
-        return _old_leaders(plan, rng)
-    return _old_leases(plan, rng) if theme < 0.25 else plan
+        return _with_stale_leaders(plan, rng)
+    return _with_stale_leases(plan, rng) if theme < 0.25 else plan
 
 
 def _with_features(plan: Plan, rng: random.Random) -> Plan:
@@ -253,7 +255,7 @@ def _with_features(plan: Plan, rng: random.Random) -> Plan:
     share = rng.choice((0.0, 0.25, 0.5, 0.8))
     operations = tuple(one for one in Operation if rng.random() < share)
     # An entry may exist only on a witness and one full node, so a group with a witness must not lose a disk.
-    if SPOILING & set(plan.faults) or plan.nodes < 3:
+    if DISK_LOSS_FAULTS & set(plan.faults) or plan.nodes < 3:
         operations = tuple(one for one in operations if one is not Operation.ADD_WITNESS)
         witnesses = 0
     else:
@@ -270,41 +272,48 @@ def _with_features(plan: Plan, rng: random.Random) -> Plan:
         operations=operations,
         operation_interval=plan.election_timeout * rng.choice((0.3, 1.0, 2.0, 4.0)),
         max_promotion_lag=rng.choice((0, 5, 1000)),
-        leaving=rng.choice((0.0, 0.0, 0.2)),
+        session_end_probability=rng.choice((0.0, 0.0, 0.2)),
     )
 
 
 def with_workers(plan: Plan) -> Plan:
     """Return ``plan`` with workers instead of key-value clients."""
-    return replace(plan, works=True, rings=False, session_ttl_ms=0, leaving=0.0)
+    return replace(plan, with_workers=True, with_timers=False, session_ttl_ms=0, session_end_probability=0.0)
 
 
-def of_group(plan: Plan, number: int, founded: int) -> Plan:
+def shard_plan(plan: Plan, number: int, initial_shards: int) -> Plan:
     """Return the plan for one shard, with its own faults and no clients. Clients use the object as a whole."""
     other = draw_plan(plan.seed + (number << 32), 3, plan.seconds)
-    other = replace(other, shard=(number, founded), rings=False, clients=0, session_ttl_ms=0, leaving=0.0)
+    other = replace(
+        other,
+        shard=(number, initial_shards),
+        with_timers=False,
+        clients=0,
+        session_ttl_ms=0,
+        session_end_probability=0.0,
+    )
     # Snapshots are larger because they list the shard's slots.
     return replace(other, chunk_bytes=max(other.chunk_bytes, 10_000))
 
 
-def _old_leaders(plan: Plan, rng: random.Random) -> Plan:
+def _with_stale_leaders(plan: Plan, rng: random.Random) -> Plan:
     """Return a variant of ``plan`` that isolates leaders and delivers late duplicates of old responses."""
     return replace(
         plan,
         drift=None,
         duplicates=rng.uniform(0.3, 0.5),
-        echo=plan.election_timeout * rng.uniform(4.0, 12.0),
+        max_duplicate_delay=plan.election_timeout * rng.uniform(4.0, 12.0),
         loss=min(plan.loss, 0.05),
         clients=5,
         faults=(Fault.PARTITION, *((Fault.CRASH,) if rng.random() < 0.3 else ())),
-        cuts=(Cut.PRIMARIES, Cut.HALVES),
+        partition_shapes=(PartitionShape.ISOLATE_LEADERS, PartitionShape.HALVES),
         fault_interval=plan.election_timeout * 5.0,
-        storm=plan.seconds,
-        lull=plan.election_timeout,
+        burst_seconds=plan.seconds,
+        quiet_seconds=plan.election_timeout,
     )
 
 
-def _old_leases(plan: Plan, rng: random.Random) -> Plan:
+def _with_stale_leases(plan: Plan, rng: random.Random) -> Plan:
     """Return a variant of ``plan`` with maximum clock drift, isolated leaders and late responses."""
     drift = rng.choice((0.1, 0.3, 0.3))
     reshaping = tuple(one for one in (Operation.TRANSFER, Operation.PREFER) if rng.random() < 0.5)
@@ -313,7 +322,7 @@ def _old_leases(plan: Plan, rng: random.Random) -> Plan:
         drift=drift,
         clock_rates=(1.0 - drift, 1.0),
         duplicates=rng.uniform(0.2, 0.5),
-        echo=plan.election_timeout * rng.uniform(0.5, 4.0),
+        max_duplicate_delay=plan.election_timeout * rng.uniform(0.5, 4.0),
         loss=min(plan.loss, 0.05),
         consistencies=(Consistency.LINEARIZABLE, Consistency.LEASE, Consistency.LEASE, Consistency.STALE),
         operations=reshaping,
@@ -322,8 +331,8 @@ def _old_leases(plan: Plan, rng: random.Random) -> Plan:
             for fault in (Fault.PARTITION, Fault.PARTITION, Fault.ALARM, Fault.CRASH, Fault.CLOG, Fault.PAUSE)
             if fault is Fault.PARTITION or rng.random() < 0.5
         ),
-        cuts=(Cut.PRIMARIES, Cut.ALONE, Cut.HALVES),
+        partition_shapes=(PartitionShape.ISOLATE_LEADERS, PartitionShape.ISOLATE_NODE, PartitionShape.HALVES),
         fault_interval=plan.election_timeout * rng.choice((1.0, 3.0)),
-        storm=plan.seconds,
-        lull=plan.election_timeout,
+        burst_seconds=plan.seconds,
+        quiet_seconds=plan.election_timeout,
     )

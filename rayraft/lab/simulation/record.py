@@ -43,7 +43,7 @@ class Call(NamedTuple):
         return encode_call(_METHODS[self.kind], (self.key, *arguments), {})
 
 
-class Record(Recording):
+class ClientHistory(Recording):
     """The history of all clients. Its clock counts events, because the simulator is sequential.
 
     Each name moves to a new key after `OPERATIONS_PER_KEY` operations, because long histories are slow to check.
@@ -53,23 +53,23 @@ class Record(Recording):
         super().__init__()
         self._uses: Counter[str] = Counter()
 
-    def draw(self, kind: Kind, name: str, given: Any = None) -> Call:
+    def make_call(self, kind: Kind, name: str, given: Any = None) -> Call:
         """Return a call on the current key for ``name``."""
         self._uses[name] += 1
         return Call(kind, f"{name} {self._uses[name] // OPERATIONS_PER_KEY}", given)
 
     def draw_read(self, rng: random.Random) -> Call:
-        return self.draw(Kind.READ, rng.choice((*COUNTERS, *COUNTERS, *LISTS, *REGISTERS)))
+        return self.make_call(Kind.READ, rng.choice((*COUNTERS, *COUNTERS, *LISTS, *REGISTERS)))
 
     def draw_command(self, rng: random.Random) -> Call:
         dice = rng.random()
         if dice < 0.5:
-            return self.draw(Kind.INCREMENT, rng.choice(COUNTERS), rng.randint(1, 5))
+            return self.make_call(Kind.INCREMENT, rng.choice(COUNTERS), rng.randint(1, 5))
         if dice < 0.65:
-            return self.draw(Kind.APPEND, rng.choice(LISTS), rng.randint(0, 9))
+            return self.make_call(Kind.APPEND, rng.choice(LISTS), rng.randint(0, 9))
         if dice < 0.85:
-            return self.draw(Kind.WRITE, rng.choice(REGISTERS), rng.randint(0, 3))
-        return self.draw(Kind.CAS, rng.choice(REGISTERS), (rng.randint(0, 3), rng.randint(0, 3)))
+            return self.make_call(Kind.WRITE, rng.choice(REGISTERS), rng.randint(0, 3))
+        return self.make_call(Kind.CAS, rng.choice(REGISTERS), (rng.randint(0, 3), rng.randint(0, 3)))
 
     def end(self, ticket: int, output: Any = None) -> None:
         value = unwrap(output)
@@ -79,7 +79,7 @@ class Record(Recording):
         return check(self.history(), KeyValueEntry())
 
 
-class Story:
+class EventTrace:
     """The trace and digest of a run. Lines are stored as templates with arguments and formatted on demand."""
 
     def __init__(self, scheduler: Scheduler) -> None:
@@ -88,20 +88,20 @@ class Story:
         self._lines: list[tuple[float, str, tuple[object, ...]]] = []
         self._hash = hashlib.blake2b(digest_size=16)
 
-    def headline(self, text: str, *args: object) -> None:
+    def log(self, text: str, *args: object) -> None:
         self._lines.append((self._scheduler.now, text, args))
 
-    def fault(self, kind: str, text: str, *args: object) -> None:
+    def log_fault(self, kind: str, text: str, *args: object) -> None:
         """Count a fault and add it to the trace. ``kind`` is hashed into the digest, so it must not change."""
         self.counts[kind] += 1
-        self.headline(f"{display_name(kind)}: {text}", *args)
+        self.log(f"{display_name(kind)}: {text}", *args)
         self._hash.update(kind.encode())
 
-    def trace(self, node: int, term: int, commit: int, last_index: int, leads: bool) -> None:
+    def hash_turn(self, node: int, term: int, commit: int, last_index: int, leads: bool) -> None:
         """Add a node's state after one iteration to the digest."""
         self._hash.update(_FIELDS.pack(self._scheduler.now, node, term, commit, last_index, leads))
 
-    def trace_bytes(self, data: bytes) -> None:
+    def hash_bytes(self, data: bytes) -> None:
         self._hash.update(data)
 
     def digest(self) -> str:

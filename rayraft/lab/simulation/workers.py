@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from rayraft.lab.simulation.clients import Caller
-from rayraft.lab.simulation.model import KEPT_EVENTS, Shadow
+from rayraft.lab.simulation.clients import SessionClient
+from rayraft.lab.simulation.model import MAX_FEED_EVENTS, ShadowModel
 from rayraft.lab.simulation.network import split
-from rayraft.lab.simulation.node import Ask
-from rayraft.lab.simulation.plan import SILENCE, stream
+from rayraft.lab.simulation.node import RequestKind
+from rayraft.lab.simulation.plan import HEARTBEAT_TIMEOUT, random_stream
 from rayraft.lab.simulation.world import World
 from rayraft.machine.calls import Raised, encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
@@ -20,12 +20,12 @@ from rayraft.machine.requests import Status
 
 LOCKS = ("lock/north", "lock/south")
 GPUS = "semaphore/gpus"
-SIZES = (2, 1)  # the sizes that the semaphore is resized between
+SEMAPHORE_SIZES = (2, 1)  # the sizes that the semaphore is resized between
 QUEUE = "queue/jobs"
-MAY_WAIT = ("acquire", "take", "join_run")
+BLOCKING_METHODS = ("acquire", "take", "join_run")
 TTL = 1.5
 NOTIFY_EVERY = 1.0
-STEPS, OPEN_RUNS = 3, 3  # steps per run, and the maximum number of unfinished runs
+STEPS_PER_RUN, MAX_UNFINISHED_RUNS = 3, 3  # steps per run, and the maximum number of unfinished runs
 
 
 @dataclass(slots=True)
@@ -36,11 +36,11 @@ class Claim:
     name: str = ""  # the name of the lock, semaphore or queue
     token: int = 0
     job: Any = None
-    until: float = float("inf")
+    valid_until: float = float("inf")
     run: str = ""
 
 
-class Referee:
+class WorkerInvariants:
     """Tracks all workers and checks the invariants among them.
 
     1. Mutual exclusion: no two live processes consider themselves holders of the same lock at the same time. Liveness
@@ -55,49 +55,53 @@ class Referee:
     8. Eventual completion: at the end, every run that was started for the workers has finished.
     """
 
-    def __init__(self, world: World, shadow: Shadow) -> None:
+    def __init__(self, world: World, shadow: ShadowModel) -> None:
         self.world = world
         self._events = shadow.events
         self._coordinator: Coordinator = shadow.machine._object
-        self._luck = stream(world.plan.seed, "luck")  # decides when nodes are notified of worker exits
+        self._notification_rng = random_stream(
+            world.plan.seed, "luck"
+        )  # decides when nodes are notified of worker exits
         self.workers: list[Worker] = []
         self.dead: set[str] = set()
-        self.put: set[Any] = set()  # jobs that were definitely enqueued
-        self.offered: dict[Any, None] = {}  # jobs that may have been enqueued
+        self.enqueued: set[Any] = set()  # jobs that were definitely enqueued
+        self.maybe_enqueued: dict[Any, None] = {}  # jobs that may have been enqueued
         self.done: set[Any] = set()
         self.finishing: set[Any] = set()  # jobs that are done, or will be once the command arrives
         self.runs = 0  # the number of run names issued
         self.steps: dict[str, dict[str, bytes]] = {}  # acknowledged step results, by run
-        self._newest: dict[str, int] = {}
+        self._highest_tokens: dict[str, int] = {}
         self._notify_leaders()
 
-    def got(self, worker: Worker, claim: Claim) -> None:
-        claims = [(other, held) for other in self.workers for held in other.held.values() if other.believes(held)]
+    def on_acquired(self, worker: Worker, claim: Claim) -> None:
+        claims = [
+            (other, held) for other in self.workers for held in other.held.values() if other.considers_valid(held)
+        ]
         believers = [other for other, held in claims if (held.name, held.run) == (claim.name, claim.run)]
         if (claim.name in LOCKS or claim.run) and len(believers) > 1:
             names = " and ".join(other.name for other in believers)
             raise self.world.fail("mutual exclusion", f"{names} hold {claim.run or claim.name} at the same time")
-        if claim.name == GPUS and (users := len(believers)) > max(SIZES):
+        if claim.name == GPUS and (users := len(believers)) > max(SEMAPHORE_SIZES):
             raise self.world.fail("semaphore limit", f"{worker.name} is one of {users} holders of {GPUS}")
         if claim.name in LOCKS:
-            if claim.token <= self._newest.get(claim.name, 0) and claim.token not in worker.tokens:
+            if claim.token <= self._highest_tokens.get(claim.name, 0) and claim.token not in worker.tokens:
                 raise self.world.fail(
                     "increasing tokens", f"{worker.name} acquired {claim.name} with old token {claim.token}"
                 )
-            self._newest[claim.name] = max(claim.token, self._newest.get(claim.name, 0))
+            self._highest_tokens[claim.name] = max(claim.token, self._highest_tokens.get(claim.name, 0))
             worker.tokens.add(claim.token)
-        if claim.job is not None and (claim.job in self.done or claim.job not in self.offered):
+        if claim.job is not None and (claim.job in self.done or claim.job not in self.maybe_enqueued):
             raise self.world.fail(
                 "single acknowledgment", f"{worker.name} received job {claim.job}, which is done or was never enqueued"
             )
 
-    def finished(self, worker: Worker, job: Any) -> None:
+    def on_job_done(self, worker: Worker, job: Any) -> None:
         if job in self.done:
             raise self.world.fail("single acknowledgment", f"{worker.name} completed job {job}, which was already done")
         self.done.add(job)
-        self.world.story.counts["jobs done"] += 1
+        self.world.trace.counts["jobs done"] += 1
 
-    def steps_of(self, run: str) -> int:
+    def completed_steps(self, run: str) -> int:
         """Check a run's stored steps, and return how many are complete, as its worker would read them."""
         _, outcome, _, count, steps = self._coordinator.run(run) or (b"", None, "", 0, [])
         stored = {key: step[3] for key, step in steps}
@@ -107,59 +111,61 @@ class Referee:
             )
         return int(count)
 
-    def stepped(self, run: str, key: str, result: bytes) -> None:
+    def on_step_recorded(self, run: str, key: str, result: bytes) -> None:
         if self.steps.setdefault(run, {}).setdefault(key, result) != result:
             raise self.world.fail("stable step result", f"step {key} of {run} was acknowledged to two workers")
-        self.world.story.counts["steps done"] += 1
+        self.world.trace.counts["steps done"] += 1
 
     @property
-    def open_runs(self) -> dict[str, str]:
+    def unfinished_runs(self) -> dict[str, str]:
         """The states of the unfinished runs."""
-        found = self._coordinator.runs()
-        return {run: told["state"] for run, told in found.items() if told["state"] not in ("done", "failed")}
+        runs = self._coordinator.runs()
+        return {run: told["state"] for run, told in runs.items() if told["state"] not in ("done", "failed")}
 
-    def saw(self, watcher: str, poll: Poll, news: News) -> None:
+    def on_poll_response(self, watcher: str, poll: Poll, response: News) -> None:
         """Check the response to a poll for all events."""
-        missed = poll.after != FROM_NOW and news.state is not None
-        self.world.story.counts["events missed"] += missed
-        if missed and news.position - poll.after <= KEPT_EVENTS:
+        missed = poll.after != FROM_NOW and response.state is not None
+        self.world.trace.counts["events missed"] += missed
+        if missed and response.position - poll.after <= MAX_FEED_EVENTS:
             raise self.world.fail(
                 "complete watch", f"{watcher} was wrongly reported to have missed event {poll.after + 1}"
             )
-        if news.state is None and news.events != self._events[poll.after : news.position]:
-            raise self.world.fail("complete watch", f"{watcher} received {news} after position {poll.after}")
+        if response.state is None and response.events != self._events[poll.after : response.position]:
+            raise self.world.fail("complete watch", f"{watcher} received {response} after position {poll.after}")
 
-    def died(self, name: str) -> None:
+    def on_worker_exit(self, name: str) -> None:
         """Notify most nodes of this process's exit after a short delay, as a closed connection would."""
         self.dead.add(name)
         for node in self.world.nodes.values():
-            if self._luck.random() < 0.6:
-                self.world.scheduler.after(self._luck.uniform(0.0, 0.05), partial(node.hear_ends, [name]))
+            if self._notification_rng.random() < 0.6:
+                self.world.scheduler.after(
+                    self._notification_rng.uniform(0.0, 0.05), partial(node.report_process_exits, [name])
+                )
 
     def _notify_leaders(self) -> None:
         """Periodically notify the leaders of exits they have missed."""
         for node in self.world.nodes.values():
-            if node.leads and node.replica is not None:
-                node.hear_ends([name for name in node.replica.awaited_processes if name in self.dead])
-                self.world.story.counts["workers declared dead"] += node.give_up()
+            if node.is_leader and node.replica is not None:
+                node.report_process_exits([name for name in node.replica.awaited_processes if name in self.dead])
+                self.world.trace.counts["workers declared dead"] += node.report_liveness_unknown()
         self.world.scheduler.after(NOTIFY_EVERY, self._notify_leaders)
 
-    def still_waits(self, ticket: str) -> bool:
+    def is_queued(self, ticket: str) -> bool:
         """Return whether a ticket is still queued. If not, its process will be notified of the outcome."""
         name = self._coordinator._where(ticket)
         return bool(name) and self._coordinator._places[name].waits(ticket)
 
     @property
-    def settled(self) -> bool:
+    def idle(self) -> bool:
         """Whether nothing is held or awaited, and all runs have finished."""
-        return not self._coordinator._tickets and not self.open_runs
+        return not self._coordinator._tickets and not self.unfinished_runs
 
-    def check_end(self) -> None:
+    def check_final_state(self) -> None:
         """Check that no job was lost: each one is either done or still queued."""
         self._coordinator.check()
         jobs: Any = self._coordinator._places.get(QUEUE)
         queued = {value for value, _ in jobs.jobs.values()} if jobs is not None else set()
-        if lost := self.put - self.finishing - queued:
+        if lost := self.enqueued - self.finishing - queued:
             raise self.world.fail("single acknowledgment", f"jobs {lost} were lost")
         if again := self.done & queued:
             raise self.world.fail("single acknowledgment", f"jobs {again} are done but still queued")
@@ -172,198 +178,210 @@ class Command:
     method: str
     args: tuple[Any, ...]
     claim: Claim
-    ended: Claim | None  # the claim on a job that the same command completes
+    completed_job: Claim | None  # the claim on a job that the same command completes
 
 
-class Worker(Caller[Command]):
+class Worker(SessionClient[Command]):
     """A process that acquires and releases locks, jobs and runs. When it exits, a new process replaces it."""
 
-    def __init__(self, world: World, number: int, referee: Referee) -> None:
+    def __init__(self, world: World, number: int, referee: WorkerInvariants) -> None:
         super().__init__(world, number)
-        self._referee, self._life = referee, 0
-        self._dice = stream(world.plan.seed, f"worker {number}")
-        self._fastest = max(world.plan.clock_rates[1], 1.1)  # the fastest possible clock rate
-        self._awake_at = self._cut_off_until = 0.0
+        self._invariants, self._incarnation = referee, 0
+        self._worker_rng = random_stream(world.plan.seed, f"worker {number}")
+        self._max_clock_rate = max(world.plan.clock_rates[1], 1.1)  # the fastest possible clock rate
+        self._paused_until = self._isolated_until = 0.0
         self.tokens: set[int] = set()
         referee.workers.append(self)
-        self._begin()
-        self._think()
+        self._start_process()
+        self._tick()
         self._watch()
 
-    def _begin(self) -> None:
-        self._life += 1
-        self.name = f"machine/{-self.id}/{self._life}"
+    def _start_process(self) -> None:
+        self._incarnation += 1
+        self.name = f"machine/{-self.id}/{self._incarnation}"
         self._tickets = 0
-        self.trusted = float("inf")  # the process cannot be declared dead before this time
+        self.lease_until = float("inf")  # the process cannot be declared dead before this time
         self.held: dict[str, Claim] = {}
-        self._waits: dict[str, Claim] = {}
-        self._mailbox = ("", FROM_NOW)  # the position in the events addressed to this process
-        self._all = ("", FROM_NOW)  # the position in the stream of all events
+        self._waiting_claims: dict[str, Claim] = {}
+        self._mailbox_position = ("", FROM_NOW)  # the position in the events addressed to this process
+        self._feed_position = ("", FROM_NOW)  # the position in the stream of all events
 
     @property
     def idle(self) -> bool:
-        return super().idle and not self.held and not self._waits and not self._referee.open_runs
+        return super().idle and not self.held and not self._waiting_claims and not self._invariants.unfinished_runs
 
     # --- actions ------------------------------------------------------------------------------------------------------
 
-    def _think(self) -> None:
-        plan, dice, now = self.world.plan, self._dice, self.world.now
-        if now >= self._awake_at and len(self._open) < plan.window and self._session:
-            self._act()
+    def _tick(self) -> None:
+        plan, dice, now = self.world.plan, self._worker_rng, self.world.now
+        if now >= self._paused_until and len(self._pending) < plan.window and self._session:
+            self._take_random_action()
         if not self.stopped:
             if dice.random() < 0.02:
-                self._die()
+                self._crash()
             elif dice.random() < 0.03:
-                self._awake_at = now + dice.uniform(0.1, 3.0)
-            elif self.held and now >= self._cut_off_until and dice.random() < 0.1:
-                self._be_cut_off(dice.uniform(0.5, 2.0) * SILENCE)
+                self._paused_until = now + dice.uniform(0.1, 3.0)
+            elif self.held and now >= self._isolated_until and dice.random() < 0.1:
+                self._isolate(dice.uniform(0.5, 2.0) * HEARTBEAT_TIMEOUT)
         if not (self.stopped and self.idle):
-            self.world.scheduler.after(dice.expovariate(1 / plan.think_time), self._think)
+            self.world.scheduler.after(dice.expovariate(1 / plan.think_time), self._tick)
 
-    def _act(self) -> None:
-        dice = self._dice
+    def _take_random_action(self) -> None:
+        dice = self._worker_rng
         if self.held and (self.stopped or dice.random() < 0.5):
             ticket = dice.choice([*self.held])
             if self.held[ticket].run:
-                self._go_on(ticket)
+                self._advance_run(ticket)
                 return
             claim = self.held.pop(ticket)
             finishes = claim.job is not None and dice.random() < 0.7
             if finishes:
-                self._referee.finishing.add(claim.job)
+                self._invariants.finishing.add(claim.job)
             if finishes and not self.stopped and dice.random() < 0.5:
-                self._take(dice.random() < 0.5, ended=claim)
+                self._take_job(dice.random() < 0.5, ended=claim)
             elif claim.job is not None and not finishes and dice.random() < 0.5:
-                self._ask("fail", claim, ticket, "it broke")
+                self._send_command("fail", claim, ticket, "it broke")
             else:
-                self._ask("finish" if finishes else "leave", claim, ticket)
+                self._send_command("finish" if finishes else "leave", claim, ticket)
         elif self.stopped:
-            for ticket in [ticket for ticket in self._waits if self._referee.still_waits(ticket)][:1]:
-                self._ask("leave", self._waits.pop(ticket), ticket)
-            if not self._waits and self._mailbox[1] != FROM_NOW and "waiting" in self._referee.open_runs.values():
-                self._serve()
-        elif self._waits and dice.random() < 0.1:
-            ticket = dice.choice([*self._waits])
-            self._ask("put_back", self._waits.pop(ticket), ticket)  # even if its request is still in flight
-        elif self._mailbox[1] != FROM_NOW:  # the mailbox is open, so no notification can be missed
-            self._begin_something()
+            for ticket in [ticket for ticket in self._waiting_claims if self._invariants.is_queued(ticket)][:1]:
+                self._send_command("leave", self._waiting_claims.pop(ticket), ticket)
+            if (
+                not self._waiting_claims
+                and self._mailbox_position[1] != FROM_NOW
+                and "waiting" in self._invariants.unfinished_runs.values()
+            ):
+                self._request_run()
+        elif self._waiting_claims and dice.random() < 0.1:
+            ticket = dice.choice([*self._waiting_claims])
+            self._send_command(
+                "put_back", self._waiting_claims.pop(ticket), ticket
+            )  # even if its request is still in flight
+        elif self._mailbox_position[1] != FROM_NOW:  # the mailbox is open, so no notification can be missed
+            self._start_random_request()
 
     def _new_ticket(self) -> str:
         self._tickets += 1
         return f"{self.name}#{self._tickets}"
 
-    def _begin_something(self) -> None:
-        dice, ticket = self._dice, self._new_ticket()
+    def _start_random_request(self) -> None:
+        dice, ticket = self._worker_rng, self._new_ticket()
         what = dice.random()
         if dice.random() < 0.2:
-            if what < 0.4 and len(self._referee.open_runs) < OPEN_RUNS:
-                self._referee.runs += 1
-                run, delay = f"run {self._referee.runs}", dice.choice([0.0, 0.0, 0.5])
-                self._ask("begin_run", Claim(ticket), run, b"code", self.world.now, delay)
+            if what < 0.4 and len(self._invariants.unfinished_runs) < MAX_UNFINISHED_RUNS:
+                self._invariants.runs += 1
+                run, delay = f"run {self._invariants.runs}", dice.choice([0.0, 0.0, 0.5])
+                self._send_command("begin_run", Claim(ticket), run, b"code", self.world.now, delay)
             else:
-                self._serve()
+                self._request_run()
         elif what < 0.5:
             lock, ttl = dice.choice(LOCKS), TTL if dice.random() < 0.4 else None
-            claim = Claim(ticket, lock, until=float("inf") if ttl is None else self.world.now + TTL / self._fastest)
-            self._ask("acquire", claim, lock, ticket, ttl is None, 1, 1, ttl)
+            claim = Claim(
+                ticket, lock, valid_until=float("inf") if ttl is None else self.world.now + TTL / self._max_clock_rate
+            )
+            self._send_command("acquire", claim, lock, ticket, ttl is None, 1, 1, ttl)
         elif what < 0.6:
-            self._ask("acquire", Claim(ticket, GPUS), GPUS, ticket, True, SIZES[0])
+            self._send_command("acquire", Claim(ticket, GPUS), GPUS, ticket, True, SEMAPHORE_SIZES[0])
         elif what < 0.62:
-            self._ask("resize", Claim(ticket), GPUS, dice.choice(SIZES))
+            self._send_command("resize", Claim(ticket), GPUS, dice.choice(SEMAPHORE_SIZES))
         elif what < 0.8:
-            job = dice.choice([*self._referee.offered]) if self._referee.offered and dice.random() < 0.3 else ticket
-            self._referee.offered[job] = None
+            job = (
+                dice.choice([*self._invariants.maybe_enqueued])
+                if self._invariants.maybe_enqueued and dice.random() < 0.3
+                else ticket
+            )
+            self._invariants.maybe_enqueued[job] = None
             delay = dice.choice([0.0, 0.0, 0.5])
-            self._ask("put", Claim(ticket, QUEUE, job=job), QUEUE, ticket, [job], True, 0, [job], delay)
+            self._send_command("put", Claim(ticket, QUEUE, job=job), QUEUE, ticket, [job], True, 0, [job], delay)
         else:
-            self._take(dice.random() < 0.5)
+            self._take_job(dice.random() < 0.5)
 
-    def _serve(self) -> None:
+    def _request_run(self) -> None:
         """Request any waiting run, as a pool worker on Ray does."""
         ticket = self._new_ticket()
-        self._ask("join_run", Claim(ticket, RUNS), RUNS, ticket, "", self.world.now)
+        self._send_command("join_run", Claim(ticket, RUNS), RUNS, ticket, "", self.world.now)
 
-    def _go_on(self, ticket: str) -> None:
+    def _advance_run(self, ticket: str) -> None:
         """Execute a run's next step, suspend the run for a while, or finish it."""
         claim, now = self.held[ticket], self.world.now
-        if any(request.purpose and request.purpose.claim.ticket == ticket for request in self._open.values()):
+        if any(request.purpose and request.purpose.claim.ticket == ticket for request in self._pending.values()):
             return
-        if (done := self._referee.steps_of(claim.run)) >= STEPS:
-            self._ask("end_run", self.held.pop(ticket), ticket, True, b"result")
-        elif not self.stopped and self._dice.random() < 0.2:
-            self._ask("pause_run", self.held.pop(ticket), ticket, now + 0.5, False, now)
+        if (done := self._invariants.completed_steps(claim.run)) >= STEPS_PER_RUN:
+            self._send_command("end_run", self.held.pop(ticket), ticket, True, b"result")
+        elif not self.stopped and self._worker_rng.random() < 0.2:
+            self._send_command("pause_run", self.held.pop(ticket), ticket, now + 0.5, False, now)
         else:
-            self._ask("record_step", claim, ticket, f":{done + 1}", "step()", b"mark", True, ticket.encode())
+            self._send_command("record_step", claim, ticket, f":{done + 1}", "step()", b"mark", True, ticket.encode())
 
-    def _take(self, wait: bool, ended: Claim | None = None) -> None:
+    def _take_job(self, wait: bool, ended: Claim | None = None) -> None:
         """Request a job. The same request can complete a previous job."""
-        ticket, limit = self._new_ticket(), self._dice.choice([0, 0, 2])
+        ticket, limit = self._new_ticket(), self._worker_rng.choice([0, 0, 2])
         claim, finished = Claim(ticket, QUEUE, job=""), [ended.ticket] if ended else []
-        self._ask("take", claim, QUEUE, ticket, wait, True, None, finished, limit, ended=ended)
+        self._send_command("take", claim, QUEUE, ticket, wait, True, None, finished, limit, ended=ended)
 
-    def _ask(self, method: str, claim: Claim, *args: Any, ended: Claim | None = None) -> None:
-        if method in MAY_WAIT:
-            self._waits[claim.ticket] = claim
+    def _send_command(self, method: str, claim: Claim, *args: Any, ended: Claim | None = None) -> None:
+        if method in BLOCKING_METHODS:
+            self._waiting_claims[claim.ticket] = claim
         self._submit([encode_call(method, args, {})], Command(method, args, claim, ended))
 
-    def _die(self) -> None:
+    def _crash(self) -> None:
         """Exit and start a new process. Requests that were already sent may still arrive."""
-        self.world.story.fault("worker dies", "{} held {}", self.name, [*self.held])
-        self._referee.died(self.name)
-        self._open.clear()
-        self._begin()
+        self.world.trace.log_fault("worker dies", "{} held {}", self.name, [*self.held])
+        self._invariants.on_worker_exit(self.name)
+        self._pending.clear()
+        self._start_process()
         self._open_session()
 
-    def _be_cut_off(self, seconds: float) -> None:
+    def _isolate(self, seconds: float) -> None:
         """Isolate this worker from all nodes for ``seconds``."""
         world = self.world
-        world.story.fault("worker cut off", "{} holds {}", self.name, [*self.held])
-        self._cut_off_until = world.now + seconds
+        world.trace.log_fault("worker cut off", "{} holds {}", self.name, [*self.held])
+        self._isolated_until = world.now + seconds
         world.scheduler.after(seconds, world.network.cut(split([self.id], [*world.nodes])))
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
-    def _on_expiry(self) -> None:
+    def _on_session_expired(self) -> None:
         """Restart as a new process, because it is unknown which of the session's commands took effect."""
-        self._die()
+        self._crash()
 
     def _on_results(self, command: Command, results: list[Any]) -> None:
         [result] = results
         if type(result) is Raised:
             raise self.world.fail("no unexpected error", f"{command.method}: {result.error()!r}")
         if command.method == "put" and result:
-            self._referee.put.add(command.claim.job)
+            self._invariants.enqueued.add(command.claim.job)
         elif command.method == "finish" and result:
-            self._referee.finished(self, command.claim.job)
+            self._invariants.on_job_done(self, command.claim.job)
         elif command.method == "record_step" and result:
-            self._referee.stepped(command.claim.run, command.args[1], command.args[-1])
+            self._invariants.on_step_recorded(command.claim.run, command.args[1], command.args[-1])
         elif command.method == "record_step":
             self.held.pop(command.claim.ticket, None)
         # Otherwise the worker may have been declared dead, which it can detect.
-        if command.ended is not None and self.believes(command.claim):
-            self._referee.finished(self, command.ended.job)
-        if command.method in MAY_WAIT and result is not None:
-            self._got(command.claim.ticket, result)
+        if command.completed_job is not None and self.considers_valid(command.claim):
+            self._invariants.on_job_done(self, command.completed_job.job)
+        if command.method in BLOCKING_METHODS and result is not None:
+            self._on_grant(command.claim.ticket, result)
 
-    def _got(self, ticket: str, answer: Any, *, later: bool = False) -> None:
+    def _on_grant(self, ticket: str, answer: Any, *, later: bool = False) -> None:
         """Accept a grant for a ticket. A grant can arrive twice, or after the ticket was abandoned."""
-        claim = self._waits.pop(ticket, None)
+        claim = self._waiting_claims.pop(ticket, None)
         if claim is None or not answer:
             return
         if claim.name == QUEUE:
             claim.job = answer[0]
         elif claim.name == RUNS:
             claim.run, claim.token, begun = answer
-            self.world.story.counts["runs taken over"] += begun > 1
+            self.world.trace.counts["runs taken over"] += begun > 1
         else:
             claim.token = answer
-        if not self.believes(claim):
-            self._ask("leave", claim, ticket)
+        if not self.considers_valid(claim):
+            self._send_command("leave", claim, ticket)
             return
         self.held[ticket] = claim
         if later:
-            self.world.story.counts["locks taken over"] += claim.name in LOCKS
-        self._referee.got(self, claim)
+            self.world.trace.counts["locks taken over"] += claim.name in LOCKS
+        self._invariants.on_acquired(self, claim)
 
     # --- long polls ---------------------------------------------------------------------------------------------------
 
@@ -377,7 +395,7 @@ class Worker(Caller[Command]):
             if mine:
                 self._watch()  # on behalf of the replacement process
             return
-        home, after = self._mailbox if mine else self._all
+        home, after = self._mailbox_position if mine else self._feed_position
         poll = Poll(home, after, f"@{name}", True, False) if mine else Poll(home, after, "", False, False)
         asked, answered = self.world.now, False
 
@@ -388,48 +406,48 @@ class Worker(Caller[Command]):
                 self.world.scheduler.after(delay, lambda: self._poll(name, mine=mine))
 
         def on_answer(data: bytes) -> None:
-            if answered or name != self.name or self.world.now < self._awake_at:
+            if answered or name != self.name or self.world.now < self._paused_until:
                 return
             if data[0] == Status.OK:
                 news = decode_news(data[1:])
                 if mine:
-                    self._be_trusted(asked, news)
+                    self._renew_lease(asked, news)
                 if name == self.name:
-                    self._on_news(poll, news, mine=mine)
+                    self._on_poll_response(poll, news, mine=mine)
                 again(0.0)
             else:
                 again(self.world.plan.election_timeout / 10)
 
         leaders = self.world.leaders
-        node = self._dice.choice(leaders).id if leaders else self._any_node()
-        self.world.ask(self.id, node, Ask.POLL, encode(poll), on_answer)
-        patience = SILENCE / 8 if mine else 3 * self.world.plan.election_timeout
-        self.world.scheduler.after(patience, lambda: again(0.0))
+        node = self._worker_rng.choice(leaders).id if leaders else self._random_node()
+        self.world.request(self.id, node, RequestKind.POLL, encode(poll), on_answer)
+        timeout = HEARTBEAT_TIMEOUT / 8 if mine else 3 * self.world.plan.election_timeout
+        self.world.scheduler.after(timeout, lambda: again(0.0))
 
-    def believes(self, claim: Claim) -> bool:
+    def considers_valid(self, claim: Claim) -> bool:
         """Return whether this process still considers ``claim`` valid."""
-        return self.world.now < min(claim.until, self.trusted)
+        return self.world.now < min(claim.valid_until, self.lease_until)
 
-    def _be_trusted(self, asked: float, news: News) -> None:
+    def _renew_lease(self, asked: float, news: News) -> None:
         assert news.trust is not None
-        if self.world.now >= self.trusted:  # a real process would verify its holdings; this one restarts
-            self._die()
+        if self.world.now >= self.lease_until:  # a real process would verify its holdings; this one restarts
+            self._crash()
         else:
-            self.trusted = asked + news.trust / self._fastest
+            self.lease_until = asked + news.trust / self._max_clock_rate
 
-    def _on_news(self, poll: Poll, news: News, *, mine: bool) -> None:
+    def _on_poll_response(self, poll: Poll, news: News, *, mine: bool) -> None:
         if not mine:
-            self._referee.saw(self.name, poll, news)
-            self._all = news.home, news.position
+            self._invariants.on_poll_response(self.name, poll, news)
+            self._feed_position = news.home, news.position
             return
         missed = news.state is not None and poll.after != FROM_NOW
-        self._mailbox = news.home, news.position
+        self._mailbox_position = news.home, news.position
         for _, _, data in news.events:
             assert data is not None
             ticket, answer = decode_value(data)
             if answer is None:
                 self.held.pop(ticket, None)
             else:
-                self._got(ticket, answer, later=True)
+                self._on_grant(ticket, answer, later=True)
         if missed:  # a real process would query the state of its tickets; this one restarts
-            self._die()
+            self._crash()

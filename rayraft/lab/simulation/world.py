@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rayraft.lab.simulation.faults import Faults
-from rayraft.lab.simulation.invariants import Invariants, InvariantViolated, is_outcast
-from rayraft.lab.simulation.model import Model
+from rayraft.lab.simulation.faults import FaultInjector
+from rayraft.lab.simulation.invariants import Invariants, InvariantViolated, is_former_member
+from rayraft.lab.simulation.model import ReferenceModel
 from rayraft.lab.simulation.network import Network, Scheduler
-from rayraft.lab.simulation.node import Ask, ClientCall, Node, WatchedMachine
+from rayraft.lab.simulation.node import CheckedMachine, ClientCall, Node, RequestKind
 from rayraft.lab.simulation.operators import Operators
-from rayraft.lab.simulation.plan import Plan, stream
-from rayraft.lab.simulation.record import Story
+from rayraft.lab.simulation.plan import Plan, random_stream
+from rayraft.lab.simulation.record import EventTrace
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import Configuration, NodeId
 
@@ -20,20 +20,20 @@ class World:
     """Starts the nodes of ``plan`` and checks them against ``model``. Several groups can share a ``scheduler``."""
 
     def __init__(
-        self, plan: Plan, scheduler: Scheduler, model: Model, new_machine: Callable[[Node], WatchedMachine]
+        self, plan: Plan, scheduler: Scheduler, model: ReferenceModel, new_machine: Callable[[Node], CheckedMachine]
     ) -> None:
         self.plan, self.scheduler, self.new_machine = plan, scheduler, new_machine
-        self.story = Story(scheduler)
-        self.network = Network(scheduler, stream(plan.seed, "network"), plan)
+        self.trace = EventTrace(scheduler)
+        self.network = Network(scheduler, random_stream(plan.seed, "network"), plan)
         self.nodes: dict[NodeId, Node] = {}
         self.healed = False  # once set, there are no more faults or admin requests
         peers = tuple(range(1, plan.nodes + 1))
-        founders = Configuration(peers, witnesses=peers[plan.nodes - plan.witnesses :])
-        self.invariants = Invariants(self, founders, model)
+        initial_configuration = Configuration(peers, witnesses=peers[plan.nodes - plan.witnesses :])
+        self.invariants = Invariants(self, initial_configuration, model)
         for peer in peers:
-            self.add_node(founders, witness=peer in founders.witnesses)
+            self.add_node(initial_configuration, witness=peer in initial_configuration.witnesses)
         if plan.faults:
-            Faults(self).schedule()
+            FaultInjector(self).schedule()
         if plan.operations:
             Operators(self).schedule()
 
@@ -42,7 +42,7 @@ class World:
         return self.scheduler.now
 
     @property
-    def usable(self) -> list[Node]:
+    def usable_nodes(self) -> list[Node]:
         return [node for node in self.nodes.values() if node.usable]
 
     @property
@@ -53,13 +53,15 @@ class World:
     @property
     def members(self) -> list[Node]:
         """The members of the latest committed configuration that still have their disks."""
-        return [self.nodes[node] for node in self.invariants.configuration.members() if not self.nodes[node].spoilt]
+        return [
+            self.nodes[node] for node in self.invariants.configuration.members() if not self.nodes[node].disk_damage
+        ]
 
-    def add_node(self, founders: Configuration, *, witness: bool) -> NodeId:
+    def add_node(self, initial_configuration: Configuration, *, witness: bool) -> NodeId:
         """Start a node with an empty disk and a new ID. ``initial_configuration`` is empty for a joining node."""
-        node = Node(self, len(self.nodes) + 1, founders, witness=witness)
+        node = Node(self, len(self.nodes) + 1, initial_configuration, witness=witness)
         self.nodes[node.id] = node
-        self.invariants.watch(node)
+        self.invariants.register(node)
         node.start()
         return node.id
 
@@ -69,7 +71,9 @@ class World:
     def send(self, client: NodeId, node: NodeId, call: ClientCall) -> None:
         self.network.send((client, node), self.scheduler.now, self.nodes[node].deliver, call)
 
-    def ask(self, client: NodeId, node: NodeId, kind: Ask, data: bytes, on_answer: Callable[[bytes], None]) -> None:
+    def request(
+        self, client: NodeId, node: NodeId, kind: RequestKind, data: bytes, on_answer: Callable[[bytes], None]
+    ) -> None:
         """Send a call whose reply returns over the network."""
         call = ClientCall(data, kind, lambda answer, at: self.network.send((node, client), at, on_answer, answer))
         self.send(client, node, call)
@@ -83,23 +87,23 @@ class World:
         self.invariants.log_time.advance()
         for node in self.nodes.values():
             node.heal()
-        self.story.headline("all faults healed")
+        self.trace.log("all faults healed")
 
-    def settled(self) -> bool:
+    def converged(self) -> bool:
         """Return whether all members have converged, no timer is pending, and removed nodes have stopped."""
         members = self.members
         return (
             {node.raft.log.applied if node.raft else 0 for node in members} == {self.invariants.committed}
             and not any(node.replica is not None and node.replica.halted is not None for node in members)
-            and sum(node.leads for node in members) == 1
+            and sum(node.is_leader for node in members) == 1
             and not self.invariants.configuration.is_joint
-            and not self.invariants.model.waiting
-            and not any(self._lingers(node) for node in self.usable)
+            and not self.invariants.model.pending_timers
+            and not any(self._removed_but_running(node) for node in self.usable_nodes)
         )
 
-    def _lingers(self, node: Node) -> bool:
+    def _removed_but_running(self, node: Node) -> bool:
         """Return whether a removed node is still running although a voter it knows could notify it."""
-        if node.raft is None or not is_outcast(node.id, self.invariants.configuration):
+        if node.raft is None or not is_former_member(node.id, self.invariants.configuration):
             return False
         return any(member.id in node.raft.configuration.all_voters() for member in self.members)
 

@@ -18,26 +18,26 @@ if TYPE_CHECKING:
 
 MAX_VOTERS = 7
 
-_orders: msgspec.msgpack.Decoder[Order] = msgspec.msgpack.Decoder(Order)
+_request_decoder: msgspec.msgpack.Decoder[Order] = msgspec.msgpack.Decoder(Order)
 
 
-def is_wise(nodes: Mapping[NodeId, Node], current: Configuration, order: bytes) -> bool:
+def is_survivable(nodes: Mapping[NodeId, Node], current: Configuration, data: bytes) -> bool:
     """Return whether the group would survive applying an admin request to the ``current`` configuration.
 
     Also return True for a change that the Raft core rejects by itself.
     """
-    what = _orders.decode(order)
-    if not isinstance(what, ChangeMembers):
+    request = _request_decoder.decode(data)
+    if not isinstance(request, ChangeMembers):
         return True
     try:
-        if not needs_joint(current, what.changes):
-            after = [simple(current, what.changes)]
+        if not needs_joint(current, request.changes):
+            after = [simple(current, request.changes)]
         else:
-            joint = enter_joint(current, what.changes, auto_leave=True)
+            joint = enter_joint(current, request.changes, auto_leave=True)
             after = [joint, leave_joint(joint)]
     except ChangeRefused:
         return True
-    intact = {node.id for node in nodes.values() if not node.spoilt}
+    intact = {node.id for node in nodes.values() if not node.disk_damage}
     return all(
         is_quorum(one, intact) and len(one.witnesses) <= 1 and len(one.all_voters()) <= MAX_VOTERS + 2 for one in after
     )
@@ -48,7 +48,7 @@ def may_lose_disk(nodes: Mapping[NodeId, Node], victim: Node) -> bool:
 
     Consensus cannot survive losing more disks than that.
     """
-    others = {node.id for node in nodes.values() if not node.spoilt and node is not victim}
+    others = {node.id for node in nodes.values() if not node.disk_damage and node is not victim}
     usable = [node for node in nodes.values() if node.usable]
     stored = [one for node in usable for one in node.store.configurations()]
     in_use = [node.raft.configuration for node in usable if node.raft is not None]
@@ -68,7 +68,7 @@ def is_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def overlap(one: Configuration, other: Configuration) -> bool:
+def quorums_overlap(one: Configuration, other: Configuration) -> bool:
     """Return whether every quorum of ``one`` shares a node with every quorum of ``other``.
 
     Otherwise two leaders could commit different entries.
