@@ -15,7 +15,11 @@ import sys
 import threading
 from collections import defaultdict
 
-_CLOSE_RANGE, _UNSHARE, _LAST = 436, 2, 0xFFFFFFFF  # the system call number, its flag, and the highest file descriptor
+_CLOSE_RANGE, _UNSHARE, _MAX_DESCRIPTOR = (
+    436,
+    2,
+    0xFFFFFFFF,
+)  # the system call number, its flag, and the highest file descriptor
 
 
 class DeadManSwitch:
@@ -26,38 +30,38 @@ class DeadManSwitch:
     """
 
     def __init__(self) -> None:
-        self._door, self._ear = socket.socketpair()
+        self._sender, self._receiver = socket.socketpair()
         threading.Thread(target=self._run, name="rayraft-deadman", daemon=True).start()
 
     def adopt(self, node: int, sock: socket.socket) -> None:
         """Take ownership of the newest connection to ``node``."""
         with sock, contextlib.suppress(OSError):
-            socket.send_fds(self._door, [node.to_bytes(8, "little")], [sock.fileno()])
+            socket.send_fds(self._sender, [node.to_bytes(8, "little")], [sock.fileno()])
 
     def _run(self) -> None:
-        _unshare_files(self._ear.fileno())
-        kept = defaultdict[bytes, list[int]](list)
+        _unshare_files(self._receiver.fileno())
+        connections = defaultdict[bytes, list[int]](list)
         while True:
-            node, files, _, _ = socket.recv_fds(self._ear, 8, 1)
+            node, files, _, _ = socket.recv_fds(self._receiver, 8, 1)
             if not node:  # `close` was called
                 break
-            kept[node] += files
-            if len(kept[node]) > 2:  # by now the node knows that the first connection is not the newest
-                os.close(kept[node].pop(0))
-        for file in itertools.chain(*kept.values()):
+            connections[node] += files
+            if len(connections[node]) > 2:  # by now the node knows that the first connection is not the newest
+                os.close(connections[node].pop(0))
+        for file in itertools.chain(*connections.values()):
             os.close(file)
 
     def close(self) -> None:
         """Close all connections."""
-        self._door.close()
+        self._sender.close()
 
 
-def _unshare_files(but: int) -> None:
+def _unshare_files(keep: int) -> None:
     """Give this thread a private descriptor table containing only the standard streams and ``keep``.
 
     If the system does not support this, the table stays shared and the connections close with the rest of the process.
     """
     if sys.platform == "linux":
         call = ctypes.CDLL(None).syscall
-        if not call(_CLOSE_RANGE, 3, ctypes.c_uint(but - 1), _UNSHARE):
-            call(_CLOSE_RANGE, but + 1, ctypes.c_uint(_LAST), 0)
+        if not call(_CLOSE_RANGE, 3, ctypes.c_uint(keep - 1), _UNSHARE):
+            call(_CLOSE_RANGE, keep + 1, ctypes.c_uint(_MAX_DESCRIPTOR), 0)

@@ -11,16 +11,16 @@ MAX_LIMIT = 1 << 20  # Linux's default ceiling; some containers have a hard limi
 MACOS_LIMIT = 10_240  # macOS reports no hard limit, but may refuse more than this
 RESERVED = 512  # for RocksDB (up to 256 tables, and its logs), snapshots, peers and the runtime
 HEADROOM = 256  # kept unused, for descriptors opened between two checks
-_OPEN = "/proc/self/fd"
+_FD_DIRECTORY = "/proc/self/fd"
 
 
 def raise_limit() -> None:
     """Raise the soft limit on open files to the hard limit. Child processes inherit it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for wanted in (min(hard, MAX_LIMIT), min(hard, MACOS_LIMIT)):
-        if soft < wanted:
+    for target in (min(hard, MAX_LIMIT), min(hard, MACOS_LIMIT)):
+        if soft < target:
             with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid it
-                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
                 return
 
 
@@ -43,11 +43,11 @@ def high_watermark() -> int:
 def open_descriptors() -> Sequence[int]:
     """Return the open descriptors, or all possible ones if no descriptor is free for listing them."""
     try:
-        return [int(name) for name in os.listdir(_OPEN)]
+        return [int(name) for name in os.listdir(_FD_DIRECTORY)]
     except OSError:
         return range(limit())
 
 
 def count_open() -> int:
     """Return how many descriptors are open. Raises OSError without ``/proc``."""
-    return os.stat(_OPEN).st_size or len(open_descriptors())  # the size is 0 before Linux 6.2
+    return os.stat(_FD_DIRECTORY).st_size or len(open_descriptors())  # the size is 0 before Linux 6.2

@@ -62,12 +62,12 @@ def evict(ports: Collection[int], count: int) -> int:
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)  # the owner notices and closes the socket
     if victims:
-        warn_of_limit()
+        warn_descriptor_limit()
     return len(victims)
 
 
 @functools.cache
-def warn_of_limit() -> None:
+def warn_descriptor_limit() -> None:
     """Log once that clients have used up their share of the descriptors."""
     log.warning(
         "this process can open only %d files, which is too few for its clients, so some of them will be slower or "

@@ -10,10 +10,10 @@ from collections import deque
 from typing import Any, NamedTuple
 
 _HEADER = struct.Struct("<IBQ")  # body size in bytes, kind, call number
-MAX_BODY = 1 << 30  # bytes: four times a node's largest reply
+MAX_BODY_BYTES = 1 << 30  # bytes: four times a node's largest reply
 SCRATCH_BYTES = 256 << 10  # size of a reading thread's buffer, shared by its connections
-LARGE_BYTES = 32 << 10  # a larger incomplete body gets its own buffer, to avoid copying it on every read
-MAX_PARTS = 512  # the number of buffers that one system call accepts
+LARGE_FRAME_BYTES = 32 << 10  # a larger incomplete body gets its own buffer, to avoid copying it on every read
+MAX_SEND_BUFFERS = 512  # the number of buffers that one system call accepts
 
 
 class Kind(enum.IntEnum):
@@ -21,7 +21,7 @@ class Kind(enum.IntEnum):
     SUBMIT = 2
     QUERY = 3
     WATCH = 4
-    ANSWER = 5  # a reply; carries the number of its call
+    REPLY = 5  # a reply; carries the number of its call
     POLL = 6  # a long poll for feed events
     LIFELINE = 7  # carries the name of the process, which holds this connection until it exits
     TRACED = 8  # like `SUBMIT`, but the reply starts with latency spans (`rayraft.machine.steps`)
@@ -41,7 +41,7 @@ class BrokenFrame(ConnectionError):
     """The received bytes are not a valid frame, so the two sides disagree about frame boundaries."""
 
 
-def scratch() -> memoryview:
+def new_read_buffer() -> memoryview:
     """Return a buffer for `FrameReader.read`. Each reading thread needs one."""
     return memoryview(mmap.mmap(-1, SCRATCH_BYTES, mmap.MAP_PRIVATE))  # pages use no memory until touched
 
@@ -52,16 +52,16 @@ class FrameReader:
     1. Between reads it holds less than one frame: the start of a small frame, or a large one in its own buffer.
     """
 
-    __slots__ = ("_filled", "_head", "_large", "_rest")
+    __slots__ = ("_large", "_large_body", "_partial", "_unfilled")
 
     def __init__(self) -> None:
-        self._head = b""
+        self._partial = b""
         self._large: tuple[int, int] | None = None  # kind and number of the frame in ``_large_body``
-        self._filled = bytearray()
-        self._rest = memoryview(b"")  # the part of ``_large_body`` not received yet
+        self._large_body = bytearray()
+        self._unfilled = memoryview(b"")  # the part of ``_large_body`` not received yet
 
     @property
-    def fills(self) -> bool:
+    def has_partial_large_frame(self) -> bool:
         """Whether a large frame is partially received."""
         return self._large is not None
 
@@ -71,46 +71,46 @@ class FrameReader:
         Raise BlockingIOError if there is nothing to read, EOFError at the end of the stream, BrokenFrame or OSError.
         """
         if self._large is not None:
-            return self._fill(sock, self._large)
-        kept = len(self._head)
-        if kept:
-            scratch[:kept] = self._head
-        received = sock.recv_into(scratch[kept:])
+            return self._read_large(sock, self._large)
+        buffered = len(self._partial)
+        if buffered:
+            scratch[:buffered] = self._partial
+        received = sock.recv_into(scratch[buffered:])
         if not received:
             raise EOFError
         frames: list[Frame] = []
-        start, end, header = 0, kept + received, _HEADER.size
+        start, end, header = 0, buffered + received, _HEADER.size
         while end - start >= header:
             size, kind, number = _HEADER.unpack_from(scratch, start)
-            if size > MAX_BODY:
+            if size > MAX_BODY_BYTES:
                 raise BrokenFrame(
-                    f"the remote process announced a frame of {size} bytes, but at most {MAX_BODY} are allowed"
+                    f"the remote process announced a frame of {size} bytes, but at most {MAX_BODY_BYTES} are allowed"
                 )
             stop = start + header + size
             if stop > end:
-                if size > LARGE_BYTES:
+                if size > LARGE_FRAME_BYTES:
                     self._begin_large(kind, number, size, scratch[start + header : end])
                     start = end
                 break
             frames.append(_new_tuple(Frame, (kind, number, bytes(scratch[start + header : stop]))))
             start = stop
-        self._head = bytes(scratch[start:end])
+        self._partial = bytes(scratch[start:end])
         return frames
 
     def _begin_large(self, kind: int, number: int, size: int, begun: memoryview) -> None:
-        self._large, self._filled = (kind, number), bytearray(size)
-        self._filled[: len(begun)] = begun
-        self._rest = memoryview(self._filled)[len(begun) :]
+        self._large, self._large_body = (kind, number), bytearray(size)
+        self._large_body[: len(begun)] = begun
+        self._unfilled = memoryview(self._large_body)[len(begun) :]
 
-    def _fill(self, sock: socket.socket, large: tuple[int, int]) -> list[Frame]:
-        received = sock.recv_into(self._rest)
+    def _read_large(self, sock: socket.socket, large: tuple[int, int]) -> list[Frame]:
+        received = sock.recv_into(self._unfilled)
         if not received:
             raise EOFError
-        self._rest = self._rest[received:]
-        if self._rest:
+        self._unfilled = self._unfilled[received:]
+        if self._unfilled:
             return []
-        body = bytes(self._filled)
-        self._large, self._filled, self._rest = None, bytearray(), memoryview(b"")
+        body = bytes(self._large_body)
+        self._large, self._large_body, self._unfilled = None, bytearray(), memoryview(b"")
         return [Frame(*large, body)]
 
 
@@ -120,17 +120,17 @@ class FrameWriter:
     1. Frames are sent whole and in order: no frame overtakes buffered bytes.
     """
 
-    __slots__ = ("_sock", "_waiting", "bytes")
+    __slots__ = ("_buffers", "_sock", "buffered_bytes")
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
-        self._waiting: deque[memoryview] = deque()
-        self.bytes = 0  # buffered and not yet sent
+        self._buffers: deque[memoryview] = deque()
+        self.buffered_bytes = 0  # buffered and not yet sent
 
     def put(self, kind: int, number: int, body: bytes) -> None:
         """Send a frame, or as much of it as the socket accepts now. Raise OSError."""
         header = _HEADER.pack(len(body), kind, number)
-        if self._waiting:
+        if self._buffers:
             self._buffer(header, 0)
             self._buffer(body, 0)
             return
@@ -144,24 +144,24 @@ class FrameWriter:
 
     def _buffer(self, data: bytes, sent: int) -> None:
         if sent < len(data):
-            self._waiting.append(memoryview(data)[sent:])
-            self.bytes += len(data) - sent
+            self._buffers.append(memoryview(data)[sent:])
+            self.buffered_bytes += len(data) - sent
 
     def flush(self) -> bool:
         """Send more buffered bytes and return whether the buffer is now empty. Raise OSError."""
-        waiting = self._waiting
-        while waiting:
-            parts = [waiting[position] for position in range(min(len(waiting), MAX_PARTS))]
+        buffers = self._buffers
+        while buffers:
+            parts = [buffers[position] for position in range(min(len(buffers), MAX_SEND_BUFFERS))]
             try:
                 sent = self._sock.sendmsg(parts)
             except BlockingIOError:
                 return False
-            self.bytes -= sent
+            self.buffered_bytes -= sent
             while sent:
-                first = waiting[0]
+                first = buffers[0]
                 if sent < len(first):
-                    waiting[0] = first[sent:]
+                    buffers[0] = first[sent:]
                     break
                 sent -= len(first)
-                waiting.popleft()
+                buffers.popleft()
         return True

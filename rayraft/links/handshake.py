@@ -17,15 +17,15 @@ from dataclasses import dataclass
 
 MAGIC = b"rayraft\x01"  # starts every hello and identifies the handshake version
 KEY_BYTES = 32
-SILENT_SECONDS = 5  # a connection is dropped if the remote machine acknowledges nothing for this long
+DEAD_CONNECTION_SECONDS = 5  # a connection is dropped if the remote machine acknowledges nothing for this long
 # An idle connection is probed after 2, 3 and 4 seconds, and dropped only if all three probes are lost.
 KEEPALIVE_IDLE_SECONDS, KEEPALIVE_INTERVAL_SECONDS = 2, 1
 _TCP_OPTIONS = {  # each is set if the system supports it
     "TCP_KEEPIDLE": KEEPALIVE_IDLE_SECONDS,
     "TCP_KEEPALIVE": KEEPALIVE_IDLE_SECONDS,  # the macOS name
     "TCP_KEEPINTVL": KEEPALIVE_INTERVAL_SECONDS,
-    "TCP_KEEPCNT": (SILENT_SECONDS - KEEPALIVE_IDLE_SECONDS) // KEEPALIVE_INTERVAL_SECONDS,
-    "TCP_USER_TIMEOUT": SILENT_SECONDS * 1000,  # defaults to minutes; overrides the probe count
+    "TCP_KEEPCNT": (DEAD_CONNECTION_SECONDS - KEEPALIVE_IDLE_SECONDS) // KEEPALIVE_INTERVAL_SECONDS,
+    "TCP_USER_TIMEOUT": DEAD_CONNECTION_SECONDS * 1000,  # defaults to minutes; overrides the probe count
 }
 _HELLO = struct.Struct("<8s32sHHQ")
 _PEER_TAG = b"raftpeer"  # prefixes a peer's nonce, where older versions ignore it
@@ -38,16 +38,16 @@ class LinkRefused(ConnectionError):
 
 
 @dataclass(frozen=True, slots=True)
-class Speaker:
+class LinkParty:
     """One side of a link: its supported protocol versions and its node ID (0 for a client)."""
 
-    oldest: int
-    newest: int
+    oldest_version: int
+    newest_version: int
     node: int = 0
     is_peer: bool = False  # a node that connects without its ID but does not count as a client
 
 
-def prepare(sock: socket.socket) -> None:
+def configure_socket(sock: socket.socket) -> None:
     """Send small writes immediately, and detect an unreachable or lost remote machine within seconds."""
     with contextlib.suppress(OSError):  # the connection has closed, which its user will notice
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -61,9 +61,11 @@ def new_key() -> bytes:
     return secrets.token_bytes(KEY_BYTES)
 
 
-def new_hello(speaker: Speaker) -> bytes:
-    tag = _PEER_TAG if speaker.is_peer else b""
-    return _HELLO.pack(MAGIC, tag + secrets.token_bytes(32 - len(tag)), speaker.oldest, speaker.newest, speaker.node)
+def new_hello(party: LinkParty) -> bytes:
+    tag = _PEER_TAG if party.is_peer else b""
+    return _HELLO.pack(
+        MAGIC, tag + secrets.token_bytes(32 - len(tag)), party.oldest_version, party.newest_version, party.node
+    )
 
 
 def claims_peer(hello: bytes) -> bool:
@@ -77,7 +79,7 @@ def proof(key: bytes, side: bytes, caller: bytes, called: bytes) -> bytes:
     return hmac.digest(key, side + caller + called, "sha256")
 
 
-def agree(mine: Speaker, hello: bytes) -> tuple[Speaker, int]:
+def negotiate_version(local: LinkParty, hello: bytes) -> tuple[LinkParty, int]:
     """Return the remote party and the newest common protocol version. Verify the remote proof first.
 
     Raise LinkRefused if there is no common version.
@@ -85,16 +87,16 @@ def agree(mine: Speaker, hello: bytes) -> tuple[Speaker, int]:
     magic, _, oldest, newest, node = _HELLO.unpack(hello)
     if magic != MAGIC:
         raise LinkRefused("the remote process uses a different handshake, so it runs another version of rayraft")
-    version = min(mine.newest, newest)
-    if version < max(mine.oldest, oldest):
+    version = min(local.newest_version, newest)
+    if version < max(local.oldest_version, oldest):
         raise LinkRefused(
             f"the remote process supports protocol versions {oldest} to {newest}, but this process supports "
-            f"{mine.oldest} to {mine.newest}: their rayraft versions are too far apart"
+            f"{local.oldest_version} to {local.newest_version}: their rayraft versions are too far apart"
         )
-    return Speaker(oldest, newest, node, claims_peer(hello)), version
+    return LinkParty(oldest, newest, node, claims_peer(hello)), version
 
 
-def connect(address: tuple[str, int], key: bytes, speaker: Speaker, timeout_s: float) -> tuple[socket.socket, int]:
+def connect(address: tuple[str, int], key: bytes, party: LinkParty, timeout_s: float) -> tuple[socket.socket, int]:
     """Connect to a listening `Hub` and return the socket and the negotiated protocol version.
 
     Raise LinkRefused if either side lacks ``key`` or there is no common version, and OSError (or TimeoutError) if no
@@ -103,17 +105,17 @@ def connect(address: tuple[str, int], key: bytes, speaker: Speaker, timeout_s: f
     deadline = time.monotonic() + timeout_s
     sock = socket.create_connection(address, timeout_s)
     try:
-        prepare(sock)
-        hello = new_hello(speaker)
+        configure_socket(sock)
+        hello = new_hello(party)
         sock.sendall(hello)
         welcome = b""
         while len(welcome) < WELCOME_BYTES:
             sock.settimeout(max(0.001, deadline - time.monotonic()))
             welcome += _receive(sock, WELCOME_BYTES - len(welcome))
-        other, shown = welcome[:HELLO_BYTES], welcome[HELLO_BYTES:]
-        if not hmac.compare_digest(shown, proof(key, b"called", hello, other)):
+        other, remote_proof = welcome[:HELLO_BYTES], welcome[HELLO_BYTES:]
+        if not hmac.compare_digest(remote_proof, proof(key, b"called", hello, other)):
             raise LinkRefused(f"the process at {address[0]}:{address[1]} has a different key, so it is a new process")
-        _, version = agree(speaker, other)
+        _, version = negotiate_version(party, other)
         sock.sendall(proof(key, b"caller", hello, other))
         sock.setblocking(False)
     except BaseException:
@@ -123,26 +125,26 @@ def connect(address: tuple[str, int], key: bytes, speaker: Speaker, timeout_s: f
 
 
 def accept(
-    sock: socket.socket, key: bytes, speaker: Speaker, admit: Callable[[bool], bool]
-) -> Generator[None, None, tuple[Speaker, int]]:
+    sock: socket.socket, key: bytes, party: LinkParty, admit: Callable[[bool], bool]
+) -> Generator[None, None, tuple[LinkParty, int]]:
     """Perform the handshake on an accepted connection. Yield instead of blocking when more data is needed.
 
     At most one hello and one proof are buffered. ``admit`` receives whether the caller claims to be a peer, and returns
     whether there is capacity for it. Return the remote party and the negotiated version. Raise LinkRefused or OSError.
     """
-    hello = yield from _arrived(sock, HELLO_BYTES)
+    hello = yield from _read_exactly(sock, HELLO_BYTES)
     if not admit(claims_peer(hello)):  # before the welcome, so the caller backs off without sending calls
         raise LinkRefused("no file descriptors are left for clients")
-    mine = new_hello(speaker)
+    mine = new_hello(party)
     if sock.send(mine + proof(key, b"called", hello, mine)) < WELCOME_BYTES:  # a new socket can buffer this much
         raise LinkRefused("the remote process is not reading")
-    shown = yield from _arrived(sock, PROOF_BYTES)
-    if not hmac.compare_digest(shown, proof(key, b"caller", hello, mine)):
+    remote_proof = yield from _read_exactly(sock, PROOF_BYTES)
+    if not hmac.compare_digest(remote_proof, proof(key, b"caller", hello, mine)):
         raise LinkRefused("a process without the key tried to connect")
-    return agree(speaker, hello)
+    return negotiate_version(party, hello)
 
 
-def _arrived(sock: socket.socket, size: int) -> Generator[None, None, bytes]:
+def _read_exactly(sock: socket.socket, size: int) -> Generator[None, None, bytes]:
     """Read exactly ``size`` bytes, yielding whenever none are available."""
     data = b""
     while len(data) < size:

@@ -12,20 +12,20 @@ from functools import partial
 from typing import Any
 
 from rayraft.links import descriptors
-from rayraft.links.eviction import warn_of_limit
-from rayraft.links.frames import BrokenFrame, Frame, FrameReader, FrameWriter, scratch
-from rayraft.links.handshake import LinkRefused, Speaker, accept, prepare
+from rayraft.links.eviction import warn_descriptor_limit
+from rayraft.links.frames import BrokenFrame, Frame, FrameReader, FrameWriter, new_read_buffer
+from rayraft.links.handshake import LinkParty, LinkRefused, accept, configure_socket
 from rayraft.links.poller import READABLE, WRITABLE, new_poller
 
 log = logging.getLogger("rayraft")
-MAX_GREETINGS = 64  # concurrent handshakes; beyond this the oldest is dropped, peers last
-GREETING_SECONDS = 5.0  # time limit for a handshake
-FULL_SECONDS = 1.0  # how long to stop accepting after running out of file descriptors
+MAX_HANDSHAKES = 64  # concurrent handshakes; beyond this the oldest is dropped, peers last
+HANDSHAKE_TIMEOUT_SECONDS = 5.0  # time limit for a handshake
+ACCEPT_PAUSE_SECONDS = 1.0  # how long to stop accepting after running out of file descriptors
 BACKLOG = 256  # connections that the kernel queues until they are accepted
 # While data arrives at least every `BUSY_SECONDS` on average, the thread spins for `SPIN_SECONDS` before sleeping.
 # Waking a CPU takes longer than most replies do, especially on a virtual machine, whose CPU runs other guests
 # meanwhile.
-SPIN_SECONDS, BUSY_SECONDS, LONGEST_GAP = 0.0003, 0.002, 0.01
+SPIN_SECONDS, BUSY_SECONDS, MAX_GAP_SECONDS = 0.0003, 0.002, 0.01
 
 
 def listen(host: str, ports: range = range(1)) -> socket.socket:
@@ -43,7 +43,7 @@ def listen(host: str, ports: range = range(1)) -> socket.socket:
 class Connection:
     """One connection of a hub. Only the hub's thread may use it."""
 
-    __slots__ = ("_hub", "ended", "node", "peer", "reader", "sock", "version", "writer")
+    __slots__ = ("_hub", "closed", "node", "peer", "reader", "sock", "version", "writer")
 
     def __init__(self, hub: Hub, sock: socket.socket, node: int, version: int) -> None:
         self._hub, self.sock = hub, sock
@@ -51,24 +51,24 @@ class Connection:
         self.node = node  # 0 for a client
         self.peer: Any = None  # per-node state, owned by the hub's user
         self.version = version
-        self.ended = False
+        self.closed = False
 
     def send(self, kind: int, number: int, body: bytes) -> None:
         """Send a frame. If the connection is broken, `Hub.poll` calls ``on_end``."""
-        if self.ended:
+        if self.closed:
             return
         try:
             self.writer.put(kind, number, body)
         except OSError:
             self.drop()
             return
-        if self.writer.bytes:
-            self._hub.watch_writing(self)
+        if self.writer.buffered_bytes:
+            self._hub.flush_when_writable(self)
 
     def drop(self) -> None:
         """Close the connection. The next `Hub.poll` calls ``on_end``."""
-        if not self.ended:
-            self.ended = True
+        if not self.closed:
+            self.closed = True
             self._hub.dropped.append(self)
 
 
@@ -90,26 +90,26 @@ class Hub:
         self._on_open, self._on_frames, self._on_end = on_open, on_frames, on_end
         self._poller = new_poller()
         self._handlers: dict[int, Connection | Callable[[], None]] = {}  # by file descriptor
-        self._scratch = scratch()
+        self._scratch = new_read_buffer()
         self._connections: set[Connection] = set()
         self._clients: set[Connection] = set()  # the connections that count against the clients' share
         self.dropped: list[Connection] = []  # to be closed by the next `poll`
-        self._greetings: dict[socket.socket, float] = {}  # handshake deadlines
-        self._peer_greetings: set[socket.socket] = set()  # handshakes that claim to come from a peer
+        self._handshakes: dict[socket.socket, float] = {}  # handshake deadlines
+        self._peer_handshakes: set[socket.socket] = set()  # handshakes that claim to come from a peer
         self._listener: socket.socket | None = None
-        self._accepts_from = 0.0  # when to resume accepting; 0 if not paused
-        self._key, self._speaker = b"", Speaker(0, 0)
-        self._bell, self._ear = socket.socketpair()
-        self._rung = False
-        self._came_at, self._gap = 0.0, LONGEST_GAP  # time of the last arrival, and the average gap
-        for sock in (self._bell, self._ear):
+        self._resume_accepting_at = 0.0  # when to resume accepting; 0 if not paused
+        self._key, self._party = b"", LinkParty(0, 0)
+        self._wakeup_sender, self._wakeup_receiver = socket.socketpair()
+        self._wakeup_pending = False
+        self._last_arrival_at, self._average_gap = 0.0, MAX_GAP_SECONDS  # time of the last arrival, and the average gap
+        for sock in (self._wakeup_sender, self._wakeup_receiver):
             sock.setblocking(False)
-        self._register(self._ear, self._drain_wakeups)
+        self._register(self._wakeup_receiver, self._drain_wakeups)
 
-    def accept_at(self, listener: socket.socket, key: bytes, speaker: Speaker) -> None:
+    def accept_at(self, listener: socket.socket, key: bytes, party: LinkParty) -> None:
         """Accept connections from processes that have ``key``."""
         listener.setblocking(False)
-        self._listener, self._key, self._speaker = listener, key, speaker
+        self._listener, self._key, self._party = listener, key, party
         self._register(listener, self._accept)
 
     def _register(self, sock: socket.socket, handler: Connection | Callable[[], None]) -> None:
@@ -135,15 +135,15 @@ class Hub:
 
     def wake(self) -> None:
         """Make `poll` return soon, so that its thread can pick up other work. Any thread may call this."""
-        if not self._rung:
-            self._rung = True
+        if not self._wakeup_pending:
+            self._wakeup_pending = True
             with contextlib.suppress(OSError):  # closed, or full of wakeups
-                self._bell.send(b"!")
+                self._wakeup_sender.send(b"!")
 
     def _drain_wakeups(self) -> None:
         with contextlib.suppress(BlockingIOError):
-            self._ear.recv(4096)
-        self._rung = False  # only after reading, so that the next wakeup is sent
+            self._wakeup_receiver.recv(4096)
+        self._wakeup_pending = False  # only after reading, so that the next wakeup is sent
 
     def poll(self, timeout_s: float, spins: bool = True) -> None:
         """Wait up to ``timeout_s`` seconds for data, and deliver everything that has arrived.
@@ -152,31 +152,31 @@ class Hub:
         """
         if self.dropped:
             timeout_s = 0.0
-        if self._greetings or self._accepts_from:
+        if self._handshakes or self._resume_accepting_at:
             timeout_s = min(timeout_s, self._expire_handshakes())
         poll = self._poller.poll
-        found = poll(0)
-        if not found and timeout_s > 0:
-            if spins and self._gap < BUSY_SECONDS:
+        ready = poll(0)
+        if not ready and timeout_s > 0:
+            if spins and self._average_gap < BUSY_SECONDS:
                 until = time.perf_counter() + min(timeout_s, SPIN_SECONDS)
-                while not found and time.perf_counter() < until:
+                while not ready and time.perf_counter() < until:
                     os.sched_yield()  # let runnable processes go first
-                    found = poll(0)
-            found = found or poll(timeout_s)
+                    ready = poll(0)
+            ready = ready or poll(timeout_s)
         now = time.perf_counter()
-        self._gap += (min(now - self._came_at, LONGEST_GAP) - self._gap) / 8
-        self._came_at = now
-        for number, events in found:
+        self._average_gap += (min(now - self._last_arrival_at, MAX_GAP_SECONDS) - self._average_gap) / 8
+        self._last_arrival_at = now
+        for number, events in ready:
             handler = self._handlers.get(number)
             if isinstance(handler, Connection):
-                self._serve(handler, events)
+                self._handle_events(handler, events)
             elif handler is not None:  # None if it has closed since
                 handler()
         while self.dropped:
-            self._end(self.dropped.pop())
+            self._close_connection(self.dropped.pop())
 
-    def _serve(self, connection: Connection, events: int) -> None:
-        if connection.ended:
+    def _handle_events(self, connection: Connection, events: int) -> None:
+        if connection.closed:
             return
         try:
             if events & WRITABLE and connection.writer.flush():
@@ -185,27 +185,27 @@ class Hub:
             if events & ~WRITABLE:
                 reader, sock = connection.reader, connection.sock
                 frames = reader.read(sock, self._scratch)
-                while not frames and reader.fills:  # read as much of a large frame as has arrived
+                while not frames and reader.has_partial_large_frame:  # read as much of a large frame as has arrived
                     frames = reader.read(sock, self._scratch)
         except BlockingIOError:
             return
         except (EOFError, OSError) as error:
             if isinstance(error, BrokenFrame):
                 log.warning("closing a connection that sent invalid data: %s", error)
-            self._end(connection)
+            self._close_connection(connection)
             return
         if frames:
             self._on_frames(connection, frames)
 
-    def watch_writing(self, connection: Connection) -> None:
+    def flush_when_writable(self, connection: Connection) -> None:
         """Send a connection's buffered bytes as soon as its socket is writable."""
         self._poller.modify(connection.sock.fileno(), READABLE | WRITABLE)
 
-    def _end(self, connection: Connection) -> None:
+    def _close_connection(self, connection: Connection) -> None:
         if connection in self._connections:
             self._connections.remove(connection)
             self._clients.discard(connection)
-            connection.ended = True
+            connection.closed = True
             self._unregister(connection.sock)
             connection.sock.close()
             self._on_end(connection)
@@ -219,66 +219,71 @@ class Hub:
         except (BlockingIOError, ConnectionError):  # already closed
             return
         except OSError as error:  # too many open files: retrying without a pause would spin
-            log.warning("cannot accept connections, trying again in %s s: %s", FULL_SECONDS, error)
+            log.warning("cannot accept connections, trying again in %s s: %s", ACCEPT_PAUSE_SECONDS, error)
             self._unregister(self._listener)
-            self._accepts_from = time.monotonic() + FULL_SECONDS
+            self._resume_accepting_at = time.monotonic() + ACCEPT_PAUSE_SECONDS
             return
         sock.setblocking(False)
-        prepare(sock)
-        if len(self._greetings) >= MAX_GREETINGS:
-            self._refuse(min(self._greetings, key=self._peer_greetings.__contains__))
-        self._greetings[sock] = time.monotonic() + GREETING_SECONDS
-        handshake = accept(sock, self._key, self._speaker, partial(self._admit, sock))
-        self._register(sock, partial(self._greet, sock, handshake))
+        configure_socket(sock)
+        if len(self._handshakes) >= MAX_HANDSHAKES:
+            self._abort_handshake(min(self._handshakes, key=self._peer_handshakes.__contains__))
+        self._handshakes[sock] = time.monotonic() + HANDSHAKE_TIMEOUT_SECONDS
+        handshake = accept(sock, self._key, self._party, partial(self._admit, sock))
+        self._register(sock, partial(self._advance_handshake, sock, handshake))
 
     def _admit(self, sock: socket.socket, is_peer: bool) -> bool:
         if is_peer:
-            self._peer_greetings.add(sock)
+            self._peer_handshakes.add(sock)
             return True
         # A new descriptor is the lowest free one, so a high number means that something else has taken the rest.
         is_short = sock.fileno() > (descriptors.high_watermark() + descriptors.limit()) // 2
-        if is_short or len(self._clients) + len(self._greetings) > descriptors.max_client_links():
-            warn_of_limit()
+        if is_short or len(self._clients) + len(self._handshakes) > descriptors.max_client_links():
+            warn_descriptor_limit()
             return False
         return True
 
-    def _greet(self, sock: socket.socket, handshake: Iterator[None]) -> None:
+    def _advance_handshake(self, sock: socket.socket, handshake: Iterator[None]) -> None:
         try:
             next(handshake)
         except StopIteration as end:
-            self._end_greeting(sock)
-            speaker, version = end.value
-            self.add(sock, speaker.node, version, is_client=not speaker.is_peer)
+            self._remove_handshake(sock)
+            party, version = end.value
+            self.add(sock, party.node, version, is_client=not party.is_peer)
         except OSError as error:
             if isinstance(error, LinkRefused):
                 log.debug("rejected a connection: %s", error)
-            self._refuse(sock)
+            self._abort_handshake(sock)
 
-    def _end_greeting(self, sock: socket.socket) -> None:
-        del self._greetings[sock]
-        self._peer_greetings.discard(sock)
+    def _remove_handshake(self, sock: socket.socket) -> None:
+        del self._handshakes[sock]
+        self._peer_handshakes.discard(sock)
         self._unregister(sock)
 
-    def _refuse(self, sock: socket.socket) -> None:
-        self._end_greeting(sock)
+    def _abort_handshake(self, sock: socket.socket) -> None:
+        self._remove_handshake(sock)
         sock.close()
 
     def _expire_handshakes(self) -> float:
         """Drop expired handshakes and resume accepting after a pause. Return the seconds until the next check."""
         now = time.monotonic()
-        for sock in [sock for sock, until in self._greetings.items() if until <= now]:
-            self._refuse(sock)
-        if self._accepts_from and self._accepts_from <= now and self._listener is not None:
-            self._accepts_from = 0.0
+        for sock in [sock for sock, until in self._handshakes.items() if until <= now]:
+            self._abort_handshake(sock)
+        if self._resume_accepting_at and self._resume_accepting_at <= now and self._listener is not None:
+            self._resume_accepting_at = 0.0
             self._register(self._listener, self._accept)
-        due = [*self._greetings.values(), self._accepts_from or float("inf")]
+        due = [*self._handshakes.values(), self._resume_accepting_at or float("inf")]
         return max(0.0, min(due) - now)
 
     def close(self) -> None:
         """Close all connections without calling ``on_end``."""
         for connection in self._connections:
-            connection.ended = True
+            connection.closed = True
             connection.sock.close()
-        for sock in (*self._greetings, self._bell, self._ear, *([self._listener] if self._listener else [])):
+        for sock in (
+            *self._handshakes,
+            self._wakeup_sender,
+            self._wakeup_receiver,
+            *([self._listener] if self._listener else []),
+        ):
             sock.close()
         self._poller.close()

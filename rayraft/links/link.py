@@ -15,17 +15,17 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from rayraft.links.frames import FrameReader, FrameWriter, Kind, scratch
+from rayraft.links.frames import FrameReader, FrameWriter, Kind, new_read_buffer
 from rayraft.links.poller import READABLE, WRITABLE, new_poller
 
 log = logging.getLogger("rayraft")
-Done: TypeAlias = Callable[[bytes | BaseException], None]
+ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
 
 # How long a caller reads its own reply from the socket. Meanwhile it misses a reply that arrives by another route, as
 # after a leader change: a killed leader's connection may stay open until after its successor is elected.
-WAIT_SECONDS = 0.005
-MAX_WAITING_BYTES = 64 << 20  # above this, the remote process is stalled and gets no more calls
-NOTHING, READ, BOTH = 0, READABLE, READABLE | WRITABLE  # the events that the `LinkThread` handles for a link
+INLINE_READ_SECONDS = 0.005
+MAX_BUFFERED_BYTES = 64 << 20  # above this, the remote process is stalled and gets no more calls
+NO_EVENTS, READ, READ_WRITE = 0, READABLE, READABLE | WRITABLE  # the events that the `LinkThread` handles for a link
 
 
 class LinkLost(ConnectionError):
@@ -51,11 +51,11 @@ class Link:
         self._sock, self._on_end, self._explain = sock, on_end, explain
         self.fd = sock.fileno()
         self._reader, self._writer = FrameReader(), FrameWriter(sock)
-        self._scratch = scratch()
-        self._writing = threading.Lock()
-        self._reading = threading.Lock()
-        self._numbers = itertools.count(1)
-        self._calls: dict[int, Done] = {}  # in flight, by number
+        self._scratch = new_read_buffer()
+        self._write_lock = threading.Lock()
+        self._read_lock = threading.Lock()
+        self._call_numbers = itertools.count(1)
+        self._calls: dict[int, ReplyCallback] = {}  # in flight, by number
         self._readable = select.poll()
         self._readable.register(self.fd, select.POLLIN)
         self._thread = _link_thread()
@@ -64,27 +64,27 @@ class Link:
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    def call(self, kind: Kind, data: bytes, done: Done) -> LinkCall | None:
+    def call(self, kind: Kind, data: bytes, done: ReplyCallback) -> LinkCall | None:
         """Send a call. ``done`` receives the reply or LinkLost, on any thread.
 
         Return None if nothing was sent because the connection has closed or the remote process is stalled.
         """
-        call = LinkCall(self, next(self._numbers))
+        call = LinkCall(self, next(self._call_numbers))
         failure: BaseException | None = None
-        with self._writing:
-            if self.lost or self._writer.bytes > MAX_WAITING_BYTES:
+        with self._write_lock:
+            if self.lost or self._writer.buffered_bytes > MAX_BUFFERED_BYTES:
                 return None
             self._calls[call.number] = done
             try:
                 self._writer.put(kind, call.number, data)
-                if self._writer.bytes:
-                    self._thread.watch(self, BOTH)
+                if self._writer.buffered_bytes:
+                    self._thread.watch(self, READ_WRITE)
             except BaseException as error:
                 failure = error
         if failure is None:
             return call
         answered = self._calls.pop(call.number, None) is None  # by `close` in another thread
-        self.end(LinkLost(f"a call could not be sent: {failure!r}"))
+        self.close(LinkLost(f"a call could not be sent: {failure!r}"))
         if not isinstance(failure, OSError):
             raise failure
         return call if answered else None
@@ -92,34 +92,34 @@ class Link:
     def flush(self) -> None:
         """Send more of the buffered bytes."""
         try:
-            with self._writing:
+            with self._write_lock:
                 if self.lost or self._writer.flush():
                     self._thread.watch(self, READ)
         except OSError as error:
-            self.end(LinkLost(str(error)))
+            self.close(LinkLost(str(error)))
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
-    def read_for(self, number: int, deadline: float) -> None:
+    def read_until_reply(self, number: int, deadline: float) -> None:
         """Read replies on this thread until call ``number`` completes, unless another thread is reading."""
-        if not self._reading.acquire(blocking=False):
+        if not self._read_lock.acquire(blocking=False):
             return
         try:
-            self._thread.watch(self, NOTHING)
+            self._thread.watch(self, NO_EVENTS)
             while number in self._calls and not self.lost and (seconds := deadline - time.monotonic()) > 0:
                 if self._readable.poll(seconds * 1000):
                     self._read()
         finally:
-            self._thread.watch(self, BOTH if self._writer.bytes else READ)
-            self._reading.release()
+            self._thread.watch(self, READ_WRITE if self._writer.buffered_bytes else READ)
+            self._read_lock.release()
 
     def read(self) -> None:
         """Read the replies that have arrived, unless a caller is reading."""
-        if self._reading.acquire(blocking=False):
+        if self._read_lock.acquire(blocking=False):
             try:
                 self._read()
             finally:
-                self._reading.release()
+                self._read_lock.release()
 
     def _read(self) -> None:
         try:
@@ -129,19 +129,19 @@ class Link:
         except BlockingIOError:
             return
         except EOFError:
-            self.end(LinkLost("the remote process has exited or closed the connection"))
+            self.close(LinkLost("the remote process has exited or closed the connection"))
         except OSError as error:
-            self.end(LinkLost(str(error)))
+            self.close(LinkLost(str(error)))
         except BaseException:  # Ctrl-C: replies that were read but not delivered are lost
-            self.end(LinkLost("interrupted while reading a reply"))
+            self.close(LinkLost("interrupted while reading a reply"))
             raise
 
-    def end(self, error: LinkLost) -> None:
+    def close(self, error: LinkLost) -> None:
         """Close the connection and fail the calls in flight with ``error``.
 
         Never call this with ``_write_lock`` held: a reply callback may wait for a thread that needs the lock.
         """
-        with self._writing:
+        with self._write_lock:
             if self.lost:
                 return
             self.lost = True
@@ -160,9 +160,9 @@ class Link:
         self._sock.close()
 
 
-def _deliver(done: Done, answer: bytes | BaseException) -> None:
+def _deliver(done: ReplyCallback, reply: bytes | BaseException) -> None:
     try:
-        done(answer)
+        done(reply)
     except Exception:  # this thread must keep reading replies to other calls
         log.exception("failed to process the reply to a call")
 
@@ -173,9 +173,9 @@ class LinkCall(Struct):
     link: Link
     number: int
 
-    def wait(self, timeout_s: float = WAIT_SECONDS) -> None:
+    def wait(self, timeout_s: float = INLINE_READ_SECONDS) -> None:
         """Receive the reply on this thread if it arrives within both ``timeout_s`` and `WAIT_SECONDS`."""
-        self.link.read_for(self.number, time.monotonic() + min(timeout_s, WAIT_SECONDS))
+        self.link.read_until_reply(self.number, time.monotonic() + min(timeout_s, INLINE_READ_SECONDS))
 
     def detach(self) -> None:
         """Do nothing: the `LinkThread` receives every reply that no caller reads."""
@@ -220,22 +220,22 @@ class LinkThread:
 
 
 _thread: LinkThread | None = None
-_starting = threading.Lock()
+_start_lock = threading.Lock()
 
 
 def _link_thread() -> LinkThread:
     global _thread
-    with _starting:
+    with _start_lock:
         _thread = _thread or LinkThread()
         return _thread
 
 
 def _close_links_in_child() -> None:
     """Close the links in a forked child, which has no link thread and may have inherited held locks."""
-    global _thread, _starting
+    global _thread, _start_lock
     for link in _thread.links.values() if _thread else ():
         link.close_in_child()
-    _thread, _starting = None, threading.Lock()
+    _thread, _start_lock = None, threading.Lock()
 
 
 os.register_at_fork(after_in_child=_close_links_in_child)

@@ -7,7 +7,7 @@ import os
 import socket
 from dataclasses import dataclass, replace
 
-from rayraft.links.handshake import Speaker, connect, new_key
+from rayraft.links.handshake import LinkParty, connect, new_key
 from rayraft.links.hub import listen
 from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
@@ -36,8 +36,8 @@ class Offer:
         return connect((self.host, self.port), self.key, replace(speaker(node), is_peer=is_peer), timeout_s)
 
 
-def speaker(node: NodeId = NO_NODE) -> Speaker:
-    return Speaker(OLDEST_PROTOCOL, PROTOCOL_VERSION, node)
+def speaker(node: NodeId = NO_NODE) -> LinkParty:
+    return LinkParty(OLDEST_PROTOCOL, PROTOCOL_VERSION, node)
 
 
 def make_offer(host: str, ports: tuple[int, int] | None) -> tuple[Offer, socket.socket] | None:

@@ -10,11 +10,11 @@ from collections.abc import Callable
 import pytest
 
 from rayraft.links.frames import Frame, Kind
-from rayraft.links.handshake import Speaker, connect, new_key
+from rayraft.links.handshake import LinkParty, connect, new_key
 from rayraft.links.hub import Connection, Hub, listen
 from rayraft.links.link import Link, LinkLost
 
-ME = Speaker(1, 1)
+ME = LinkParty(1, 1)
 Answer = Callable[[Connection, Frame], None]
 
 
@@ -28,13 +28,13 @@ def in_own_network(*command: str) -> list[str]:
 
 
 def echo(connection: Connection, frame: Frame) -> None:
-    connection.send(Kind.ANSWER, frame.number, frame.body.upper())
+    connection.send(Kind.REPLY, frame.number, frame.body.upper())
 
 
 class Called:
     """Answers calls until the end of the ``with`` block."""
 
-    def __init__(self, answer: Answer = echo, speaker: Speaker = ME) -> None:
+    def __init__(self, answer: Answer = echo, speaker: LinkParty = ME) -> None:
         self._answer = answer
         self.key = new_key()
         self.hub = Hub(self._on_frames, self._on_end)

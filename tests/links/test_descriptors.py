@@ -19,8 +19,8 @@ from rayraft.links import hub as hub_module
 from rayraft.links.handshake import (
     HELLO_BYTES,
     WELCOME_BYTES,
+    LinkParty,
     LinkRefused,
-    Speaker,
     connect,
     new_hello,
     new_key,
@@ -29,7 +29,7 @@ from rayraft.links.handshake import (
 from rayraft.links.hub import Hub, listen
 from tests.links.support import ME, Called
 
-PEER, DEADMAN = Speaker(1, 1, node=2), Speaker(1, 1, is_peer=True)
+PEER, DEADMAN = LinkParty(1, 1, node=2), LinkParty(1, 1, is_peer=True)
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_peers_get_links_when_clients_have_used_up_their_share(
     monkeypatch.setattr(descriptors, "max_client_links", lambda: 2)
     with Called() as called:
 
-        def join(speaker: Speaker) -> socket.socket:
+        def join(speaker: LinkParty) -> socket.socket:
             return sockets.enter_context(connect(called.address, called.key, speaker, 30.0)[0])
 
         first, _ = join(ME), join(ME)
@@ -76,7 +76,7 @@ def test_no_client_is_admitted_when_other_files_fill_the_table(monkeypatch: pyte
 def test_half_open_handshakes_do_not_displace_that_of_a_peer(
     monkeypatch: pytest.MonkeyPatch, sockets: contextlib.ExitStack
 ) -> None:
-    monkeypatch.setattr(hub_module, "MAX_GREETINGS", 2)
+    monkeypatch.setattr(hub_module, "MAX_HANDSHAKES", 2)
     with Called() as called:
         peer, hello = sockets.enter_context(socket.create_connection(called.address, 30.0)), new_hello(PEER)
         peer.sendall(hello)

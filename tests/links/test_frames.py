@@ -9,7 +9,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from rayraft.links.frames import LARGE_BYTES, MAX_BODY, BrokenFrame, Frame, FrameReader, FrameWriter, Kind, scratch
+from rayraft.links.frames import (
+    LARGE_FRAME_BYTES,
+    MAX_BODY_BYTES,
+    BrokenFrame,
+    Frame,
+    FrameReader,
+    FrameWriter,
+    Kind,
+    new_read_buffer,
+)
 
 Ends = tuple[socket.socket, socket.socket]
 
@@ -26,7 +35,7 @@ def ends() -> Iterator[Ends]:
 def take(reader: FrameReader, sock: socket.socket) -> list[Frame]:
     """Return all frames that can be read now."""
     frames: list[Frame] = []
-    buffer = scratch()
+    buffer = new_read_buffer()
     while True:
         try:
             frames += reader.read(sock, buffer)
@@ -37,7 +46,10 @@ def take(reader: FrameReader, sock: socket.socket) -> list[Frame]:
 @pytest.mark.parametrize("seed", range(20))
 def test_a_stream_cut_anywhere_gives_the_same_frames(ends: Ends, seed: int) -> None:
     rng = random.Random(seed)
-    sizes = [rng.choice([0, 1, 300, LARGE_BYTES - 1, LARGE_BYTES, LARGE_BYTES + 1, 90_000]) for _ in range(12)]
+    sizes = [
+        rng.choice([0, 1, 300, LARGE_FRAME_BYTES - 1, LARGE_FRAME_BYTES, LARGE_FRAME_BYTES + 1, 90_000])
+        for _ in range(12)
+    ]
     sent = [Frame(Kind.SUBMIT, number, rng.randbytes(size)) for number, size in enumerate(sizes)]
     stream = b"".join(struct.pack("<IBQ", len(body), kind, number) + body for kind, number, body in sent)
     reader, found = FrameReader(), list[Frame]()
@@ -53,21 +65,21 @@ def test_what_the_socket_does_not_take_leaves_later_whole_and_in_order(ends: End
     writer, reader = FrameWriter(ends[0]), FrameReader()
     bodies = [bytes([number]) * 300_000 for number in range(20)]
     for number, body in enumerate(bodies):
-        writer.put(Kind.ANSWER, number, body)
-    assert writer.bytes > 0
+        writer.put(Kind.REPLY, number, body)
+    assert writer.buffered_bytes > 0
     found = take(reader, ends[1])
     while not writer.flush():
         found += take(reader, ends[1])
     found += take(reader, ends[1])
     assert [frame.body for frame in found] == bodies
-    assert writer.bytes == 0
+    assert writer.buffered_bytes == 0
 
 
 def test_more_small_frames_than_one_call_takes_wait_too(ends: Ends) -> None:
     writer, reader = FrameWriter(ends[0]), FrameReader()
     count = 0
-    while writer.bytes < 2_000_000:
-        writer.put(Kind.ANSWER, count, b"x" * 100)
+    while writer.buffered_bytes < 2_000_000:
+        writer.put(Kind.REPLY, count, b"x" * 100)
         count += 1
     found = take(reader, ends[1])
     while not writer.flush():
@@ -79,10 +91,10 @@ def test_more_small_frames_than_one_call_takes_wait_too(ends: Ends) -> None:
 def test_the_end_of_the_stream_is_told(ends: Ends) -> None:
     ends[0].close()
     with pytest.raises(EOFError):
-        FrameReader().read(ends[1], scratch())
+        FrameReader().read(ends[1], new_read_buffer())
 
 
 def test_a_stream_that_is_no_row_of_frames_is_refused(ends: Ends) -> None:
-    ends[0].sendall(struct.pack("<IBQ", MAX_BODY + 1, 1, 1))
+    ends[0].sendall(struct.pack("<IBQ", MAX_BODY_BYTES + 1, 1, 1))
     with pytest.raises(BrokenFrame, match="at most"):
-        FrameReader().read(ends[1], scratch())
+        FrameReader().read(ends[1], new_read_buffer())

@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from rayraft.links import hub as hub_module
-from rayraft.links.handshake import HELLO_BYTES, LinkRefused, Speaker, connect, new_hello, new_key
+from rayraft.links.handshake import HELLO_BYTES, LinkParty, LinkRefused, connect, new_hello, new_key
 from rayraft.links.hub import listen
 from tests.links.support import ME, Called
 
@@ -32,16 +32,16 @@ def test_without_the_key_nothing_is_served() -> None:
 
 
 def test_the_newest_version_that_both_speak_is_taken() -> None:
-    with Called(speaker=Speaker(2, 5)) as called:
-        for speaker, version in ((Speaker(1, 3), 3), (Speaker(4, 9), 5), (Speaker(2, 2), 2)):
+    with Called(speaker=LinkParty(2, 5)) as called:
+        for speaker, version in ((LinkParty(1, 3), 3), (LinkParty(4, 9), 5), (LinkParty(2, 2), 2)):
             sock, agreed = connect(called.address, called.key, speaker, 5.0)
             sock.close()
             assert agreed == version
 
 
-@pytest.mark.parametrize("speaker", [Speaker(1, 1), Speaker(6, 7)])
-def test_versions_too_far_apart_are_named(speaker: Speaker) -> None:
-    with Called(speaker=Speaker(2, 5)) as called, pytest.raises(LinkRefused, match="versions 2 to 5"):
+@pytest.mark.parametrize("speaker", [LinkParty(1, 1), LinkParty(6, 7)])
+def test_versions_too_far_apart_are_named(speaker: LinkParty) -> None:
+    with Called(speaker=LinkParty(2, 5)) as called, pytest.raises(LinkRefused, match="versions 2 to 5"):
         connect(called.address, called.key, speaker, 5.0)
 
 
@@ -51,7 +51,7 @@ def test_who_listens_but_never_answers_is_given_up() -> None:
 
 
 def test_strangers_are_cut_off_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub_module, "MAX_GREETINGS", 3)
+    monkeypatch.setattr(hub_module, "MAX_HANDSHAKES", 3)
     with Called() as called:
         silent = [socket.create_connection(called.address, 5.0) for _ in range(5)]
         assert silent[0].recv(1) == b""  # the oldest are closed to make room
@@ -63,7 +63,7 @@ def test_strangers_are_cut_off_and_bounded(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_a_stranger_who_says_nothing_is_cut_off_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub_module, "GREETING_SECONDS", 0.01)
+    monkeypatch.setattr(hub_module, "HANDSHAKE_TIMEOUT_SECONDS", 0.01)
     with Called() as called, socket.create_connection(called.address, 60.0) as silent:
         assert silent.recv(1) == b""
 

@@ -10,16 +10,16 @@ from rayraft.links.hub import Hub
 
 def test_who_rings_while_an_earlier_ring_is_heard_keeps_nobody_from_ringing_later() -> None:
     hub = Hub(lambda *_: None, lambda _: None)
-    ear: Any = hub._ear
+    ear: Any = hub._wakeup_receiver
 
     def hear_late(size: int) -> Any:
         hub.wake()
         return ear.recv(size)
 
-    hub._ear = SimpleNamespace(recv=hear_late, close=ear.close)  # type: ignore[assignment]
+    hub._wakeup_receiver = SimpleNamespace(recv=hear_late, close=ear.close)  # type: ignore[assignment]
     hub.wake()
     hub.poll(10.0)
-    hub._ear = ear
+    hub._wakeup_receiver = ear
     assert not hub._poller.poll(0), "both were heard"
     hub.wake()
     assert hub._poller.poll(0)

@@ -8,13 +8,13 @@ import sys
 
 import pytest
 
-from rayraft.links.handshake import SILENT_SECONDS, prepare
+from rayraft.links.handshake import DEAD_CONNECTION_SECONDS, configure_socket
 from tests.links.support import in_own_network
 
 # Drops everything until the rule has counted a probe. A link that is still open afterwards sends further probes.
 OUTAGE = """
 import select, socket, subprocess
-from rayraft.links.handshake import prepare
+from rayraft.links.handshake import configure_socket
 
 def run(command):
     return subprocess.check_output(command.split(), text=True)
@@ -46,10 +46,10 @@ assert not stays_open_until(10), "the link outlives its peer"
 
 def test_several_probes_fit_into_the_timeout() -> None:
     with socket.socket() as sock:
-        prepare(sock)
+        configure_socket(sock)
         idle = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
         interval = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL)
-    assert len(range(idle, SILENT_SECONDS, interval)) >= 3
+    assert len(range(idle, DEAD_CONNECTION_SECONDS, interval)) >= 3
 
 
 @pytest.mark.long

@@ -116,7 +116,7 @@ class Caller:
         link, self.link = self.link, None
         if link is not None:
             with contextlib.suppress(Exception):
-                link.end(LinkLost("the client was closed"))
+                link.close(LinkLost("the client was closed"))
 
 
 def _checked(answer: Any) -> bytes | BaseException:

@@ -318,17 +318,17 @@ class RaftLoop:
                     for message in decode_messages(body):
                         replica.receive(message)
                 elif kind == Kind.SUBMIT:
-                    replica.submit(body, partial(link.send, Kind.ANSWER, number))
+                    replica.submit(body, partial(link.send, Kind.REPLY, number))
                 elif kind == Kind.TRACED:
-                    replica.submit_traced(body, partial(link.send, Kind.ANSWER, number))
+                    replica.submit_traced(body, partial(link.send, Kind.REPLY, number))
                 elif kind == Kind.QUERY:
-                    replica.query(body, partial(link.send, Kind.ANSWER, number))
+                    replica.query(body, partial(link.send, Kind.REPLY, number))
                 elif kind == Kind.WATCH:
                     known = View.decode(body)
-                    answer = partial(link.send, Kind.ANSWER, number)
+                    answer = partial(link.send, Kind.REPLY, number)
                     self._watchers.add(answer, known.term, known.leader, link, self.view)
                 elif kind == Kind.POLL:
-                    replica.watch(body, partial(link.send, Kind.ANSWER, number), link)
+                    replica.watch(body, partial(link.send, Kind.REPLY, number), link)
                 elif kind == Kind.DEADMAN:
                     self._transport.watch_end(number, link)
                 elif kind == Kind.LIFELINE:

@@ -134,7 +134,7 @@ class RayTransport:
             peer = self._peers.get(node) or self._find_peer(node)
             if peer.links:
                 link = peer.links[-1]
-                if link.writer.bytes < MAX_WAITING_BYTES:
+                if link.writer.buffered_bytes < MAX_WAITING_BYTES:
                     link.send(Kind.MESSAGES, 0, encode_messages(theirs))
                 if peer.is_silent(time.monotonic()):
                     self._find_peer(node)

@@ -62,7 +62,7 @@ def test_calls_go_over_links(ledger: rayraft.Handle) -> None:
         assert ledger.mark(f"t{number}") == count + number + 1
         assert len(ledger.seen()) == count + number + 1
     assert callers(ledger) > 0
-    assert sum(next(link._numbers) for link in links(ledger)) > 600, "they did go over them"
+    assert sum(next(link._call_numbers) for link in links(ledger)) > 600, "they did go over them"
     assert_equal_states(ledger)
 
 
