@@ -26,7 +26,7 @@ from rayraft.cli.common import (
 )
 from rayraft.errors import BadConfiguration
 from rayraft.machine.routes import SLOTS
-from rayraft.machine.table import Table
+from rayraft.machine.routing_table import Table
 from rayraft.ray.cluster import find_cluster, shut_down
 from rayraft.ray.cluster import forget as forget_object
 from rayraft.ray.names import list_groups

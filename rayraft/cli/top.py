@@ -16,7 +16,7 @@ from rayraft.cli.common import PANEL_OPERATE, Address, Group, command
 from rayraft.cli.groups import PHASE_LABELS, GroupStatus, add_node_row, column_headers
 from rayraft.console import format_duration, format_rate, make_console, table
 from rayraft.errors import RayraftError
-from rayraft.machine.steps import OF_LEADER
+from rayraft.machine.steps import LEADER_SPANS
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.names import list_groups
 from rayraft.ray.operate.actors import side_by_side
@@ -119,7 +119,7 @@ def render_group(name: str, before: GroupStatus, now: GroupStatus) -> Lines:
     head = [_timestamped(f"{name}: {_headline(before, now)}")]
     if now.latency_breakdown:
         phases = ", ".join(
-            f"{PHASE_LABELS[phase]} {format_duration(getattr(now.latency_breakdown, phase))}" for phase in OF_LEADER
+            f"{PHASE_LABELS[phase]} {format_duration(getattr(now.latency_breakdown, phase))}" for phase in LEADER_SPANS
         )
         head.append(Text(f"mean latency by phase: {phases}"))
     return Lines(*head, output, *map(Text.from_markup, now.problem_lines()))

@@ -20,7 +20,7 @@ from rayraft.client.trace import CommandTrace, OnTrace, Trace, trace_callback
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call, encode_fenced
-from rayraft.machine.shards import ONLY_HERE, for_every
+from rayraft.machine.shards import THIS_SHARD_ONLY, encode_broadcast
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -307,7 +307,7 @@ def _encoder(fence: str) -> Callable[..., bytes]:
 
 
 def _encode_single_shard(*call: Any) -> bytes:
-    return for_every(encode_call(*call), ONLY_HERE)
+    return encode_broadcast(encode_call(*call), THIS_SHARD_ONLY)
 
 
 def _with_owner(kwargs: dict[str, Any]) -> dict[str, Any]:

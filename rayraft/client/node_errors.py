@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import NamedTuple
 
 from rayraft.errors import CommandTimeout, NoQuorum, RayraftError
-from rayraft.machine.calls import decode_refusal
+from rayraft.machine.calls import decode_node_error
 from rayraft.machine.requests import Status, decode_hint
 from rayraft.raft.types import NO_NODE, NodeId
 
@@ -54,7 +54,7 @@ class NodeErrors:
         if isinstance(reply, BaseException):
             self.record_unreachable(node, reply)
         elif reply[0] == Status.FAILED:
-            self.reasons[node] = Reason(*decode_refusal(reply[1:]))
+            self.reasons[node] = Reason(*decode_node_error(reply[1:]))
         elif reply[0] == Status.NOT_LEADER and decode_hint(reply[1:])[0] == NO_NODE:
             self.reasons[node] = LEADERLESS
         elif reply[0] == Status.NOT_LEADER:  # it knows the leader, so it is healthy

@@ -28,11 +28,11 @@ from rayraft.machine.pieces import has_data, with_flags
 from rayraft.machine.requests import (
     NEW_SESSION,
     Status,
-    encode_ending,
-    encode_opening,
+    encode_close_session,
+    encode_open_session,
     encode_queries,
     encode_request,
-    is_of_screen,
+    is_monitoring_read,
     pack,
 )
 from rayraft.raft.types import NO_NODE, NodeId
@@ -246,7 +246,7 @@ class Pipeline(ABC):
             return b"", timeout
         resent = sent.suspect or bool(sent.running_attempts)
         sent.running_attempts += ((sent.attempt + 1, sent.node),)
-        return sent.data if is_of_screen(sent.data) else with_flags(sent.data, resent=resent), timeout
+        return sent.data if is_monitoring_read(sent.data) else with_flags(sent.data, resent=resent), timeout
 
     def _on_reply(self, lane: Lane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> None:
         try:
@@ -461,7 +461,7 @@ class Pipeline(ABC):
             match answer[0] if isinstance(answer, bytes) else None:
                 case Status.SESSION_EXPIRED:
                     self._on_session_expired(sent)
-                case Status.ELSEWHERE:
+                case Status.WRONG_SHARD:
                     self._on_wrong_shard(lane, sent)
                 case Status.TOO_STALE:
                     self._on_too_stale(lane, sent)
@@ -529,7 +529,7 @@ class Pipeline(ABC):
         lane = self._commands
         if OPEN_SESSION_NUMBER not in lane.sent and (lane.waiting or lane.current_packet.calls):
             nonce = random.SystemRandom().getrandbits(63)
-            opening = encode_opening(nonce, int(self.config.session_ttl * 1000))
+            opening = encode_open_session(nonce, int(self.config.session_ttl * 1000))
             sent = lane.sent[OPEN_SESSION_NUMBER] = SentRequest(OPEN_SESSION_NUMBER, [], opening, self._clock())
             self._attempt(lane, sent)
 
@@ -561,7 +561,7 @@ class Pipeline(ABC):
         """Send one notification that the session has ended. If it is lost, the session expires after its TTL."""
         if self._session != NEW_SESSION:
             node = self._tracker.target(time.monotonic())
-            call = self._endpoints.submit(node, encode_ending(self._session), lambda _: None)
+            call = self._endpoints.submit(node, encode_close_session(self._session), lambda _: None)
             if call is not None:
                 call.detach()
             self._session = NEW_SESSION

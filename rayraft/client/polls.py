@@ -18,7 +18,7 @@ from rayraft.client.endpoints import Endpoints
 from rayraft.client.leader import LeaderTracker
 from rayraft.client.retry import RetryState
 from rayraft.client.uptime import uptime
-from rayraft.machine.feed import News, Poll, decode_news, encode
+from rayraft.machine.feed import Poll, PollResponse, decode_poll_response, encode
 from rayraft.machine.requests import Status
 from rayraft.machine.shards import Elsewhere
 from rayraft.raft.types import NO_NODE
@@ -26,7 +26,7 @@ from rayraft.raft.types import NO_NODE
 POLL_TIMEOUT_SECONDS = 45.0  # seconds without a response before a poll is resent; a node responds within 30 s
 RESTART_GRACE_SECONDS = 10.0  # grace period for a group that was shut down to restart before its polls fail
 
-PollCallback: TypeAlias = Callable[[News | BaseException], None]
+PollCallback: TypeAlias = Callable[[PollResponse | BaseException], None]
 
 
 class PendingPoll(RetryState):
@@ -110,7 +110,7 @@ class Polls:
                 if (pieces := poll.on_chunk(poll.node, answer)) is None:
                     self._wake()
                     return
-            elif not isinstance(answer, bytes) or answer[0] not in (Status.OK, Status.ELSEWHERE):
+            elif not isinstance(answer, bytes) or answer[0] not in (Status.OK, Status.WRONG_SHARD):
                 if isinstance(answer, bytes):
                     poll.download = None
                 self._tracker.record_rejection(poll.node, answer, time.monotonic())
@@ -119,7 +119,7 @@ class Polls:
                 return
             del self._pending[poll]
             self._tracker.record_success(poll.node)
-        if answer[0] == Status.ELSEWHERE:
+        if answer[0] == Status.WRONG_SHARD:
             poll.on_response(Elsewhere())
         else:
             poll.on_response(
@@ -127,7 +127,7 @@ class Polls:
             )
 
 
-def _decode_response(answer: bytes, took: float) -> News:
+def _decode_response(answer: bytes, took: float) -> PollResponse:
     """Decode a response that arrived ``took`` seconds after its request, making ``trust`` relative to now."""
-    response = decode_news(answer)
+    response = decode_poll_response(answer)
     return response if response.trust is None else msgspec.structs.replace(response, trust=response.trust - took)

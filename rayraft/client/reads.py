@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from numbers import Real
 
 from rayraft.errors import BadConfiguration
-from rayraft.machine.requests import OF_SCREEN, Consistency
+from rayraft.machine.requests import MONITORING_READ, Consistency
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,4 +38,4 @@ class Reads:
 
 
 LINEARIZABLE = Reads()
-MONITORING_READS = Reads(max_age=OF_SCREEN)  # linearizable reads made by monitoring tools
+MONITORING_READS = Reads(max_age=MONITORING_READ)  # linearizable reads made by monitoring tools

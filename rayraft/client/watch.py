@@ -13,7 +13,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, Waits, sync_and_async
 from rayraft.errors import BadCall, ClientClosed
 from rayraft.machine.calls import decode_results, unwrap
-from rayraft.machine.feed import FROM_NOW, News, Poll, decode_value
+from rayraft.machine.feed import FROM_NOW, Poll, PollResponse, decode_value
 from rayraft.machine.shards import Elsewhere
 
 PUT, DELETE, RESET = "put", "delete", "reset"
@@ -139,7 +139,7 @@ class Watch:
                     break
                 future = self._response
             try:
-                response: News = yield future.with_timeout(limits.seconds_left)
+                response: PollResponse = yield future.with_timeout(limits.seconds_left)
             except Elsewhere:
                 with self._lock:
                     if future is self._response:
@@ -150,7 +150,7 @@ class Watch:
                     self._on_response(response)
         return change if data is None else change._replace(value=decode_value(data))
 
-    def _on_response(self, response: News) -> None:
+    def _on_response(self, response: PollResponse) -> None:
         if response.state is not None:
             self._ready.extend((change, None) for change in self._state_as_changes(response))
         for number, topic, data in response.events:
@@ -160,7 +160,7 @@ class Watch:
         self._poll = replace(self._poll, home=response.home, after=response.position)
         self._send_poll()
 
-    def _state_as_changes(self, response: News) -> list[Change]:
+    def _state_as_changes(self, response: PollResponse) -> list[Change]:
         """Return the full state as changes. Only the last has a position, since a watch cannot resume midway."""
         poll = self._poll
         items = unwrap(decode_results(response.state)[0]) if response.state else []

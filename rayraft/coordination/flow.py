@@ -43,7 +43,7 @@ from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.replay.worker import ContinueAsNew, join_run, supports_lifecycle, work
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost
-from rayraft.machine.arguments import pickled
+from rayraft.machine.arguments import pickle_value
 from rayraft.machine.code.border import loads_result
 from rayraft.machine.coordination.flows import DEATHS
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
@@ -386,7 +386,7 @@ class Flow(Primitive):
     def send(self, message: Any) -> Waits[None]:
         """Send a message to the run. The message is queued until the workflow calls `rayraft.receive`."""
         scope = SCOPE.get()
-        data = scope.run.classes.dumps(message, portable=True) if isinstance(scope, Branch) else pickled(message)
+        data = scope.run.classes.dumps(message, portable=True) if isinstance(scope, Branch) else pickle_value(message)
         check_size(self._coordinator, "the message", data)
         rejection = BadCall(
             f"cannot deliver the message: the run {self.name!r} has not started or has already finished"

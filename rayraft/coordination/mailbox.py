@@ -23,7 +23,7 @@ from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, LazyCall, Timeouts
 from rayraft.coordination.lease import ProcessLease
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, LockLost, RayraftError
 from rayraft.machine.calls import encode_call
-from rayraft.machine.feed import FROM_NOW, News, Poll, decode_value
+from rayraft.machine.feed import FROM_NOW, Poll, PollResponse, decode_value
 
 if TYPE_CHECKING:
     from rayraft.coordination.held import Holding
@@ -158,7 +158,7 @@ class Mailbox:
         # The client must not keep the mailbox alive, because the mailbox keeps the client open.
         mailbox_ref = weakref.ref(self)
 
-        def deliver(news: News | BaseException) -> None:
+        def deliver(news: PollResponse | BaseException) -> None:
             if (mailbox := mailbox_ref()) is not None:
                 mailbox._on_poll_response(news)
 
@@ -210,7 +210,7 @@ class Mailbox:
 
     # --- events (any thread) ------------------------------------------------------------------------------------------
 
-    def _on_poll_response(self, response: News | BaseException) -> None:
+    def _on_poll_response(self, response: PollResponse | BaseException) -> None:
         if isinstance(response, BaseException):
             self._fail(response)
             if self._held and not isinstance(response, ClientClosed):

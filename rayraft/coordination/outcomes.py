@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from rayraft.client.handle import Handle
 from rayraft.errors import BadCall, CommandFailed, Unreadable
-from rayraft.machine.arguments import pickled
+from rayraft.machine.arguments import pickle_value
 from rayraft.machine.code.border import loads_result
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.storage.files import make_directory, write_file
@@ -60,7 +60,7 @@ class Outcome(NamedTuple):
             self.error.__context__ = context or self.error.__context__
 
 
-def pack(call: str, value: Any, spill_dir: str | None = None, dumps: Dumps = pickled) -> bytes:
+def pack(call: str, value: Any, spill_dir: str | None = None, dumps: Dumps = pickle_value) -> bytes:
     """Serialize a call's result, spilling it to a file if needed. Raise BadCall or OSError on failure."""
     try:
         data = dumps(value)
@@ -143,7 +143,7 @@ def with_remote_traceback(error: BaseException, trace: str, *, as_cause: bool = 
     return error
 
 
-def pack_error(error: BaseException, dumps: Dumps = pickled, outer: BaseException | None = None) -> bytes:
+def pack_error(error: BaseException, dumps: Dumps = pickle_value, outer: BaseException | None = None) -> bytes:
     """Serialize an error with its cause, its context and, for an exception group, its members.
 
     ``outer`` is the error that the caller was already handling. The chain ends before it.
@@ -165,7 +165,7 @@ def pack_error(error: BaseException, dumps: Dumps = pickled, outer: BaseExceptio
         nodes.append((data, members, link(each.__cause__), link(each.__context__), each.__suppress_context__))
     if nodes[0][1:4] == (None, None, None):
         return nodes[0][0]
-    return pickled(_Reduced(rebuild_chain, nodes))
+    return pickle_value(_Reduced(rebuild_chain, nodes))
 
 
 def _pack_one(error: BaseException, dumps: Dumps, limit: int) -> bytes:
@@ -195,7 +195,7 @@ def _pack_one(error: BaseException, dumps: Dumps, limit: int) -> bytes:
         return usable[-1]
     substitute = CommandFailed(traceback_of(error))
     vars(substitute)[LOST_TYPE_ATTRIBUTE] = type(error).__name__
-    return pickled(substitute)
+    return pickle_value(substitute)
 
 
 def _slots(error: BaseException) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from rayraft.coordination.replay.hosts import DEFAULT_HOST, RunHost
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.coordination.steps import scope_of
 from rayraft.errors import BadCall
-from rayraft.machine.arguments import pickled
+from rayraft.machine.arguments import pickle_value
 
 
 class _Function(SyncAndAsyncMethod[..., Any]):
@@ -50,7 +50,7 @@ def _deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Bra
     run = scope.run
     claim = run.claim(scope, name, shown, {}, has_effect=False)
     if claim.entry is None:
-        run.record(claim.make_entry(True, pickled(run.host.now() + span)))
+        run.record(claim.make_entry(True, pickle_value(run.host.now() + span)))
     return claim.branch, RecordedResult(claim).deliver(claim.branch).get()
 
 

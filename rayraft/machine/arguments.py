@@ -10,17 +10,17 @@ from typing import Any, ClassVar, TypeAlias
 import cloudpickle
 
 from rayraft.errors import BadCall
-from rayraft.machine.foreign import ForeignClass, keep_closed
+from rayraft.machine.foreign import ForeignClass, foreign_reducer
 from rayraft.machine.sealed import Sealed
 
 PROTOCOL = 5
-PLAIN: frozenset[type] = frozenset({int, str, bytes, float, bool, type(None)})  # immutable and fast to pickle
+PLAIN_TYPES: frozenset[type] = frozenset({int, str, bytes, float, bool, type(None)})  # immutable and fast to pickle
 # Per method, the arguments that only clients unpickle, by position and by name. True seals the values of a dict.
 SealedArguments: TypeAlias = Mapping[str, Mapping[int | str, bool]]
 _STRINGS = frozenset({str})
 
 
-def is_flat(value: Any, plain: frozenset[type] = PLAIN) -> bool:
+def is_flat(value: Any, plain: frozenset[type] = PLAIN_TYPES) -> bool:
     """Return whether ``value`` is a list or string-keyed dict of plain values, so a shallow copy suffices."""
     kind = type(value)
     if kind is dict:
@@ -30,17 +30,19 @@ def is_flat(value: Any, plain: frozenset[type] = PLAIN) -> bool:
 
 def seal(method: str, name: int | str, argument: Any, sealed: Mapping[int | str, bool]) -> Any:
     """Return an argument as it is sent to the nodes: sealed if they never read it and it is not plain."""
-    inside = sealed.get(name)
-    if inside is None or type(argument) in PLAIN:
+    seal_values = sealed.get(name)
+    if seal_values is None or type(argument) in PLAIN_TYPES:
         return argument
     try:
-        if not inside:
-            return argument if is_flat(argument) else Sealed(pickled(argument))
+        if not seal_values:
+            return argument if is_flat(argument) else Sealed(pickle_value(argument))
         if not isinstance(argument, Mapping):
             return argument
-        return {key: value if type(value) in PLAIN else Sealed(pickled(value)) for key, value in argument.items()}
+        return {
+            key: value if type(value) in PLAIN_TYPES else Sealed(pickle_value(value)) for key, value in argument.items()
+        }
     except Exception as error:
-        raise cannot_travel(method, [(name + 1 if isinstance(name, int) else name, argument)], error) from error
+        raise serialization_error(method, [(name + 1 if isinstance(name, int) else name, argument)], error) from error
 
 
 class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -49,31 +51,31 @@ class ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
     dispatch_table: ClassVar = ChainMap[type, Any]({}, *cloudpickle.Pickler.dispatch_table.maps)
 
 
-def refuse_argument(kind: type, why: str) -> None:
+def reject_argument_type(kind: type, reason: str) -> None:
     """Reject calls that contain an instance of ``kind`` at any depth, because it cannot be stored."""
 
     def refuse(_: Any) -> Any:
-        raise BadCall(why)
+        raise BadCall(reason)
 
     ValuePickler.dispatch_table[kind] = refuse
 
 
-def close_argument(cls: type, kind: ForeignClass) -> None:
+def register_foreign_type(cls: type, kind: ForeignClass) -> None:
     """Make nodes keep instances of ``cls`` pickled, at any depth in an argument (`rayraft.machine.foreign`)."""
-    ValuePickler.dispatch_table[cls] = keep_closed(cls, kind)
+    ValuePickler.dispatch_table[cls] = foreign_reducer(cls, kind)
 
 
-def pickled(value: Any) -> bytes:
+def pickle_value(value: Any) -> bytes:
     stream = io.BytesIO()
     ValuePickler(stream, PROTOCOL).dump(value)
     return stream.getvalue()
 
 
-def cannot_travel(method: str, arguments: list[tuple[int | str, Any]], error: Exception) -> BadCall:
+def serialization_error(method: str, arguments: list[tuple[int | str, Any]], error: Exception) -> BadCall:
     which = "an argument"
     for name, argument in arguments:
         try:
-            pickled(argument)
+            pickle_value(argument)
         except Exception:
             which = f"argument {name} (a {type(argument).__name__})"
             break

@@ -18,35 +18,35 @@ import msgspec
 
 from rayraft import errors
 from rayraft.errors import BadCall, CommandFailed, RayraftError
-from rayraft.machine.arguments import PLAIN, PROTOCOL, cannot_travel, is_flat, pickled, seal
+from rayraft.machine.arguments import PLAIN_TYPES, PROTOCOL, is_flat, pickle_value, seal, serialization_error
 from rayraft.machine.code.border import loads_call, loads_result
 from rayraft.machine.code.former import Name
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.yielding import stream_of
 
-_SENT = PLAIN | {Sealed}
-FENCED = "__rayraft_fenced__"  # user commands cannot start with an underscore
+_INLINE_TYPES = PLAIN_TYPES | {Sealed}
+FENCED_CALL = "__rayraft_fenced__"  # user commands cannot start with an underscore
 _MAX_FRAMES = 20
-_MAX_WHERE = 4096
-_PICKLE_BEGINS = 0x80
-PICKLED = b"\x80\x05\x95"  # the prefix of every pickle that is sent
-_SEALED = 1  # the MessagePack extension code for `Sealed`
+_MAX_TRACEBACK_CHARS = 4096
+_PICKLE_FIRST_BYTE = 0x80
+PICKLE_PREFIX = b"\x80\x05\x95"  # the prefix of every pickle that is sent
+_SEALED_EXT_CODE = 1  # the MessagePack extension code for `Sealed`
 
 
 def _encode_sealed(value: Any) -> msgspec.msgpack.Ext:
     if type(value) is Sealed:
-        return msgspec.msgpack.Ext(_SEALED, value.data)
+        return msgspec.msgpack.Ext(_SEALED_EXT_CODE, value.data)
     raise TypeError(f"{type(value).__name__} is not a plain type")
 
 
 def _decode_sealed(code: int, data: memoryview) -> Any:
-    return Sealed(bytes(data)) if code == _SEALED else msgspec.msgpack.Ext(code, bytes(data))
+    return Sealed(bytes(data)) if code == _SEALED_EXT_CODE else msgspec.msgpack.Ext(code, bytes(data))
 
 
 _encode = msgspec.msgpack.Encoder(enc_hook=_encode_sealed).encode
 # Returns the calls in a packet (`requests.pack`), each as ``[method, *args]`` or as pickled bytes.
 decode_calls = msgspec.msgpack.Decoder(list[Any], ext_hook=_decode_sealed).decode
-decode_item = msgspec.msgpack.Decoder(ext_hook=_decode_sealed).decode  # one call, for `open_call`
+decode_item = msgspec.msgpack.Decoder(ext_hook=_decode_sealed).decode  # one call, for `load_call`
 
 
 class Call(NamedTuple):
@@ -72,11 +72,11 @@ class Raised:
         try:
             pickled = cloudpickle.dumps(error.with_traceback(None), PROTOCOL)
             # An exception may pickle but then fail to load, or load as something else.
-            travels = isinstance(pickle.loads(pickled), BaseException)
+            round_trips = isinstance(pickle.loads(pickled), BaseException)
         except BaseException:  # pickling runs the exception's own methods, which may raise anything
-            travels = False
-        if not travels:
-            pickled = pickle.dumps(CommandFailed(f"{type(error).__name__}: {_text(error)}"), PROTOCOL)
+            round_trips = False
+        if not round_trips:
+            pickled = pickle.dumps(CommandFailed(f"{type(error).__name__}: {_safe_str(error)}"), PROTOCOL)
         return cls(pickled)
 
     def __reduce__(self) -> tuple[type[Raised], tuple[bytes]]:
@@ -89,14 +89,14 @@ class Raised:
         return error
 
 
-def _text(error: BaseException) -> str:
+def _safe_str(error: BaseException) -> str:
     try:
         return str(error)
     except BaseException:
         return "(message unavailable)"
 
 
-def where_raised(error: BaseException) -> str:
+def format_traceback(error: BaseException) -> str:
     """Format the innermost frames of ``error``'s traceback, excluding the frame that caught it.
 
     Source lines are omitted: reading the files takes ten times as long, and nodes may not have them.
@@ -107,7 +107,7 @@ def where_raised(error: BaseException) -> str:
         code = trace.tb_frame.f_code
         lines.append(f'  File "{code.co_filename}", line {trace.tb_lineno}, in {code.co_name}')
         trace = trace.tb_next
-    return "\n".join(lines)[-_MAX_WHERE:]
+    return "\n".join(lines)[-_MAX_TRACEBACK_CHARS:]
 
 
 class Pickled:
@@ -122,8 +122,8 @@ class Pickled:
         return Pickled, (self.data,)
 
 
-def _travels_plain(argument: Any) -> bool:
-    return type(argument) in _SENT or is_flat(argument, _SENT)
+def _fits_msgpack(argument: Any) -> bool:
+    return type(argument) in _INLINE_TYPES or is_flat(argument, _INLINE_TYPES)
 
 
 def encode_call(
@@ -132,11 +132,11 @@ def encode_call(
     """Encode a call, sealing the arguments in ``sealed``. Raise BadCall if one cannot be serialized."""
     is_plain = not kwargs
     for each in args:
-        is_plain = is_plain and (type(each) in PLAIN or is_flat(each))
+        is_plain = is_plain and (type(each) in PLAIN_TYPES or is_flat(each))
     if sealed and not is_plain:
         args = tuple(seal(method, position, argument, sealed) for position, argument in enumerate(args))
         kwargs = {name: seal(method, name, argument, sealed) for name, argument in kwargs.items()}
-    if is_plain or (not kwargs and all(map(_travels_plain, args))):
+    if is_plain or (not kwargs and all(map(_fits_msgpack, args))):
         try:
             return _encode((method, *args))
         except (OverflowError, UnicodeEncodeError):  # only pickle handles ints over 64 bits and lone surrogates
@@ -146,18 +146,18 @@ def encode_call(
                 f"an argument of {method}() is too large to send ({error}). Split it across several calls"
             ) from error
     try:
-        data = pickled((method, args, kwargs))
+        data = pickle_value((method, args, kwargs))
     except Exception as error:
-        raise cannot_travel(method, [*enumerate(args, 1), *kwargs.items()], error) from error
+        raise serialization_error(method, [*enumerate(args, 1), *kwargs.items()], error) from error
     return _encode(data)
 
 
 def encode_fenced(fence: str, token: int, call: bytes) -> bytes:
     """Encode a call that runs only if the group has not seen a newer token for ``fence``."""
-    return _encode((FENCED, fence, token, call))
+    return _encode((FENCED_CALL, fence, token, call))
 
 
-def open_call(item: Any, names: Mapping[Name, type] = {}) -> Call:
+def load_call(item: Any, names: Mapping[Name, type] = {}) -> Call:
     """Return the `Call` for an item from `decode_calls`. The item may already be a `Call`.
 
     Arguments are unpickled with the classes in ``names`` where these match. Raise BadCall, or any exception from
@@ -175,12 +175,12 @@ def open_call(item: Any, names: Mapping[Name, type] = {}) -> Call:
 def decode_call(data: bytes) -> Call:
     """Decode the output of `encode_call` for inspection only. By-value classes are not mapped to local ones."""
     item = decode_item(data)
-    return Call._make(pickle.loads(item)) if type(item) is bytes else open_call(item)
+    return Call._make(pickle.loads(item)) if type(item) is bytes else load_call(item)
 
 
 def freeze(result: Any) -> Any:
     """Return a copy of ``result`` that later mutations cannot affect. Plain values are already immutable."""
-    if type(result) in PLAIN or type(result) is Raised:
+    if type(result) in PLAIN_TYPES or type(result) is Raised:
         return result
     if is_flat(result):
         return result.copy()
@@ -221,7 +221,7 @@ def encode_tracebacks(tracebacks: Mapping[int, str]) -> bytes:
 
 def decode_results(data: bytes) -> list[Any]:
     """Return one item per command: a plain value, a flat container, a `Pickled` or a `Raised`. See `unwrap`."""
-    if data[0] != _PICKLE_BEGINS:  # a MessagePack list never starts with this byte
+    if data[0] != _PICKLE_FIRST_BYTE:  # a MessagePack list never starts with this byte
         return decode_calls(data)
     stream = stream_of(data)
     results: list[Any] = pickle.load(stream)
@@ -240,12 +240,12 @@ def unwrap(result: Any) -> Any:
     return result.copy() if type(result) in (dict, list) else result
 
 
-def encode_refusal(error: BaseException) -> bytes:
+def encode_node_error(error: BaseException) -> bytes:
     """Encode why a node cannot serve, as the human-readable body of a FAILED reply."""
-    return f"{type(error).__name__}: {_text(error)}".encode(errors="replace")
+    return f"{type(error).__name__}: {_safe_str(error)}".encode(errors="replace")
 
 
-def decode_refusal(body: bytes) -> tuple[str, RayraftError | None]:
+def decode_node_error(body: bytes) -> tuple[str, RayraftError | None]:
     """Return the node's message, and the exception if it is a rayraft error."""
     text = body.decode(errors="replace")
     name, _, message = text.partition(": ")

@@ -28,16 +28,16 @@ from rayraft.machine.calls import Call, decode_call, encode_call
 from rayraft.machine.code.class_state import ClassState, explain
 from rayraft.machine.code.classes import unpack_class
 from rayraft.machine.code.travelling import dumps_visiting
-from rayraft.machine.depth import make_room, saved
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.moment import MOMENT
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.recursion import save_to_bytes, set_recursion_headroom
 from rayraft.machine.requests import (
     NEW_SESSION,
     CommandBatch,
     decode_batch,
     encode_batch,
-    encode_due,
+    encode_timer_request,
     pack,
     request_commands,
     request_header,
@@ -48,8 +48,8 @@ from rayraft.raft.types import Entry, EntryKind
 if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
-PARTS = 32  # each pass searches the segment of the log in which the previous pass found a difference
-WrittenCall: TypeAlias = "tuple[str, Sequence[Any]] | tuple[str, Sequence[Any], dict[str, Any]]"
+DIGESTS_PER_PASS = 32  # each pass searches the segment of the log in which the previous pass found a difference
+CallSpec: TypeAlias = "tuple[str, Sequence[Any]] | tuple[str, Sequence[Any], dict[str, Any]]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,10 +91,13 @@ def first_difference(founding: bytes, evidence: Evidence, *, timeout_s: float = 
     apply the entries and hash the state at most `DIGESTS_PER_PASS` times. Raises CommandFailed if the replay fails or
     takes longer than ``timeout_s`` seconds.
     """
-    low, high = 0, sum(_count(entry) for entry in evidence.entries)  # the states are equal after ``low`` commands
+    low, high = (
+        0,
+        sum(_count_commands(entry) for entry in evidence.entries),
+    )  # the states are equal after ``low`` commands
     deadline = time.monotonic() + timeout_s
     while high:
-        stride = max(1, -(-(high - low) // PARTS))
+        stride = max(1, -(-(high - low) // DIGESTS_PER_PASS))
         work = ReplayWork(sys.path, founding, evidence, (low, high, stride))
         states = _replay_twice(work, deadline - time.monotonic())
         for one, other in states:
@@ -110,7 +113,7 @@ def first_difference(founding: bytes, evidence: Evidence, *, timeout_s: float = 
     return None
 
 
-def _count(entry: Entry) -> int:
+def _count_commands(entry: Entry) -> int:
     """Return the number of commands in an entry, including duplicates."""
     if entry.kind is not EntryKind.COMMAND or not entry.data:
         return 0
@@ -123,7 +126,7 @@ def _count(entry: Entry) -> int:
 
 def _replay_twice(work: ReplayWork, timeout_s: float) -> list[tuple[ReplayedState, ReplayedState]]:
     """Run ``work`` in two different processes and return their states in pairs."""
-    data, processes, states = pickle.dumps(work), [_start(0), _start(1)], []
+    data, processes, states = pickle.dumps(work), [_start_replay_process(0), _start_replay_process(1)], []
 
     def kill() -> None:
         for process in processes:
@@ -149,7 +152,7 @@ def _replay_twice(work: ReplayWork, timeout_s: float) -> list[tuple[ReplayedStat
     return list(zip(*states, strict=True))
 
 
-def _start(number: int) -> subprocess.Popen[bytes]:
+def _start_replay_process(number: int) -> subprocess.Popen[bytes]:
     path = os.pathsep.join(filter(None, sys.path))
     return subprocess.Popen(
         [sys.executable, "-m", "rayraft.machine.replay", str(number)],
@@ -159,17 +162,17 @@ def _start(number: int) -> subprocess.Popen[bytes]:
     )
 
 
-def describe(command: bytes) -> str:
+def describe_command(command: bytes) -> str:
     """Format a command as a Python call."""
     call = decode_call(command)
     if call.method == UPGRADE:
         return f"the upgrade to {unpack_class(call.args[1]).name}"
-    arguments = [_short(value) for value in call.args]
-    arguments += [f"{name}={_short(value)}" for name, value in call.kwargs.items()]
+    arguments = [_short_repr(value) for value in call.args]
+    arguments += [f"{name}={_short_repr(value)}" for name, value in call.kwargs.items()]
     return f"{call.method}({', '.join(arguments)})"
 
 
-def _short(value: Any, limit: int = 80) -> str:
+def _short_repr(value: Any, limit: int = 80) -> str:
     try:
         text = repr(value)
     except Exception:
@@ -182,7 +185,7 @@ def _short(value: Any, limit: int = 80) -> str:
 
 def check_determinism(
     machine: ClassOf[Any],
-    calls: Sequence[WrittenCall],
+    calls: Sequence[CallSpec],
     *,
     args: Sequence[Any] = (),
     kwargs: dict[str, Any] | None = None,
@@ -198,11 +201,11 @@ def check_determinism(
     planned = _parse_calls(machine, marks, calls)
     commands = {number: encode_call(*call) for number, call in enumerate(planned, 1) if marks[call.method].is_command}
     entries = [_entry(number, command) for number, command in commands.items()]
-    found = first_difference(dumps_visiting((machine, tuple(args), kwargs or {})), Evidence(b"", entries))
-    if found is not None:
+    difference = first_difference(dumps_visiting((machine, tuple(args), kwargs or {})), Evidence(b"", entries))
+    if difference is not None:
         what, then = f"{machine.__name__}.__init__", "constructed the object"
-        if found.step:
-            what, then = f"call {found.index} of {len(planned)}, {found.call},", "made the same calls"
+        if difference.step:
+            what, then = f"call {difference.index} of {len(planned)}, {difference.call},", "made the same calls"
         raise StateDiverged(
             f"{what} is not deterministic: two processes that {then} have different states after it. It must depend "
             "only on the state and its arguments. Pass times, random numbers and IDs as arguments, and iterate over "
@@ -210,53 +213,55 @@ def check_determinism(
         )
     class_state, limit = ClassState(machine), sys.getrecursionlimit()
     try:
-        outcome = _check_here(ObjectMachine(machine, args, kwargs), planned)
+        outcome = _check_in_process(ObjectMachine(machine, args, kwargs), planned)
         changed = {name for _, name in class_state.changed()}
         class_state.replace({})
         if changed:  # it may only be a cache, so rerun without it and expect the same results and state
-            anew, answers = ObjectMachine(machine, args, kwargs), []
+            fresh, answers = ObjectMachine(machine, args, kwargs), []
             for number, command in commands.items():
-                answers.append(_apply(anew, number, command))
+                answers.append(_apply(fresh, number, command))
                 class_state.replace({})
-            if (answers, anew.digest()) != outcome:
+            if (answers, fresh.digest()) != outcome:
                 originals = {name: value for name, value in class_state.originals.items() if name in changed}
                 raise StateDiverged(explain(machine, originals))
     finally:  # leave the caller's process unchanged
         sys.setrecursionlimit(limit)
         class_state.replace({})
-        MOMENT.time = None
+        APPLY_CONTEXT.time = None
 
 
 def _entry(number: int, command: bytes) -> Entry:
     """Return a sessionless log entry for a call. ``number`` is both its index and its log time in seconds."""
-    return Entry(number, 1, EntryKind.COMMAND, encode_batch(CommandBatch(number * 1000, [encode_due([command])])))
+    return Entry(
+        number, 1, EntryKind.COMMAND, encode_batch(CommandBatch(number * 1000, [encode_timer_request([command])]))
+    )
 
 
 def _apply(machine: ObjectMachine, number: int, command: bytes) -> bytes:
     """Run a command as a node applies its `_entry`, and return the encoded result."""
-    MOMENT.time, MOMENT.founded, MOMENT.opened = number * 1000, 0, False
-    make_room()
+    APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_unpickled = number * 1000, 0, False
+    set_recursion_headroom()
     return machine.apply(pack([command]))
 
 
-def _check_here(machine: ObjectMachine, calls: list[Call]) -> tuple[list[bytes], bytes]:
+def _check_in_process(machine: ObjectMachine, calls: list[Call]) -> tuple[list[bytes], bytes]:
     """Check that queries mutate nothing and that the object is unchanged by a snapshot round trip.
 
     Return the results of the commands and a digest of the state.
     """
-    MOMENT.time, answers = 0, []
+    APPLY_CONTEXT.time, answers = 0, []
     for number, call in enumerate(calls, 1):
         encoded = encode_call(*call)
         if machine.methods[call.method]:
             answers.append(_apply(machine, number, encoded))
-        elif machine.guard is not None and (found := machine.guard.changed_by([pack([encoded])])):
+        elif machine.guard is not None and (mutations := machine.guard.mutations_by_query([pack([encoded])])):
             raise StateDiverged(
-                f"the query {describe(encoded)} changed the object ({', '.join(found[call.method])}). A query runs "
+                f"the query {describe_command(encoded)} changed the object ({', '.join(mutations[call.method])}). A query runs "
                 "on only one node, so it must not change anything. Mark it with @rayraft.command, or make it work "
                 "on a copy"
             )
     before = machine.digest()
-    machine.restore(io.BytesIO(saved(machine.save)))
+    machine.restore(io.BytesIO(save_to_bytes(machine.save)))
     if machine.digest() != before:
         raise StateDiverged(
             "the object is different after it was saved to a snapshot and restored. Check what its __getstate__ "
@@ -268,7 +273,7 @@ def _check_here(machine: ObjectMachine, calls: list[Call]) -> tuple[list[bytes],
 def _parse_calls(cls: type, methods: Collection[str], calls: Iterable[Any]) -> list[Call]:
     """Validate and normalize ``calls``. Raise BadCall, showing the correct form, for a malformed call."""
     if isinstance(calls, str) or not isinstance(calls, Iterable):
-        raise BadCall(f"calls must be a list such as [{_written('method', ('argument',))}], not {calls!r}")
+        raise BadCall(f"calls must be a list such as [{_format_call_spec('method', ('argument',))}], not {calls!r}")
     return [_parse_call(cls, methods, f"call {number}", call) for number, call in enumerate(calls, 1)]
 
 
@@ -281,7 +286,7 @@ def _parse_call(cls: type, methods: Collection[str], which: str, call: Any) -> C
     keywords = rest.pop() if len(rest) > 1 and isinstance(rest[-1], dict) else {}
     if len(rest) != 1 or not isinstance(rest[0], (tuple, list)):
         only_names = len(rest) == 1 and isinstance(rest[0], dict) and not keywords
-        meant = _written(name, (), rest[0]) if only_names else _written(name, tuple(rest), keywords)
+        meant = _format_call_spec(name, (), rest[0]) if only_names else _format_call_spec(name, tuple(rest), keywords)
         raise BadCall(f"{which}, {call!r}, must have its arguments in a tuple. Write {meant}")
     args = tuple(rest[0])
     owner = (None,) if isinstance(inspect.getattr_static(cls, name), FunctionType) else ()
@@ -289,9 +294,11 @@ def _parse_call(cls: type, methods: Collection[str], which: str, call: Any) -> C
     try:
         signature.bind(*owner, *args, **keywords)
     except TypeError as error:  # the method would never run, so nothing would be checked
-        raise BadCall(f"{which}, {_written(name, args, keywords)}, does not match {name}{signature}: {error}") from None
+        raise BadCall(
+            f"{which}, {_format_call_spec(name, args, keywords)}, does not match {name}{signature}: {error}"
+        ) from None
     return Call(name, args, keywords)
 
 
-def _written(name: str, args: tuple[Any, ...], kwargs: dict[str, Any] | None = None) -> str:
+def _format_call_spec(name: str, args: tuple[Any, ...], kwargs: dict[str, Any] | None = None) -> str:
     return f'("{name}", {args!r}, {kwargs!r})' if kwargs else f'("{name}", {args!r})'

@@ -11,22 +11,22 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-from rayraft.machine.depth import with_room
-from rayraft.machine.state import cached_names
+from rayraft.machine.recursion import with_deep_stack
+from rayraft.machine.state import cached_property_names
 
-_SIZE = 16
-_BY_NAME = (type, FunctionType, BuiltinFunctionType)
-_MANY = 10_000  # items or bytes at which a value is hashed in place instead of from pickle's copy
+_DIGEST_SIZE = 16
+_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)
+_STREAMING_THRESHOLD = 10_000  # items or bytes at which a value is hashed in place instead of from pickle's copy
 
 
-class _Streamed(NamedTuple):
+class _StreamedList(NamedTuple):
     """Hashes as a list of ``length`` items."""
 
     length: int
     items: Iterable[Any]
 
 
-class _Raw(NamedTuple):
+class _RawBytes(NamedTuple):
     """Hashes as the bytes of ``view``."""
 
     view: memoryview
@@ -45,16 +45,16 @@ def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None) -> bytes
     ``stand_in`` is called with every object except plain values, containers, classes and functions, and returns what to
     hash in its place.
     """
-    return with_room(lambda: _digest(value, {} if stand_in is None else _Substituting(stand_in)))
+    return with_deep_stack(lambda: _digest(value, {} if stand_in is None else _Substituting(stand_in)))
 
 
-def _digest(value: Any, above: dict[int, int]) -> bytes:
-    hasher = hashlib.blake2b(digest_size=_SIZE)
-    _feed(hasher, value, above)
+def _digest(value: Any, ancestors: dict[int, int]) -> bytes:
+    hasher = hashlib.blake2b(digest_size=_DIGEST_SIZE)
+    _feed(hasher, value, ancestors)
     return hasher.digest()
 
 
-def _feed(hasher: Any, value: Any, above: dict[int, int]) -> None:
+def _feed(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
     """Hash ``value``. ``ancestors`` maps the ID of each enclosing object to its depth, to detect cycles."""
     kind = type(value)
     if kind is bytes:
@@ -68,51 +68,51 @@ def _feed(hasher: Any, value: Any, above: dict[int, int]) -> None:
         hasher.update(b"i%x;" % value)  # hexadecimal, because Python limits the length of decimal conversions
     elif kind is float or kind is bool or value is None or kind is complex:
         hasher.update(f"{kind.__name__}:{value!r};".encode())
-    elif id(value) in above:
-        hasher.update(b"cycle%d;" % above[id(value)])
+    elif id(value) in ancestors:
+        hasher.update(b"cycle%d;" % ancestors[id(value)])
     else:
-        above[id(value)] = len(above)
-        _feed_compound(hasher, value, above)
-        del above[id(value)]
+        ancestors[id(value)] = len(ancestors)
+        _feed_compound(hasher, value, ancestors)
+        del ancestors[id(value)]
 
 
-def _feed_compound(hasher: Any, value: Any, above: dict[int, int]) -> None:
+def _feed_compound(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
     kind = type(value)
     if kind is dict:
         hasher.update(b"d%d:" % len(value))
         for key, item in value.items():
-            _feed(hasher, key, above)
-            _feed(hasher, item, above)
+            _feed(hasher, key, ancestors)
+            _feed(hasher, item, ancestors)
     elif kind is list or kind is tuple:
         hasher.update(f"{kind.__name__}{len(value)}:".encode())
         for item in value:
-            _feed(hasher, item, above)
-    elif kind is _Streamed:
+            _feed(hasher, item, ancestors)
+    elif kind is _StreamedList:
         hasher.update(b"list%d:" % value.length)
         for item in value.items:
-            _feed(hasher, item, above)
-    elif kind is _Raw:
+            _feed(hasher, item, ancestors)
+    elif kind is _RawBytes:
         hasher.update(b"b%d:" % value.view.nbytes)
         hasher.update(value.view)
     elif isinstance(value, (set, frozenset)):
         hasher.update(f"u{kind.__module__}.{kind.__qualname__}{len(value)}:".encode())
-        _feed_set(hasher, value, above)
+        _feed_set(hasher, value, ancestors)
         if kind is not set and kind is not frozenset:
-            _feed(hasher, getattr(value, "__dict__", None), above)
-    elif isinstance(value, _BY_NAME):
+            _feed(hasher, getattr(value, "__dict__", None), ancestors)
+    elif isinstance(value, _HASHED_BY_NAME):
         hasher.update(f"f{value.__module__}.{value.__qualname__};".encode())
-    elif type(above) is _Substituting and (other := above.stand_in(value)) is not value:
-        _feed(hasher, other, above)
+    elif type(ancestors) is _Substituting and (other := ancestors.stand_in(value)) is not value:
+        _feed(hasher, other, ancestors)
     else:
-        _feed_object(hasher, value, above)
+        _feed_object(hasher, value, ancestors)
 
 
-def _feed_set(hasher: Any, items: Iterable[Any], above: dict[int, int]) -> None:
-    for item in sorted(_digest(item, above) for item in items):
+def _feed_set(hasher: Any, items: Iterable[Any], ancestors: dict[int, int]) -> None:
+    for item in sorted(_digest(item, ancestors) for item in items):
         hasher.update(item)
 
 
-def _feed_object(hasher: Any, value: Any, above: dict[int, int]) -> None:
+def _feed_object(hasher: Any, value: Any, ancestors: dict[int, int]) -> None:
     """Hash any other object by its class and the state that pickle would store."""
     hasher.update(f"o{type(value).__module__}.{type(value).__qualname__}:".encode())
     try:
@@ -126,28 +126,33 @@ def _feed_object(hasher: Any, value: Any, above: dict[int, int]) -> None:
     _, args, *rest = reduced
     state, items, pairs = (*rest[:3], None, None, None)[:3]
     kind: type = type(value)
-    if type(state) is dict and (caches := cached_names(kind)) and not caches.isdisjoint(state):
+    if type(state) is dict and (caches := cached_property_names(kind)) and not caches.isdisjoint(state):
         # Queries fill caches on only one node.
         state = {name: item for name, item in state.items() if name not in caches}
-    for part in (args, state, _listed(value, items, 3), _listed(value, pairs, 4)):
-        _feed(hasher, part, above)
+    for part in (args, state, _as_hashable_list(value, items, 3), _as_hashable_list(value, pairs, 4)):
+        _feed(hasher, part, ancestors)
 
 
 def _reduce(value: Any) -> Any:
     """Return ``value.__reduce_ex__(2)``, but without copying the data of a large NumPy array."""
     numpy = sys.modules.get("numpy")
-    if numpy is None or type(value) is not numpy.ndarray or value.nbytes < _MANY or value.dtype.kind not in "biufcSU":
+    if (
+        numpy is None
+        or type(value) is not numpy.ndarray
+        or value.nbytes < _STREAMING_THRESHOLD
+        or value.dtype.kind not in "biufcSU"
+    ):
         return value.__reduce_ex__(2)
     if not value.flags.c_contiguous:
         return value.__reduce_ex__(2)
     make, args, (version, _, dtype, fortran, _) = numpy.empty(0, value.dtype).__reduce_ex__(2)
-    return make, args, (version, value.shape, dtype, fortran, _Raw(memoryview(value.reshape(-1).view("B"))))
+    return make, args, (version, value.shape, dtype, fortran, _RawBytes(memoryview(value.reshape(-1).view("B"))))
 
 
-def _listed(value: Any, items: Iterable[Any] | None, position: int) -> Any:
+def _as_hashable_list(value: Any, items: Iterable[Any] | None, position: int) -> Any:
     """Return a value that hashes as ``list(items)``, the element at ``position`` of ``value``'s reduce tuple."""
     if items is None:
         return None
-    if isinstance(value, (dict, list, deque)) and len(value) >= _MANY:
-        return _Streamed(sum(1 for _ in items), value.__reduce_ex__(2)[position])
+    if isinstance(value, (dict, list, deque)) and len(value) >= _STREAMING_THRESHOLD:
+        return _StreamedList(sum(1 for _ in items), value.__reduce_ex__(2)[position])
     return list(items)

@@ -11,13 +11,13 @@ from rayraft.machine.calls import decode_results, encode_results, freeze, unwrap
 
 MAX_EVENTS = 100_000  # retained for lagging watchers; like `MAX_BYTES`, part of the protocol
 MAX_BYTES = 32 << 20
-MAX_NEWS = 1 << 20  # bytes of values per poll response; a single event may exceed it
+MAX_RESPONSE_BYTES = 1 << 20  # bytes of values per poll response; a single event may exceed it
 FROM_NOW = -1
 _BIN_32 = b"\xc6"  # the MessagePack type byte for a long byte string
 
 # A topic and its encoded value. None means that the topic was deleted.
 Event: TypeAlias = tuple[str, bytes | None]
-Numbered: TypeAlias = tuple[int, str, bytes | None]
+NumberedEvent: TypeAlias = tuple[int, str, bytes | None]
 
 
 class Poll(msgspec.Struct, frozen=True, array_like=True):
@@ -39,7 +39,7 @@ class Poll(msgspec.Struct, frozen=True, array_like=True):
     pieces: bool = False
 
 
-class News(msgspec.Struct, frozen=True, array_like=True):
+class PollResponse(msgspec.Struct, frozen=True, array_like=True):
     """The response to a `Poll`: all events up to ``position``.
 
     ``state`` replaces the events if they have been discarded or if the poll requested it. It is the encoded result of
@@ -53,7 +53,7 @@ class News(msgspec.Struct, frozen=True, array_like=True):
 
     home: str
     position: int
-    events: list[Numbered]
+    events: list[NumberedEvent]
     state: bytes | None = None
     trust: float | None = None
     old: dict[int, bytes] = {}
@@ -61,13 +61,13 @@ class News(msgspec.Struct, frozen=True, array_like=True):
 
 encode = msgspec.msgpack.Encoder().encode
 decode_poll = msgspec.msgpack.Decoder(Poll).decode
-decode_news = msgspec.msgpack.Decoder(News).decode
+decode_poll_response = msgspec.msgpack.Decoder(PollResponse).decode
 
 
-def around_state(home: str, position: int, trust: float | None) -> tuple[bytes, bytes]:
+def response_envelope(home: str, position: int, trust: float | None) -> tuple[bytes, bytes]:
     """Return the bytes before the 32-bit size of ``state`` in an encoded `PollResponse`, and those after the state."""
-    news, split = encode(News(home, position, [], None, trust)), len(encode((home, position, [])))
-    return news[:split] + _BIN_32, news[split + 1 :]
+    response, split = encode(PollResponse(home, position, [], None, trust)), len(encode((home, position, [])))
+    return response[:split] + _BIN_32, response[split + 1 :]
 
 
 def encode_value(value: Any) -> bytes:
@@ -108,29 +108,29 @@ class Feed:
         if data is not None:
             self.bytes += len(data)
 
-    def add_end(self, topic: str, old: bytes | None) -> None:
+    def add_deletion(self, topic: str, old: bytes | None) -> None:
         self.add(topic, None)
         if old is not None:
             self.old[self.last] = old
             self.bytes += len(old)
 
-    def cut(self, last: int) -> None:
+    def truncate(self, last: int) -> None:
         """Remove the events after number ``last``."""
         while self.last > last:
-            self._forget(self.last, self.events.pop())
+            self._release_event(self.last, self.events.pop())
             self.last -= 1
 
     def trim(self) -> None:
         events = self.events
         while len(events) > self.max_events or (self.bytes > MAX_BYTES and len(events) > 1):
-            self._forget(self.first, events.popleft())
+            self._release_event(self.first, events.popleft())
 
-    def _forget(self, number: int, event: Event) -> None:
+    def _release_event(self, number: int, event: Event) -> None:
         data = event[1] if event[1] is not None else self.old.pop(number, None)
         if data is not None:
             self.bytes -= len(data)
 
-    def since(self, after: int) -> list[Numbered]:
+    def since(self, after: int) -> list[NumberedEvent]:
         """Return the events after number ``after``, in time proportional to their count."""
         newest = zip(range(self.last, after, -1), reversed(self.events), strict=False)
         return [(number, topic, data) for number, (topic, data) in newest][::-1]

@@ -15,24 +15,24 @@ import cloudpickle
 
 from rayraft.errors import Unreadable
 
-OLD_HANDLE = b"_deserialization_helper"  # appears in Ray's own pickle of an actor handle
+LEGACY_HANDLE_MARKER = b"_deserialization_helper"  # appears in Ray's own pickle of an actor handle
 
 
 class ForeignClass(NamedTuple):
     """How to handle instances of one foreign class."""
 
-    what: str
-    instead: str  # advice on what to store instead, in order to look the object up
+    description: str
+    alternative: str  # advice on what to store instead, in order to look the object up
     key: Callable[[Any], bytes]  # equal for equal objects
-    lives: Callable[[Any], bool] = lambda found: True
+    is_alive: Callable[[Any], bool] = lambda found: True
 
 
-_kinds: dict[str, ForeignClass] = {}
+_foreign_classes: dict[str, ForeignClass] = {}
 
 
-def keep_closed(cls: type, kind: ForeignClass) -> Callable[[Any], tuple[Any, ...]]:
+def foreign_reducer(cls: type, kind: ForeignClass) -> Callable[[Any], tuple[Any, ...]]:
     """Register ``cls`` as foreign and return the reducer that pickles its instances for a group."""
-    _kinds[cls.__name__] = kind
+    _foreign_classes[cls.__name__] = kind
     return lambda found: (Foreign, (cls.__name__, kind.key(found), cloudpickle.dumps(found, 5)))
 
 
@@ -57,7 +57,7 @@ class Foreign:
         return hash(self.key)
 
     def __repr__(self) -> str:
-        return f"<{self._class().what}, still pickled>"
+        return f"<{self._class().description}, still pickled>"
 
     def __getattr__(self, name: str) -> Any:
         """Forward attribute access to the wrapped object, if it can be unpickled."""
@@ -66,19 +66,19 @@ class Foreign:
         return getattr(self.open(), name)
 
     def _class(self) -> ForeignClass:
-        return _kinds.get(self.kind) or ForeignClass(f"a {self.kind}", "a name or ID to look it up by", bytes)
+        return _foreign_classes.get(self.kind) or ForeignClass(f"a {self.kind}", "a name or ID to look it up by", bytes)
 
     def open(self) -> Any:
         """Unpickle the object. Raise Unreadable if its system has shut down."""
         kind, cause = self._class(), None
         try:
-            found = pickle.loads(self.data)
-            if kind.lives(found):
-                return found
+            value = pickle.loads(self.data)
+            if kind.is_alive(value):
+                return value
         except Exception as error:
             cause = error
         raise Unreadable(
-            f"this is {kind.what} from a different Ray cluster or one that has shut down. Store {kind.instead}"
+            f"this is {kind.description} from a different Ray cluster or one that has shut down. Store {kind.alternative}"
         ) from cause
 
 
@@ -91,7 +91,7 @@ def open_if_possible(kind: str, key: bytes, data: bytes) -> Any:
         return closed
 
 
-class _Again:
+class _PickledCall:
     """Pickles as the call ``make(*args)``."""
 
     def __init__(self, make: Any, args: tuple[Any, ...]) -> None:
@@ -101,18 +101,18 @@ class _Again:
         return self._made
 
 
-def old_builtin(name: str) -> Any:
+def legacy_builtin_type(name: str) -> Any:
     """Replace cloudpickle's ``_builtin_type``, so that actor handles stored by older versions stay pickled."""
-    return _bound if name == "MethodType" else cloudpickle.cloudpickle._builtin_type(name)
+    return _bind_method if name == "MethodType" else cloudpickle.cloudpickle._builtin_type(name)
 
 
-def _bound(function: Any, owner: Any) -> Any:
+def _bind_method(function: Any, owner: Any) -> Any:
     method = MethodType(function, owner)
-    if getattr(function, "__name__", "").encode() != OLD_HANDLE:
+    if getattr(function, "__name__", "").encode() != LEGACY_HANDLE_MARKER:
         return method
 
     def close(state: Any, *rest: Any) -> Foreign:
         key = hashlib.blake2b(state if isinstance(state, bytes) else repr(state).encode(), digest_size=16).digest()
-        return Foreign("ActorHandle", key, cloudpickle.dumps(_Again(method, (state, *rest)), 5))
+        return Foreign("ActorHandle", key, cloudpickle.dumps(_PickledCall(method, (state, *rest)), 5))
 
     return close

@@ -13,11 +13,11 @@ from types import FrameType
 from typing import Any, TypeVar
 
 Value = TypeVar("Value")
-CHECKS = 4  # checks per time limit
+CHECKS_PER_TIME_LIMIT = 4  # checks per time limit
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
-class Overtime(BaseException):
+class QueryTimeLimitExceeded(BaseException):
     """A query exceeded its time limit. This is not an `Exception`, so ordinary handlers do not catch it."""
 
 
@@ -34,62 +34,66 @@ class Interrupter:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._running: tuple[int, float] | None = None  # (thread ID, deadline)
-        self._inside = self._due = False
-        self._awake = False
-        self._wakes: SimpleQueue[float | None] | None = None
+        self._in_call = self._expired = False
+        self._monitor_awake = False
+        self._wakeups: SimpleQueue[float | None] | None = None
 
-    def within(self, seconds: float, work: Callable[..., Value], *args: Any) -> Value:
+    def run_with_time_limit(self, seconds: float, work: Callable[..., Value], *args: Any) -> Value:
         """Run ``work`` with a time limit of ``seconds``, which applies to each `call` inside it."""
         self._running = threading.get_ident(), time.monotonic() + seconds
         try:
-            if not self._awake:
-                self._wake(seconds / CHECKS)
+            if not self._monitor_awake:
+                self._wake(seconds / CHECKS_PER_TIME_LIMIT)
             return work(*args)
         finally:
             with self._lock:
-                self._running, self._due = None, False
+                self._running, self._expired = None, False
 
     def call(self, method: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Value:
         """Call a function that may be interrupted at any point."""
         try:
-            self._inside = True
-            if self._due:
-                raise Overtime
+            self._in_call = True
+            if self._expired:
+                raise QueryTimeLimitExceeded
             return method(*args, **kwargs)
         finally:
-            self._inside = False
-            if self._due:
+            self._in_call = False
+            if self._expired:
                 with self._lock:  # wait for the monitor to finish
                     pass
                 for _ in range(100):  # a loop makes the interpreter deliver a pending exception
                     pass
-                raise Overtime
+                raise QueryTimeLimitExceeded
 
     def _wake(self, interval: float) -> None:
-        if self._wakes is None:
+        if self._wakeups is None:
             wakes: SimpleQueue[float | None] = SimpleQueue()
             try:
                 args = weakref.ref(self), wakes
                 threading.Thread(target=_monitor, args=args, name="rayraft-queries", daemon=True).start()
             except RuntimeError:  # the thread cannot start; the next query retries
                 return
-            self._wakes = wakes
+            self._wakeups = wakes
             weakref.finalize(self, wakes.put, None)
-        self._awake = True
-        self._wakes.put(interval)
+        self._monitor_awake = True
+        self._wakeups.put(interval)
 
     def check(self) -> bool:
         """Interrupt the query if its deadline has passed. Return whether to check again."""
         with self._lock:
-            self._awake = False  # first, so a query starting now is either seen or wakes the monitor
+            self._monitor_awake = False  # first, so a query starting now is either seen or wakes the monitor
             if (running := self._running) is None:
                 return False
-            self._awake = True
+            self._monitor_awake = True
             thread, deadline = running
-            if not self._due and time.monotonic() >= deadline and not _imports(sys._current_frames().get(thread)):
-                self._due = True
-                if self._inside:
-                    _raise_in_thread(ctypes.c_ulong(thread), ctypes.py_object(Overtime))
+            if (
+                not self._expired
+                and time.monotonic() >= deadline
+                and not _is_importing(sys._current_frames().get(thread))
+            ):
+                self._expired = True
+                if self._in_call:
+                    _raise_in_thread(ctypes.c_ulong(thread), ctypes.py_object(QueryTimeLimitExceeded))
             return True
 
 
@@ -101,9 +105,9 @@ def _monitor(owner: weakref.ref[Interrupter], wakes: SimpleQueue[float | None]) 
         del interrupter
 
 
-def _imports(frame: FrameType | None) -> bool:
+def _is_importing(frame: FrameType | None) -> bool:
     """Return whether the query running in ``frame`` is importing a module."""
-    while frame is not None and frame.f_code is not Interrupter.within.__code__:
+    while frame is not None and frame.f_code is not Interrupter.run_with_time_limit.__code__:
         if frame.f_code.co_filename.startswith("<frozen importlib"):
             return True
         frame = frame.f_back

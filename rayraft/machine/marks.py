@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 Method = TypeVar("Method", bound=Callable[..., Any])
 # Attributes of handles and batches, which would shadow user methods of the same name.
 RESERVED_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
-_NOT_PLAIN = (staticmethod, classmethod, property)
-_NOT_AT_ONCE = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+_DESCRIPTOR_TYPES = (staticmethod, classmethod, property)
+_ASYNC_OR_GENERATOR_CHECKS = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
 
 
 class Mark:
@@ -90,7 +90,7 @@ def command(
         merge: A function, such as `sum`, that combines a list of per-shard results into the result for all keys. It
             also receives any call arguments that it has parameters for. Without a key, the call goes to every shard.
     """
-    mark = _marker(True, atomic, key, keys, prefix, merge)
+    mark = _make_decorator(True, atomic, key, keys, prefix, merge)
     return mark if method is None else mark(method)
 
 
@@ -116,14 +116,14 @@ def query(
 
     The routing arguments are the same as for `command`.
     """
-    mark = _marker(False, False, key, keys, prefix, merge)
+    mark = _make_decorator(False, False, key, keys, prefix, merge)
     return mark if method is None else mark(method)
 
 
-def _marker(is_command: bool, atomic: bool, *routing: Any) -> Callable[[Method], Method]:
+def _make_decorator(is_command: bool, atomic: bool, *routing: Any) -> Callable[[Method], Method]:
     def mark(method: Method) -> Method:
-        if isinstance(method, _NOT_PLAIN):
-            raise BadConfiguration(_must_be_plain(getattr(method, "__name__", "the decorated object")))
+        if isinstance(method, _DESCRIPTOR_TYPES):
+            raise BadConfiguration(_not_plain_method_message(getattr(method, "__name__", "the decorated object")))
         setattr(method, MARK, Mark(is_command, atomic, Route.of(method, *routing) if callable(method) else None))
         return method
 
@@ -136,21 +136,21 @@ def marked_methods(cls: type) -> dict[str, Mark]:
     Raises BadConfiguration if the class has no command, or a marked method cannot be called through a handle.
     """
     check_state_is_visible(cls := plain_class(cls))
-    found: dict[str, Mark] = {}
+    marks: dict[str, Mark] = {}
     for name in dir(cls):
         mark, function = _mark_of(cls, name), inspect.getattr_static(cls, name, None)
         if mark is None or function is None:  # a subclass removes a method by setting it to None
             continue
         if name in RESERVED_NAMES or name.startswith("_"):
             raise BadConfiguration(f"{cls.__name__}.{name} cannot be a command or query: handles reserve that name")
-        if isinstance(function, _NOT_PLAIN if mark.is_command else property):
-            raise BadConfiguration(_must_be_plain(f"{cls.__name__}.{name}"))
-        if any(is_other(function) for is_other in _NOT_AT_ONCE):
+        if isinstance(function, _DESCRIPTOR_TYPES if mark.is_command else property):
+            raise BadConfiguration(_not_plain_method_message(f"{cls.__name__}.{name}"))
+        if any(is_other(function) for is_other in _ASYNC_OR_GENERATOR_CHECKS):
             raise BadConfiguration(f"{cls.__name__}.{name} must be a plain method, not a coroutine or generator")
-        found[name] = mark
-    if not any(mark.is_command for mark in found.values()):
+        marks[name] = mark
+    if not any(mark.is_command for mark in marks.values()):
         raise BadConfiguration(f"{cls.__name__} has no method marked with @rayraft.command")
-    return found
+    return marks
 
 
 def _mark_of(cls: type, name: str) -> Mark | None:
@@ -164,5 +164,5 @@ def _mark_of(cls: type, name: str) -> Mark | None:
     return None
 
 
-def _must_be_plain(name: str) -> str:
+def _not_plain_method_message(name: str) -> str:
     return f"{name} must be a plain method to be a command or query, not a staticmethod, classmethod or property"

@@ -16,19 +16,19 @@ from rayraft.machine.services import Services
 from rayraft.machine.timers import AtEnd, Timer
 
 
-class Moment:
+class ApplyContext:
     """The context of the command or query that is running. A node runs one at a time."""
 
-    __slots__ = ("founded", "opened", "services", "time")
+    __slots__ = ("bootstrap_time", "leader_unpickled", "services", "time")
 
     def __init__(self) -> None:
         self.time: int | None = None  # log time in ms; None outside a node
-        self.founded = 0  # Unix time in s of the group's bootstrap, restore or recovery; 0 if unknown
+        self.bootstrap_time = 0  # Unix time in s of the group's bootstrap, restore or recovery; 0 if unknown
         self.services: Services | None = None  # set only while a command runs
-        self.opened = False  # the leader was able to unpickle the command's arguments
+        self.leader_unpickled = False  # the leader was able to unpickle the command's arguments
 
     @contextmanager
-    def of_founding(self) -> Iterator[None]:
+    def during_init(self) -> Iterator[None]:
         """Run ``__init__`` at log time 0, so that every node constructs the same object."""
         before, self.time = self.time, 0
         try:
@@ -37,7 +37,7 @@ class Moment:
             self.time = before
 
 
-MOMENT = Moment()
+APPLY_CONTEXT = ApplyContext()
 _UNKNOWN: Any = object()
 
 
@@ -49,7 +49,7 @@ def now() -> float:
     something happened, pass `time.time()` as an argument instead. A query sees the time of the last command, and
     ``__init__`` sees 0. Outside a group, such as in a test of the plain class, this returns `time.time()`.
     """
-    return time.time() if MOMENT.time is None else MOMENT.time / 1000
+    return time.time() if APPLY_CONTEXT.time is None else APPLY_CONTEXT.time / 1000
 
 
 def after(seconds: float, method: Callable[..., Any], *args: Any, **kwargs: Any) -> int:
@@ -69,7 +69,7 @@ def after(seconds: float, method: Callable[..., Any], *args: Any, **kwargs: Any)
     services = _services("after")
     if services is None:
         return 0
-    due = (MOMENT.time or 0) + int(seconds * 1000)
+    due = (APPLY_CONTEXT.time or 0) + int(seconds * 1000)
     return services.timers.add(Timer(due, method.__name__, encode_call(method.__name__, args, kwargs)))
 
 
@@ -105,7 +105,7 @@ def ordered(number: int) -> float | str | None:
     """Return the seconds until a scheduled call is due, or the process whose exit triggers it."""
     services = _services("ordered")
     later = None if services is None else services.timers.waiting.get(number)
-    return max(0, later.due - (MOMENT.time or 0)) / 1000 if isinstance(later, Timer) else later and later.process
+    return max(0, later.due - (APPLY_CONTEXT.time or 0)) / 1000 if isinstance(later, Timer) else later and later.process
 
 
 def emit(topic: str, *value: Any, old: Any = _UNKNOWN) -> None:
@@ -127,7 +127,7 @@ def emit(topic: str, *value: Any, old: Any = _UNKNOWN) -> None:
     if value:
         services.feed.add(str.__str__(topic), encode_value(value[0]))
     else:
-        services.feed.add_end(str.__str__(topic), encode_value(old) if old is not _UNKNOWN else None)
+        services.feed.add_deletion(str.__str__(topic), encode_value(old) if old is not _UNKNOWN else None)
 
 
 def new_token() -> int:
@@ -138,7 +138,7 @@ def new_token() -> int:
     the time in nanoseconds.
     """
     services = _services("new_token")
-    return time.time_ns() if services is None else services.token(MOMENT.founded)
+    return time.time_ns() if services is None else services.next_token(APPLY_CONTEXT.bootstrap_time)
 
 
 def _check_method(method: Callable[..., Any], call: str) -> None:
@@ -148,10 +148,10 @@ def _check_method(method: Callable[..., Any], call: str) -> None:
 
 def _services(function: str) -> Services | None:
     """Return this node's services, or None outside a node. Raise BadCall unless a command is running."""
-    if MOMENT.time is None:
+    if APPLY_CONTEXT.time is None:
         return None
-    if MOMENT.services is None:
+    if APPLY_CONTEXT.services is None:
         raise BadCall(
             f"rayraft.{function} changes replicated state, so call it from a command, not from a query or __init__"
         )
-    return MOMENT.services
+    return APPLY_CONTEXT.services

@@ -13,11 +13,11 @@ import cloudpickle
 import msgspec
 
 from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable, RayraftError, UpgradeFailed
-from rayraft.machine import moving
-from rayraft.machine.arguments import PLAIN, SealedArguments
+from rayraft.machine import shard_commands
+from rayraft.machine.arguments import PLAIN_TYPES, SealedArguments
 from rayraft.machine.calls import (
-    FENCED,
-    PICKLED,
+    FENCED_CALL,
+    PICKLE_PREFIX,
     Call,
     Raised,
     decode_calls,
@@ -25,9 +25,9 @@ from rayraft.machine.calls import (
     encode_call,
     encode_results,
     encode_tracebacks,
+    format_traceback,
     freeze,
-    open_call,
-    where_raised,
+    load_call,
 )
 from rayraft.machine.code.border import OwnNames, classes_in, load
 from rayraft.machine.code.class_state import ClassState, WithClassState
@@ -42,26 +42,26 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.code.migration import migrate
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.unpicklable import why_not_saved
-from rayraft.machine.depth import dump, dumps, has_room, is_too_deep, with_room
 from rayraft.machine.digest import digest_of
-from rayraft.machine.guard import QueryGuard
-from rayraft.machine.interrupter import Interrupter, Overtime
+from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
 from rayraft.machine.marks import command as command
 from rayraft.machine.marks import marked_methods, route_of
 from rayraft.machine.marks import query as query
-from rayraft.machine.moment import MOMENT
-from rayraft.machine.oversized import Budget, Unfrozen
+from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.oversized import InlineBudget, Unfrozen
+from rayraft.machine.query_guard import QueryGuard
+from rayraft.machine.recursion import dump, dumps, has_deep_stack, is_too_deep, with_deep_stack
 from rayraft.machine.requests import pack, unpack
 from rayraft.machine.services import Services
-from rayraft.machine.shards import EVERY, LATE, refuse
+from rayraft.machine.shards import BROADCAST, STALE_BROADCAST, raise_wrong_shard
 from rayraft.machine.state import object_state, with_state
 
 log = logging.getLogger("rayraft")
 # Internal commands. User commands cannot start with an underscore.
 UPGRADE = "__rayraft_upgrade__"  # replaces the class
-LATER = "__rayraft_later__"  # runs a scheduled call that is due
-REFUSED = "__rayraft_refused__"  # replaces a call whose arguments the leader could not unpickle
+FIRE_TIMER = "__rayraft_later__"  # runs a scheduled call that is due
+REJECTED_CALL = "__rayraft_refused__"  # replaces a call whose arguments the leader could not unpickle
 MAX_TRACEBACKS = 16  # errors per packet that include a traceback
 _NOT_UPGRADED = Upgraded(0, b"")
 
@@ -83,7 +83,7 @@ class ObjectMachine:
         kwargs: dict[str, Any] | None = None,
         names: OwnNames | None = None,
     ) -> None:
-        self._founding = LoadedClass(cls, OwnNames() if names is None else names)
+        self._initial_class = LoadedClass(cls, OwnNames() if names is None else names)
         self._class_states: dict[type, ClassState] = {}
         self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
         self._commands: dict[str, Callable[..., Any]] = {}
@@ -91,8 +91,8 @@ class ObjectMachine:
         self.guard: QueryGuard | None = None
         self.interrupter = Interrupter()
         self.services = Services()
-        self._adopt(self._founding, _NOT_UPGRADED)
-        with MOMENT.of_founding():
+        self._use_class(self._initial_class, _NOT_UPGRADED)
+        with APPLY_CONTEXT.during_init():
             self._object = cls(*args, **(kwargs or {}))
         self._bind()
 
@@ -118,10 +118,10 @@ class ObjectMachine:
     @property
     def sealed(self) -> SealedArguments:
         """The arguments that clients seal because the methods never read them. Subclasses do not inherit this."""
-        found: SealedArguments = vars(self.cls).get("__rayraft_sealed__", {})
-        return found
+        arguments: SealedArguments = vars(self.cls).get("__rayraft_sealed__", {})
+        return arguments
 
-    def _adopt(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
+    def _use_class(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
         self._marks = marked_methods(loaded.cls)
         # The route of each method, for a sharded object.
         self.routes = {name: route for name, mark in self._marks.items() if (route := route_of(mark)) is not None}
@@ -138,20 +138,24 @@ class ObjectMachine:
         self._queries.clear()
         for name, mark in self._marks.items():
             methods = self._commands if mark.is_command else self._queries
-            methods[name] = partial(self._atomic, name) if mark.atomic else getattr(self._object, name)
-        self._queries |= {LATE: refuse, EVERY: self._ask_here, moving.TABLE: lambda: self.services.shard.table}
+            methods[name] = partial(self._run_atomic, name) if mark.atomic else getattr(self._object, name)
+        self._queries |= {
+            STALE_BROADCAST: raise_wrong_shard,
+            BROADCAST: self._run_broadcast_query,
+            shard_commands.ROUTING_TABLE: lambda: self.services.shard.table,
+        }
         self._commands |= {
             UPGRADE: self._upgrade,
-            LATER: self._call_later,
-            FENCED: self._call_fenced,
-            REFUSED: lambda why: Raised.of(BadCall(why)),
-            LATE: refuse,
-            **moving.commands(self.services, self._object, self._loaded.names),
+            FIRE_TIMER: self._fire_timer,
+            FENCED_CALL: self._call_fenced,
+            REJECTED_CALL: lambda why: Raised.of(BadCall(why)),
+            STALE_BROADCAST: raise_wrong_shard,
+            **shard_commands.commands(self.services, self._object, self._loaded.names),
         }
         if self.guard is not None:
             self.guard.bind(self._object)
 
-    def _atomic(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    def _run_atomic(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Run a command, and roll it back if it raises."""
         before, checkpoint = dumps(object_state(self._object)), self.services.checkpoint()
         try:
@@ -166,27 +170,27 @@ class ObjectMachine:
         malformed.
         """
         if self.guard is not None:
-            self.guard.forget()
-        MOMENT.services = services = self.services
+            self.guard.invalidate()
+        APPLY_CONTEXT.services = services = self.services
         try:
             return encode_results(self._run(self._commands, self.calls_in(packet), freeze))
         finally:
-            MOMENT.services = None
+            APPLY_CONTEXT.services = None
             if services.feed.events:
                 services.feed.trim()
 
-    def query(self, packet: bytes, budget: Budget | None = None) -> bytes:
+    def query(self, packet: bytes, budget: InlineBudget | None = None) -> bytes:
         """Run a packet of queries and return the encoded results. Raise Oversized if they exceed the ``budget``."""
-        results = self.results_of(packet, freeze if budget is None else budget.freeze)
+        results = self.query_results(packet, freeze if budget is None else budget.freeze)
         if budget is not None:
             budget.check(results)
         return encode_results(results) + encode_tracebacks(self.tracebacks)
 
-    def results_of(self, packet: bytes, keep: Callable[[Any], Any] = Unfrozen) -> list[Any]:
+    def query_results(self, packet: bytes, keep: Callable[[Any], Any] = Unfrozen) -> list[Any]:
         """Run a packet of queries, passing each non-plain result to ``keep``. May raise `QueryTimeLimitExceeded`."""
         if self.guard is None:
             return self.interrupter.call(self._run, self._queries, self.calls_in(packet), keep)
-        return self.guard.answer(lambda packet: self._run(self._queries, self.calls_in(packet), keep), packet)
+        return self.guard.run_queries(lambda packet: self._run(self._queries, self.calls_in(packet), keep), packet)
 
     def calls_in(self, packet: bytes) -> list[Any]:
         """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys."""
@@ -196,21 +200,21 @@ class ObjectMachine:
             raise msgspec.DecodeError(str(error)) from error
         if self.services.shard.owned is not None:
             held = keys() if (keys := getattr(self._object, "__rayraft_keys__", None)) is not None else ()
-            self.services.shard.select(calls, self._key_positions, self.routes, self._loaded.names, held)
+            self.services.shard.check_ownership(calls, self._key_positions, self.routes, self._loaded.names, held)
         return calls
 
-    def _open(self, item: Any) -> Call:
+    def _load_call(self, item: Any) -> Call:
         """Unpickle a call. Raise ClassNotLoadable if this node fails where the leader succeeded."""
         try:
-            return open_call(item, self._loaded.names)
+            return load_call(item, self._loaded.names)
         except (BadCall, ClassNotLoadable):  # these do not depend on the node
             raise
         except Exception as error:
-            if MOMENT.services is None or not MOMENT.opened:
+            if APPLY_CONTEXT.services is None or not APPLY_CONTEXT.leader_unpickled:
                 raise
             raise lacks(f"the arguments of a command for {self.cls.__name__} cannot be unpickled", error) from error
 
-    def only_opened(self, packet: bytes) -> bytes:
+    def reject_unloadable_calls(self, packet: bytes) -> bytes:
         """Return the packet to log, with a rejection in place of each call that this node cannot unpickle."""
         try:
             calls = unpack(packet)
@@ -219,21 +223,21 @@ class ObjectMachine:
         refused = False
         for number, call in enumerate(calls):
             try:
-                if PICKLED in call:
-                    name, args, _ = open_call(decode_item(call), self._loaded.names)
-                    if name == FENCED:
-                        open_call(decode_item(args[2]), self._loaded.names)
+                if PICKLE_PREFIX in call:
+                    name, args, _ = load_call(decode_item(call), self._loaded.names)
+                    if name == FENCED_CALL:
+                        load_call(decode_item(args[2]), self._loaded.names)
             except BaseException as error:  # unpickling may raise anything
-                calls[number], refused = encode_call(REFUSED, (_why_refused(error),), {}), True
+                calls[number], refused = encode_call(REJECTED_CALL, (_rejection_reason(error),), {}), True
         return pack(calls) if refused else packet
 
-    def call_due(self, number: int) -> bytes:
+    def encode_timer_call(self, number: int) -> bytes:
         """Return the command that fires timer ``number``, including the error if its call cannot be unpickled."""
         try:
-            open_call(decode_item(self.services.timers.waiting[number].call), self._loaded.names)
+            load_call(decode_item(self.services.timers.waiting[number].call), self._loaded.names)
         except BaseException as error:  # unpickling may raise anything
-            return encode_call(LATER, (number, _why_refused(error)), {})
-        return encode_call(LATER, (number,), {})
+            return encode_call(FIRE_TIMER, (number, _rejection_reason(error)), {})
+        return encode_call(FIRE_TIMER, (number,), {})
 
     def _run(self, methods: dict[str, Callable[..., Any]], calls: list[Any], keep: Callable[[Any], Any]) -> list[Any]:
         results: list[Any] = []
@@ -243,20 +247,20 @@ class ObjectMachine:
                 if type(call) is list and call and call[0] in methods:
                     result = methods[call.pop(0)](*call)
                 else:
-                    name, args, kwargs = self._open(call)
+                    name, args, kwargs = self._load_call(call)
                     if name not in methods:
-                        raise BadCall(self._no_such(name))
+                        raise BadCall(self._unknown_method_message(name))
                     result = methods[name](*args, **kwargs)
-                results.append(result if type(result) in PLAIN else keep(result))
-            except (ClassNotLoadable, Overtime):
+                results.append(result if type(result) in PLAIN_TYPES else keep(result))
+            except (ClassNotLoadable, QueryTimeLimitExceeded):
                 raise
             except BaseException as error:  # a user's method may raise anything, and the caller receives it
-                if len(tracebacks) < MAX_TRACEBACKS and (where := where_raised(error)):
+                if len(tracebacks) < MAX_TRACEBACKS and (where := format_traceback(error)):
                     tracebacks[len(results)] = where
                 results.append(Raised.of(error))
         return results
 
-    def _no_such(self, name: str) -> str:
+    def _unknown_method_message(self, name: str) -> str:
         text = f"{self.cls.__name__} has no command or query {name!r}"
         if self.version:
             kinds = {True: "a command", False: "a query"}
@@ -266,7 +270,7 @@ class ObjectMachine:
 
     # --- internal commands --------------------------------------------------------------------------------------------
 
-    def _call_later(self, number: int, refused: str = "") -> None:
+    def _fire_timer(self, number: int, refused: str = "") -> None:
         """Run the scheduled call ``number`` unless it was canceled."""
         later = self.services.timers.pop(number)
         if later is None:
@@ -274,7 +278,7 @@ class ObjectMachine:
         try:
             if refused:
                 raise BadCall(refused)
-            name, args, kwargs = self._open(decode_item(later.call))
+            name, args, kwargs = self._load_call(decode_item(later.call))
             getattr(self._object, name)(*args, **kwargs)
         except ClassNotLoadable:
             raise
@@ -282,19 +286,19 @@ class ObjectMachine:
             text = "the call of %s.%s scheduled by rayraft.after raised %s: %s"
             log.warning(text, self.cls.__name__, later.method, type(error).__name__, error)
 
-    def _ask_here(self, last: int, call: bytes) -> Any:
+    def _run_broadcast_query(self, last: int, call: bytes) -> Any:
         """Run a broadcast or shard-local query on a shard that has never moved keys."""
-        name, args, kwargs = self._open(decode_item(call))
+        name, args, kwargs = self._load_call(decode_item(call))
         if name not in self._queries:
-            raise BadCall(self._no_such(name))
+            raise BadCall(self._unknown_method_message(name))
         return self._queries[name](*args, **kwargs)
 
     def _call_fenced(self, fence: str, token: int, call: bytes) -> Any:
         """Run a command unless the group has seen a newer token for ``fence``."""
-        name, args, kwargs = self._open(decode_item(call))
+        name, args, kwargs = self._load_call(decode_item(call))
         if name not in self._marks or name not in self._commands:
-            raise BadCall(self._no_such(name))
-        self.services.pass_fence(fence, token)
+            raise BadCall(self._unknown_method_message(name))
+        self.services.check_fence(fence, token)
         return self._commands[name](*args, **kwargs)
 
     # --- upgrades -----------------------------------------------------------------------------------------------------
@@ -307,16 +311,16 @@ class ObjectMachine:
                 "Nothing was changed. Retry the upgrade if it is still needed"
             )
         loaded = self._load(packed)
-        ordered = {timer.method for timer in self.services.timers.waiting.values()}
-        if missing := sorted(name for name in ordered if not hasattr(loaded.cls, name)):
+        scheduled = {timer.method for timer in self.services.timers.waiting.values()}
+        if missing := sorted(name for name in scheduled if not hasattr(loaded.cls, name)):
             raise UpgradeFailed(
                 f"rayraft.after has scheduled calls of {', '.join(missing)}, but the new class has no such method. "
                 "Nothing was changed. Keep the method until these calls have run"
             )
         new = migrate(self.cls, self.pickled_state(), loaded)
-        of_the_class = self._class_state.changed()
-        self._adopt(loaded, Upgraded(self.version + 1, packed))
-        self._class_state.inherit(of_the_class)
+        class_attributes = self._class_state.changed()
+        self._use_class(loaded, Upgraded(self.version + 1, packed))
+        self._class_state.inherit(class_attributes)
         self._object = new
         self._bind()
         return self.version
@@ -327,11 +331,11 @@ class ObjectMachine:
         except Exception as error:
             raise UpgradeFailed(f"the state cannot be serialized, so it cannot be migrated: {error}") from error
 
-    def rehearse(self, state: bytes, packed: bytes) -> None:
+    def dry_run_upgrade(self, state: bytes, packed: bytes) -> None:
         """Dry-run an upgrade on this node. Raise UpgradeFailed or ClassNotLoadable. Safe to call from any thread."""
         migrate(self.cls, state, self._load(packed))
 
-    def left_behind(self, packed: bytes) -> list[str]:
+    def orphaned_classes(self, packed: bytes) -> list[str]:
         """Return the classes of stored objects whose modules were shipped with the old class but not with
         ``packed``.
         """
@@ -340,8 +344,8 @@ class ObjectMachine:
         return sorted(".".join(name) for name in stored if name[0] in old.keys() - new.keys() and not names.get(name))
 
     def _load(self, packed: bytes) -> LoadedClass:
-        loaded = load_class(packed, self._founding.cls)
-        return replace(self._founding, values=loaded.values) if loaded.cls is self._founding.cls else loaded
+        loaded = load_class(packed, self._initial_class.cls)
+        return replace(self._initial_class, values=loaded.values) if loaded.cls is self._initial_class.cls else loaded
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
@@ -350,21 +354,21 @@ class ObjectMachine:
         if self.version:
             cloudpickle.dump(self._upgraded, stream)
         try:
-            state, of_the_class = object_state(self._object), self._class_state.changed()
-            saved = WithClassState(of_the_class, state) if of_the_class else state
+            state, class_attributes = object_state(self._object), self._class_state.changed()
+            saved = WithClassState(class_attributes, state) if class_attributes else state
             dump(self.services.wrap(saved), stream)
         except (OSError, RayraftError, MemoryError):  # caused by the disk or memory, not by the state
             raise
         except Exception as error:
-            if is_too_deep(error) and not has_room():  # the caller retries in `with_deep_stack`
+            if is_too_deep(error) and not has_deep_stack():  # the caller retries in `with_deep_stack`
                 raise
             raise TypeError(why_not_saved(self._object, error)) from error
 
-    def check_saves(self) -> None:
+    def check_picklable(self) -> None:
         """Raise BadConfiguration if the state cannot be pickled, because no snapshot could ever be saved."""
         try:
             with open(os.devnull, "wb") as sink:
-                with_room(lambda: dump(object_state(self._object), sink))
+                with_deep_stack(lambda: dump(object_state(self._object), sink))
         except Exception as error:
             raise BadConfiguration(why_not_saved(self._object, error)) from error
 
@@ -374,10 +378,10 @@ class ObjectMachine:
 
     def restore(self, stream: BinaryIO) -> None:
         try:
-            first = load(stream, self._founding.names)
+            first = load(stream, self._initial_class.names)
             upgraded = first if isinstance(first, Upgraded) else _NOT_UPGRADED
             if upgraded != self._upgraded:
-                self._adopt(self._load(upgraded.packed) if upgraded.version else self._founding, upgraded)
+                self._use_class(self._load(upgraded.packed) if upgraded.version else self._initial_class, upgraded)
             self._restore(load(stream, self._loaded.names) if upgraded.version else first)
         except (ImportError, AttributeError, MemoryError) as error:
             raise lacks(f"the stored state of {self.cls.__name__} cannot be unpickled", error) from error
@@ -400,7 +404,7 @@ class ObjectMachine:
         return digest_of((*self._upgraded, *used, state) if self.version or used else state)
 
 
-def _why_refused(error: BaseException) -> str:
+def _rejection_reason(error: BaseException) -> str:
     if isinstance(error, BadCall):
         return str(error)
     return (

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, NamedTuple
 from rayraft.errors import QueryAborted
 from rayraft.machine.arguments import PROTOCOL, is_flat
 from rayraft.machine.calls import Pickled, Raised, ResultPickler, encode_tracebacks
-from rayraft.machine.interrupter import Overtime
+from rayraft.machine.interrupter import QueryTimeLimitExceeded
 from rayraft.machine.sealed import Sealed
 
 # The most that a node encodes inline for one query packet. The largest value that a call can store fits.
@@ -21,8 +21,8 @@ INLINE_BYTES = 32 << 20
 INLINE_ITEMS = 500_000
 INLINE_SECONDS = 0.05  # of pickling, which is far slower for many small objects than for one large value
 UNTIMED_BYTES = 1 << 20  # exempt from the time limit, so a busy machine never defers a small result
-MAX_REPLY = 1000 << 20  # fits in one frame, which is how older clients receive it
-ADVICE = (
+MAX_REPLY_BYTES = 1000 << 20  # fits in one frame, which is how older clients receive it
+PAGINATION_ADVICE = (
     "Request less data per call: rayraft.iterate(kv, prefix) pages through a KeyValue, and your own query can take "
     "a limit and a key to start after"
 )
@@ -43,51 +43,53 @@ class Oversized(Exception):
         self.results = results
 
 
-class _Full(Exception):
+class _LimitReached(Exception):
     """A `_CappedStream` reached its size limit or deadline."""
 
 
-class Budget:
+class InlineBudget:
     """Freezes the results of one packet until the size or time budget is exhausted."""
 
-    __slots__ = ("_deadline", "_items", "_spent")
+    __slots__ = ("_bytes_used", "_deadline", "_items")
 
     def __init__(self) -> None:
-        self._spent = self._items = 0
+        self._bytes_used = self._items = 0
         self._deadline = 0.0
 
     def freeze(self, result: Any) -> Any:
         """Like `rayraft.machine.calls.freeze`, but return `Unfrozen` once the budget is exhausted."""
         kind = type(result)
         if kind is Sealed:
-            self._spent += len(result.data)
+            self._bytes_used += len(result.data)
             return Pickled(result.data)
         if kind is list or kind is dict:
             self._items += len(result)
-        if self._spent <= INLINE_BYTES and self._items <= INLINE_ITEMS:
+        if self._bytes_used <= INLINE_BYTES and self._items <= INLINE_ITEMS:
             if is_flat(result):
-                self._spent += sum(map(length_hint, result))
-                self._spent += sum(map(length_hint, result.values())) if kind is dict else 0
+                self._bytes_used += sum(map(length_hint, result))
+                self._bytes_used += sum(map(length_hint, result.values())) if kind is dict else 0
                 return result.copy()
             self._deadline = self._deadline or time.monotonic() + INLINE_SECONDS
             stream = io.BytesIO()
             try:
-                ResultPickler(_Capped(stream, INLINE_BYTES - self._spent, self._deadline), PROTOCOL).dump(result)
-            except _Full:
+                ResultPickler(_CappedStream(stream, INLINE_BYTES - self._bytes_used, self._deadline), PROTOCOL).dump(
+                    result
+                )
+            except _LimitReached:
                 pass
             else:
-                self._spent += stream.tell()
+                self._bytes_used += stream.tell()
                 return Pickled(stream.getvalue())
-        self._spent = INLINE_BYTES + 1
+        self._bytes_used = INLINE_BYTES + 1
         return Unfrozen(result)
 
     def check(self, results: list[Any]) -> None:
         """Raise Oversized if the results, including the plain ones, exceed the budget."""
-        if self._spent + sum(map(length_hint, results)) > INLINE_BYTES:
+        if self._bytes_used + sum(map(length_hint, results)) > INLINE_BYTES:
             raise Oversized(results)
 
 
-class _Capped:
+class _CappedStream:
     """Forwards writes until the stream holds ``size`` bytes or the ``deadline`` passes."""
 
     __slots__ = ("_deadline", "_size", "_stream")
@@ -98,9 +100,9 @@ class _Capped:
     def write(self, data: Any) -> int:
         written = self._stream.tell()
         if written + memoryview(data).nbytes > self._size:
-            raise _Full
+            raise _LimitReached
         if written > UNTIMED_BYTES and time.monotonic() > self._deadline:
-            raise _Full
+            raise _LimitReached
         return self._stream.write(data)
 
 
@@ -115,13 +117,15 @@ def write_results(results: list[Any], tracebacks: Mapping[int, str], stream: Bin
         start = stream.tell()
         try:
             _write_result(result, stream)
-        except (OSError, MemoryError, Overtime):
+        except (OSError, MemoryError, QueryTimeLimitExceeded):
             raise
         except BaseException as error:  # pickling runs the result's own methods, which may raise anything
             stream.seek(start)
             stream.truncate()
-            too_large = QueryAborted(f"the reply is larger than the limit of {MAX_REPLY >> 20:,} MiB. {ADVICE}")
-            _write_result(Raised.of(too_large if isinstance(error, _Full) else error), stream)
+            too_large = QueryAborted(
+                f"the reply is larger than the limit of {MAX_REPLY_BYTES >> 20:,} MiB. {PAGINATION_ADVICE}"
+            )
+            _write_result(Raised.of(too_large if isinstance(error, _LimitReached) else error), stream)
     stream.write(pickle.STOP + encode_tracebacks(tracebacks))
 
 
@@ -129,7 +133,7 @@ def _write_result(result: Any, stream: BinaryIO) -> None:
     """Append the opcodes that add a `Pickled` or a `Raised` to the list. Its size is filled in afterwards."""
     kind = Raised if type(result) is Raised else Pickled
     stream.write(pickle.GLOBAL + f"{kind.__module__}\n{kind.__name__}\n".encode() + pickle.BINBYTES8 + _SIZE.pack(0))
-    start, capped = stream.tell(), _Capped(stream, MAX_REPLY)
+    start, capped = stream.tell(), _CappedStream(stream, MAX_REPLY_BYTES)
     if type(result) is Raised:
         stream.write(result.pickled)
     elif type(result) is Pickled:

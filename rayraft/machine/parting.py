@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from rayraft.errors import BadCall, BadConfiguration
 
 Class = TypeVar("Class", bound=type)
-_ATTRIBUTES = "__rayraft_by_key__"
+_BY_KEY_ATTRIBUTE = "__rayraft_by_key__"
 
 
 def by_key(*attributes: str) -> Callable[[Class], Class]:
@@ -28,15 +28,15 @@ def by_key(*attributes: str) -> Callable[[Class], Class]:
         raise BadConfiguration(f'by_key takes attribute names, as in @rayraft.by_key("money"), not {attributes!r}')
 
     def mark(cls: Class) -> Class:
-        setattr(cls, _ATTRIBUTES, attributes)
+        setattr(cls, _BY_KEY_ATTRIBUTE, attributes)
         return cls
 
     return mark
 
 
-def check_parts(cls: type) -> None:
+def check_reshardable(cls: type) -> None:
     """Raise BadConfiguration if the keys of ``cls`` cannot move between shards."""
-    if not hasattr(cls, _ATTRIBUTES) and not hasattr(cls, "__rayraft_leave__"):
+    if not hasattr(cls, _BY_KEY_ATTRIBUTE) and not hasattr(cls, "__rayraft_leave__"):
         raise BadConfiguration(
             f"{cls.__name__} cannot be resharded. Declare which attributes are partitioned by key, for example with "
             '@rayraft.by_key("items") on the class, and upgrade the object'
@@ -46,17 +46,17 @@ def check_parts(cls: type) -> None:
 def keys_of(obj: Any) -> Collection[Any]:
     """Return all keys for which the object holds data."""
     if hasattr(obj, "__rayraft_keys__"):
-        found: Collection[Any] = obj.__rayraft_keys__()
-        return found
-    return dict.fromkeys(key for name in _names(obj) for key in getattr(obj, name))
+        keys: Collection[Any] = obj.__rayraft_keys__()
+        return keys
+    return dict.fromkeys(key for name in _keyed_attributes(obj) for key in getattr(obj, name))
 
 
-def present(obj: Any, keys: Iterable[Any]) -> dict[Any, None]:
+def existing_keys(obj: Any, keys: Iterable[Any]) -> dict[Any, None]:
     """Return those of ``keys`` for which the object holds data."""
     if hasattr(obj, "__rayraft_keys__"):
         held = obj.__rayraft_keys__()
         return {key: None for key in keys if key in held}
-    parts = [getattr(obj, name) for name in _names(obj)]
+    parts = [getattr(obj, name) for name in _keyed_attributes(obj)]
     return {key: None for key in keys if any(key in part for part in parts)}
 
 
@@ -65,7 +65,7 @@ def extract_keys(obj: Any, keys: Iterable[Any]) -> Any:
     if hasattr(obj, "__rayraft_leave__"):
         return obj.__rayraft_leave__(keys)
     part: dict[str, Any] = {}
-    for name in _names(obj):
+    for name in _keyed_attributes(obj):
         held = getattr(obj, name)
         if isinstance(held, dict):
             part[name] = {key: held.pop(key) for key in keys if key in held}
@@ -84,8 +84,8 @@ def insert_keys(obj: Any, part: Any) -> None:
         getattr(obj, name).update(items)
 
 
-def _names(obj: Any) -> tuple[str, ...]:
-    names: tuple[str, ...] = getattr(type(obj), _ATTRIBUTES, ())
+def _keyed_attributes(obj: Any) -> tuple[str, ...]:
+    names: tuple[str, ...] = getattr(type(obj), _BY_KEY_ATTRIBUTE, ())
     for name in names:
         if not isinstance(getattr(obj, name, None), (dict, set)):
             raise BadCall(f"{type(obj).__name__}.{name} is listed in by_key but is neither a dict nor a set")

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from rayraft.machine.requests import Status
 
-_NO_QUERY = b"\xff"  # starts a fetch, which is sent like a query; real queries start with their `Consistency`
+_FETCH_PREFIX = b"\xff"  # starts a fetch, which is sent like a query; real queries start with their `Consistency`
 PIECE_BYTES = 4 << 20
 HOLD_SECONDS = 1.0  # how long a node holds a fetch while the query is running
 
@@ -20,7 +20,7 @@ _FETCH = struct.Struct("<cQQ")
 _PIECE = struct.Struct("<BQQQ")
 # Older nodes accept no extra field in the query header, so the flags overwrite the low bytes of ``max_age``. This
 # changes it by less than one part per million.
-_MARK, _FLAGS, _RESENT = b"\xa7\x5e\xc1", 4, 1
+_MAGIC, _FLAGS_OFFSET, _RESENT = b"\xa7\x5e\xc1", 4, 1
 
 
 class Piece(NamedTuple):
@@ -44,11 +44,11 @@ def decode_piece(answer: bytes) -> Piece:
 
 
 def encode_fetch(ticket: int, offset: int) -> bytes:
-    return _FETCH.pack(_NO_QUERY, ticket, offset)
+    return _FETCH.pack(_FETCH_PREFIX, ticket, offset)
 
 
 def is_fetch(data: bytes) -> bool:
-    return len(data) == _FETCH.size and data.startswith(_NO_QUERY)
+    return len(data) == _FETCH.size and data.startswith(_FETCH_PREFIX)
 
 
 def decode_fetch(data: bytes) -> tuple[int, int]:
@@ -58,12 +58,12 @@ def decode_fetch(data: bytes) -> tuple[int, int]:
 
 def with_flags(queries: bytes, *, resent: bool = False) -> bytes:
     """Flag encoded queries as accepting a chunked reply. ``resent`` means that a node failed to answer them."""
-    return b"".join((queries[:1], _MARK, b"\1" if resent else b"\0", queries[_FLAGS + 1 :]))
+    return b"".join((queries[:1], _MAGIC, b"\1" if resent else b"\0", queries[_FLAGS_OFFSET + 1 :]))
 
 
-def takes_pieces(queries: bytes) -> bool:
-    return queries.startswith(_MARK, 1)
+def accepts_pieces(queries: bytes) -> bool:
+    return queries.startswith(_MAGIC, 1)
 
 
 def is_resent(queries: bytes) -> bool:
-    return queries.startswith(_MARK, 1) and queries[_FLAGS] == _RESENT
+    return queries.startswith(_MAGIC, 1) and queries[_FLAGS_OFFSET] == _RESENT

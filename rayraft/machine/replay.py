@@ -15,12 +15,12 @@ from typing import Any
 
 from rayraft.machine.calls import encode_results
 from rayraft.machine.code.classes import load_founding
-from rayraft.machine.determinism import ReplayedState, ReplayWork, describe
+from rayraft.machine.determinism import ReplayedState, ReplayWork, describe_command
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import pack, unpack
 
-_SHIFT = 1_000_003.7  # how far the second process's clock is ahead
+_CLOCK_SHIFT_SECONDS = 1_000_003.7  # how far the second process's clock is ahead
 
 
 class SteppingMachine(ObjectMachine):
@@ -30,7 +30,7 @@ class SteppingMachine(ObjectMachine):
         super().__init__(*founding)
         self._low, self._high, self._stride = low, high, stride
         self._last = (0, b"")  # the entry index and command that produced the current state
-        self.step = 0
+        self.commands_applied = 0
         self.index = 0
         self.states: list[ReplayedState] = []
 
@@ -38,45 +38,48 @@ class SteppingMachine(ObjectMachine):
         for command in unpack(packet):
             super().apply(pack([command]))
             self._last = (self.index, command)
-            self.step += 1
-            if self._low < self.step <= self._high and (self.step - self._low) % self._stride == 0:
-                self.note_state()
+            self.commands_applied += 1
+            if (
+                self._low < self.commands_applied <= self._high
+                and (self.commands_applied - self._low) % self._stride == 0
+            ):
+                self.record_state()
         return encode_results([])
 
-    def note_state(self) -> None:
-        if not self.states or self.states[-1].step != self.step:
+    def record_state(self) -> None:
+        if not self.states or self.states[-1].step != self.commands_applied:
             index, command = self._last
-            call = describe(command) if command else "__init__"
-            self.states.append(ReplayedState(self.step, index, call, self.digest()))
+            call = describe_command(command) if command else "__init__"
+            self.states.append(ReplayedState(self.commands_applied, index, call, self.digest()))
 
 
-def replay(work: ReplayWork, *, disturb: bool) -> list[ReplayedState]:
+def replay(work: ReplayWork, *, reseed: bool) -> list[ReplayedState]:
     founding = load_founding(work.founding)
-    if disturb:
+    if reseed:
         random.seed()  # override any seed that the user's module has set
     stepping = SteppingMachine(founding, *work.span)
     machine = ReplicatedMachine(stepping)
     if work.evidence.snapshot:
         machine.restore(io.BytesIO(work.evidence.snapshot))
-        if disturb:
+        if reseed:
             random.seed()
     elif work.span[0] == 0:
-        stepping.note_state()
+        stepping.record_state()
     for entry in work.evidence.entries:
         stepping.index = entry.index
         machine.apply(entry)
-        if stepping.step >= work.span[1]:
+        if stepping.commands_applied >= work.span[1]:
             break
-    if stepping.step:
-        stepping.note_state()
+    if stepping.commands_applied:
+        stepping.record_state()
     return stepping.states
 
 
-def become_different() -> None:
+def perturb_process() -> None:
     """Shift this process's clock and memory addresses. Call this before loading any user code."""
     clock, clock_ns = time.time, time.time_ns
-    time.time = lambda: clock() + _SHIFT
-    time.time_ns = lambda: clock_ns() + int(_SHIFT * 1e9)
+    time.time = lambda: clock() + _CLOCK_SHIFT_SECONDS
+    time.time_ns = lambda: clock_ns() + int(_CLOCK_SHIFT_SECONDS * 1e9)
     sys.modules["rayraft.machine.replay.padding"] = [bytearray(100) for _ in range(1000)]  # type: ignore[assignment]
 
 
@@ -86,7 +89,7 @@ if __name__ == "__main__":
         os.dup2(2, 1)  # keep output from commands out of the result
         is_second = sys.argv[1] == "1"
         if is_second:
-            become_different()
+            perturb_process()
         work: ReplayWork = pickle.load(sys.stdin.buffer)
         sys.path[:] = work.path
-        pickle.dump(replay(work, disturb=is_second), answer)
+        pickle.dump(replay(work, reseed=is_second), answer)

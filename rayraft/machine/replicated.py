@@ -11,14 +11,14 @@ import msgspec
 
 from rayraft.machine.calls import encode_call, encode_tracebacks
 from rayraft.machine.code.modules import KEYVALUE
-from rayraft.machine.depth import make_room
-from rayraft.machine.guard import QueryGuard
-from rayraft.machine.moment import MOMENT
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE, ObjectMachine
+from rayraft.machine.query_guard import QueryGuard
+from rayraft.machine.recursion import set_recursion_headroom
 from rayraft.machine.requests import (
-    LAST,
+    CLOSE_SESSION,
     NEW_SESSION,
-    TIMERS,
+    TIMER_SESSION,
     RequestKey,
     Status,
     decode_batch,
@@ -30,7 +30,7 @@ from rayraft.machine.requests import (
     with_packet,
 )
 from rayraft.machine.sessions import SessionTable
-from rayraft.machine.shards import Elsewhere, for_every
+from rayraft.machine.shards import Elsewhere, encode_broadcast
 from rayraft.raft.types import Entry, EntryKind
 
 _OK = reply(Status.OK)
@@ -59,8 +59,12 @@ class ReplicatedMachine:
             return []
         batch = decode_batch(entry.data)
         self.sessions.advance(batch.time)
-        MOMENT.time, MOMENT.founded, MOMENT.opened = self.sessions.time, batch.founded, batch.opened
-        make_room()
+        APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_unpickled = (
+            self.sessions.time,
+            batch.founded,
+            batch.opened,
+        )
+        set_recursion_headroom()
         return list(map(self._apply_request, repeat(entry.index), count(), batch.requests))
 
     def _apply_request(self, index: int, position: int, request: bytes) -> tuple[RequestKey, bytes]:
@@ -69,12 +73,12 @@ class ReplicatedMachine:
             session = session_id(header.number, index, position)
             self.sessions.open(session, ttl=header.answered)
             return header[:2], reply(Status.OK, session.to_bytes(8, "little"))
-        if header.session == TIMERS:
+        if header.session == TIMER_SESSION:
             self.machine.apply(request_packet(request))
             return header[:2], reply(Status.OK)
-        if header.number == LAST:
+        if header.number == CLOSE_SESSION:
             return header[:2], reply(Status.OK if self.sessions.close(header.session) else Status.SESSION_EXPIRED)
-        answer = self.sessions.answer(header)
+        answer = self.sessions.reply_without_applying(header)
         if answer is not None:
             return header[:2], answer
         tracebacks: dict[int, str] = {}
@@ -82,20 +86,20 @@ class ReplicatedMachine:
             answer = _OK + self.machine.apply(request_packet(request))
             tracebacks = self.machine.tracebacks
         except Elsewhere:
-            return header[:2], self.sessions.end_with(header.session)
+            return header[:2], self.sessions.reject_wrong_shard(header.session)
         # The entry is committed, so raising would crash every node on every restart.
         except msgspec.DecodeError as error:
             answer = reply(Status.FAILED, f"malformed request: {error}".encode())
         self.sessions.record(header, answer)
         return header[:2], answer + encode_tracebacks(tracebacks) if tracebacks else answer
 
-    def only_opened(self, request: bytes) -> bytes:
+    def reject_unloadable_calls(self, request: bytes) -> bytes:
         """Return the request to log. Calls that this node cannot unpickle become rejections, so all nodes agree.
 
         Only requests that contain `PICKLE_PREFIX` need this.
         """
         self.upgrading = self.upgrading or UPGRADE.encode() in request
-        return with_packet(request, self.machine.only_opened(request_packet(request)))
+        return with_packet(request, self.machine.reject_unloadable_calls(request_packet(request)))
 
     def save(self, stream: BinaryIO) -> None:
         sessions = self.sessions.dump()
@@ -106,7 +110,7 @@ class ReplicatedMachine:
     def restore(self, stream: BinaryIO) -> None:
         (length,) = _LENGTH.unpack(stream.read(_LENGTH.size))
         self.sessions.load(stream.read(length))
-        MOMENT.time = self.sessions.time
+        APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
 
     def scan_packet(self, prefix: str, *, exact: bool) -> bytes:
@@ -117,7 +121,7 @@ class ReplicatedMachine:
         if self.machine.methods.get("scan", True):
             return b""
         args = (prefix, 1) if exact and self.machine.cls.__module__ == KEYVALUE else (prefix,)
-        return pack([for_every(encode_call("scan", args, {}), self.services.shard.last)])
+        return pack([encode_broadcast(encode_call("scan", args, {}), self.services.shard.last_move)])
 
     @property
     def guard(self) -> QueryGuard | None:

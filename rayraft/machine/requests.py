@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 NEW_SESSION = 0
-LAST = 0  # the request number that closes a session
-TIMERS = (1 << 64) - 1  # the pseudo-session in which a leader logs due timers
-_UNIQUE = 1 << 63  # set in the nonce of a request that opens a session; see `session_id`
+CLOSE_SESSION = 0  # the request number that closes a session
+TIMER_SESSION = (1 << 64) - 1  # the pseudo-session in which a leader logs due timers
+_UNIQUE_BIT = 1 << 63  # set in the nonce of a request that opens a session; see `session_id`
 _POSITION_BITS = 20
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
@@ -63,19 +63,19 @@ def encode_request(session: int, number: int, answered: int, commands: Sequence[
     return b"".join((header, packet, *commands))
 
 
-def encode_opening(nonce: int, ttl_ms: int) -> bytes:
+def encode_open_session(nonce: int, ttl_ms: int) -> bytes:
     """Encode a request that opens a session. ``nonce`` is a random 63-bit number."""
-    return _HEADER.pack(NEW_SESSION, nonce | _UNIQUE, ttl_ms)
+    return _HEADER.pack(NEW_SESSION, nonce | _UNIQUE_BIT, ttl_ms)
 
 
-def encode_due(calls: Sequence[bytes]) -> bytes:
+def encode_timer_request(calls: Sequence[bytes]) -> bytes:
     """Encode the leader's own request to run due timers (`rayraft.machine.timers`)."""
-    return _HEADER.pack(TIMERS, 0, 0) + pack(calls)
+    return _HEADER.pack(TIMER_SESSION, 0, 0) + pack(calls)
 
 
-def encode_ending(session: int) -> bytes:
+def encode_close_session(session: int) -> bytes:
     """Encode a request that closes a session and releases its cached replies."""
-    return _HEADER.pack(session, LAST, 0) + pack(())
+    return _HEADER.pack(session, CLOSE_SESSION, 0) + pack(())
 
 
 def session_id(nonce: int, index: int, position: int) -> int:
@@ -86,7 +86,7 @@ def session_id(nonce: int, index: int, position: int) -> int:
     client of the new one. A nonce without `_UNIQUE_BIT` comes from a log of an older version.
     """
     unique_here = index << _POSITION_BITS | position
-    return nonce ^ unique_here if nonce & _UNIQUE else unique_here
+    return nonce ^ unique_here if nonce & _UNIQUE_BIT else unique_here
 
 
 def request_header(request: bytes) -> RequestHeader:
@@ -149,13 +149,13 @@ def query_packet(data: bytes) -> bytes:
     return data[_QUERY_HEADER.size :]
 
 
-OF_SCREEN: Final = -1.0  # flags the polling of a status display, which is not counted as a read
-_OF_SCREEN = _QUERY_HEADER.pack(Consistency.LINEARIZABLE, OF_SCREEN)
+MONITORING_READ: Final = -1.0  # flags the polling of a status display, which is not counted as a read
+_MONITORING_HEADER = _QUERY_HEADER.pack(Consistency.LINEARIZABLE, MONITORING_READ)
 
 
-def is_of_screen(data: bytes) -> bool:
+def is_monitoring_read(data: bytes) -> bool:
     """Return whether encoded queries come from a status display."""
-    return data.startswith(_OF_SCREEN)
+    return data.startswith(_MONITORING_HEADER)
 
 
 class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
@@ -187,7 +187,7 @@ class Status(enum.IntEnum):
     FAILED = 5  # the node cannot serve; a UTF-8 message follows
     REFUSED = 6  # the admin request was rejected; a UTF-8 reason follows
     TOO_STALE = 7  # this node's state may be too stale for the query; try another node
-    ELSEWHERE = 8  # another shard owns the keys; this and all later requests in the session are rejected
+    WRONG_SHARD = 8  # another shard owns the keys; this and all later requests in the session are rejected
     PIECE = 9  # the reply is chunked (`rayraft.machine.pieces`); only for clients that support it
 
 

@@ -38,7 +38,7 @@ def slot_of(key: Any) -> int:
     return crc32(b"i%d" % number) % SLOTS
 
 
-def at_slots(keys: Collection[Any], values: Sequence[int]) -> set[int]:
+def values_at_slots(keys: Collection[Any], values: Sequence[int]) -> set[int]:
     """Return the items of ``values`` at the slots of ``keys``. Strings without braces take a fast path."""
     try:
         if "{" not in "".join(keys):
@@ -116,7 +116,7 @@ class Route:
                 raise BadConfiguration(f"{name}: {argument} selects the shard, so it cannot have a default value")
         return cls(known, key or "", many, isinstance(keys, str), prefix or "", merge)
 
-    def given(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], default: Any) -> Any:
+    def argument_value(self, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any], default: Any) -> Any:
         """Return the value of the argument ``name`` in a call."""
         position = self.parameters.index(name)
         return args[position] if position < len(args) else kwargs.get(name, default)
@@ -129,54 +129,54 @@ class Route:
     def all_keys(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[Any] | None:
         """Return a call's keys, or None if it goes to every shard. A prefix with a tag counts as a key."""
         if self.key:
-            key = self.given(self.key, args, kwargs, _MISSING)
+            key = self.argument_value(self.key, args, kwargs, _MISSING)
             return [key] if key is not _MISSING else []  # the shard reports the missing argument
         if not self.keys and not self.prefix:
             return None
-        found: list[Any] = []
+        call_keys: list[Any] = []
         for name in self.keys:
-            keys = self.given(name, args, kwargs, ())
+            keys = self.argument_value(name, args, kwargs, ())
             if isinstance(keys, Iterator):
                 raise BadCall(f"{name} must be a list or a dictionary of keys, not {type(keys).__name__}")
-            found += keys
+            call_keys += keys
         if self.prefix:
-            prefixes = self.given(self.prefix, args, kwargs, "")
+            prefixes = self.argument_value(self.prefix, args, kwargs, "")
             prefixes = [prefixes] if isinstance(prefixes, str) else prefixes
             if not all(map(tag_of, prefixes)):
                 return None
-            found += prefixes
-        return found
+            call_keys += prefixes
+        return call_keys
 
     def shards(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], owners: Sequence[int]) -> set[int]:
         """Return the shards that a call involves. ``owners`` maps each slot to its shard."""
         keys = self.all_keys(args, kwargs)
-        return set(owners) if keys is None else at_slots(keys, owners)
+        return set(owners) if keys is None else values_at_slots(keys, owners)
 
-    def parts(
+    def split_by_shard(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any], owners: Sequence[int]
     ) -> dict[int, tuple[tuple[Any, ...], dict[str, Any]]]:
         """Split a multi-key call, and return the arguments for each shard that owns some of the keys."""
         [name] = self.keys
-        given, position = self.given(name, args, kwargs, ()), self.parameters.index(name)
-        cut: dict[int, Any] = {}
+        given, position = self.argument_value(name, args, kwargs, ()), self.parameters.index(name)
+        by_shard: dict[int, Any] = {}
         if isinstance(given, Mapping):
             for key, value in given.items():
-                cut.setdefault(owners[slot_of(key)], {})[key] = value
+                by_shard.setdefault(owners[slot_of(key)], {})[key] = value
         else:
             for key in given:
-                cut.setdefault(owners[slot_of(key)], []).append(key)
+                by_shard.setdefault(owners[slot_of(key)], []).append(key)
         if position < len(args):
             before, after = args[:position], args[position + 1 :]
-            return {shard: ((*before, part, *after), dict(kwargs)) for shard, part in cut.items()}
-        return {shard: (args, {**kwargs, name: part}) for shard, part in cut.items()}
+            return {shard: ((*before, part, *after), dict(kwargs)) for shard, part in by_shard.items()}
+        return {shard: (args, {**kwargs, name: part}) for shard, part in by_shard.items()}
 
-    def joined(self, method: str, answers: list[Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+    def merge_results(self, method: str, answers: list[Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """Combine per-shard results into one.
 
         ``merge`` receives the list of results, plus any call arguments that it has parameters for.
         """
         if self.merge is None:
-            return united(method, answers)
+            return default_merge(method, answers)
         if not inspect.isfunction(self.merge):
             return self.merge(answers)
         call = {**dict(zip(self.parameters, args, strict=False)), **kwargs}
@@ -184,7 +184,7 @@ class Route:
         return self.merge(answers, **{name: call[name] for name in asked if name in call})
 
 
-def united(method: str, answers: list[Any]) -> Any:
+def default_merge(method: str, answers: list[Any]) -> Any:
     """Merge dicts or concatenate lists. If every result is None, return None."""
     if all(answer is None for answer in answers):
         return None

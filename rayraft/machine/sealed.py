@@ -19,7 +19,7 @@ from rayraft.machine.code.former import Name
 from rayraft.machine.digest import digest_of
 
 # Standard library types, which every node has. They compare and add exactly as they do on the client.
-_KNOWN = {
+_STANDARD_TYPES = {
     "builtins": {"bytearray", "complex", "frozenset", "range", "set", "slice"},
     "collections": {"Counter", "OrderedDict", "defaultdict", "deque"},
     "datetime": {"date", "datetime", "time", "timedelta", "timezone"},
@@ -28,8 +28,8 @@ _KNOWN = {
     "uuid": {"UUID"},
 }
 # The `struct` format of each NumPy scalar type.
-_NUMBERS = {"i1": "b", "i2": "h", "i4": "i", "i8": "q", "u1": "B", "u2": "H", "u4": "I", "u8": "Q"}
-_NUMBERS |= {"f2": "e", "f4": "f", "f8": "d", "b1": "?"}
+_NUMPY_FORMATS = {"i1": "b", "i2": "h", "i4": "i", "i8": "q", "u1": "B", "u2": "H", "u4": "I", "u8": "Q"}
+_NUMPY_FORMATS |= {"f2": "e", "f4": "f", "f8": "d", "b1": "?"}
 
 
 class Sealed:
@@ -84,12 +84,12 @@ class PickleOutline:
         return PickleOutline, (self.of, *self._parts)
 
 
-def _number(kind: Any, data: bytes) -> Any:
+def _numpy_scalar(kind: Any, data: bytes) -> Any:
     """Convert a pickled NumPy scalar to a Python number."""
-    code, order = kind._parts[0][0], kind._parts[2][1]
-    if code not in _NUMBERS:
+    code, byte_order = kind._parts[0][0], kind._parts[2][1]
+    if code not in _NUMPY_FORMATS:
         return _stub("numpy", "scalar")(kind, data)
-    return struct.unpack(("<" if order in "|=<" else ">") + _NUMBERS[code], data)[0]
+    return struct.unpack(("<" if byte_order in "|=<" else ">") + _NUMPY_FORMATS[code], data)[0]
 
 
 @lru_cache(10_000)
@@ -99,30 +99,30 @@ def _stub(module: str, name: str) -> type[PickleOutline]:
 
 
 # The functions with which cloudpickle rebuilds by-value classes. Only the class name matters here.
-_MAKERS: dict[str, Callable[..., Any]] = {
+_CLASS_BUILDERS: dict[str, Callable[..., Any]] = {
     "_make_skeleton_class": lambda kind, name, bases, attributes, *rest: _stub(attributes.get("__module__", ""), name),
     "_make_skeleton_enum": lambda bases, name, qualname, members, module, *rest: _stub(module, qualname),
     "_class_setstate": lambda cls, state: cls,
 }
 
 
-class _Outliner(pickle.Unpickler):
+class _OutlineUnpickler(pickle.Unpickler):
     """Imports only standard library types, so that the result is the same on every node."""
 
     def __init__(self, data: bytes) -> None:
         super().__init__(io.BytesIO(data))
 
     def find_class(self, module: str, name: str) -> Any:
-        if name in _KNOWN.get(module, ()):
+        if name in _STANDARD_TYPES.get(module, ()):
             return super().find_class(module, name)
-        if module == "cloudpickle.cloudpickle" and name in _MAKERS:
-            return _MAKERS[name]
+        if module == "cloudpickle.cloudpickle" and name in _CLASS_BUILDERS:
+            return _CLASS_BUILDERS[name]
         if name == "scalar" and module.startswith("numpy."):
-            return _number
+            return _numpy_scalar
         return _stub(module, name)
 
 
-class _NumberUnpickler(_Outliner):
+class _NumberUnpickler(_OutlineUnpickler):
     """Also unpickles NumPy scalars and arrays, for arithmetic."""
 
     def find_class(self, module: str, name: str) -> Any:
@@ -169,6 +169,6 @@ def _comparable(value: Any) -> Any:
     Values stored by a version without `Sealed` are live objects.
     """
     try:
-        return _Outliner(value.data if type(value) is Sealed else cloudpickle.dumps(value, 5)).load()
+        return _OutlineUnpickler(value.data if type(value) is Sealed else cloudpickle.dumps(value, 5)).load()
     except Exception:  # equal only to identical bytes
         return value

@@ -11,7 +11,7 @@ from rayraft.machine.shards import Shard
 from rayraft.machine.timers import Timers, WithTimers
 
 MAX_FENCES = 100_000  # the least recently used fence is evicted first
-TOKENS_A_SECOND = 1_000_000
+TOKENS_PER_SECOND = 1_000_000
 
 
 class WithServices(NamedTuple):
@@ -37,23 +37,23 @@ class Services:
         self.shard = Shard()
         self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
 
-    def token(self, founded: int) -> int:
+    def next_token(self, bootstrap_time: int) -> int:
         """Return the next token of a group that was bootstrapped at Unix time ``founded``.
 
         Tokens lost with a suffix of the log must not be reissued, so each group starts at a number that its
         predecessors cannot have reached.
         """
-        self._last_token = max(self._last_token + 1, founded * TOKENS_A_SECOND)
+        self._last_token = max(self._last_token + 1, bootstrap_time * TOKENS_PER_SECOND)
         return self._last_token
 
-    def join_fences(self, fences: Mapping[str, int]) -> None:
+    def merge_fences(self, fences: Mapping[str, int]) -> None:
         """Merge the fences that arrive with keys from another shard."""
         for name, token in fences.items():
             self.fences[name] = max(token, self.fences.pop(name, 0))
         while len(self.fences) > MAX_FENCES:
             del self.fences[next(iter(self.fences))]
 
-    def pass_fence(self, name: str, token: int) -> None:
+    def check_fence(self, name: str, token: int) -> None:
         """Record ``token``, or raise StaleFence if an earlier call had a newer one."""
         newest = self.fences.pop(name, 0)
         self.fences[name] = max(newest, token)
@@ -74,7 +74,7 @@ class Services:
     def roll_back(self, checkpoint: tuple[Any, ...]) -> None:
         last, waiting, events, self._last_token = checkpoint
         self.timers.replace(last, waiting)
-        self.feed.cut(events)
+        self.feed.truncate(events)
 
     def wrap(self, saved: Any) -> Any:
         """Wrap the object state ``saved`` with the services' state. Return it unchanged if no service was used."""
@@ -85,7 +85,7 @@ class Services:
             "old": self.feed.old,
             "token": self._last_token,
             "fences": self.fences,
-            "shard": self.shard.stored(),
+            "shard": self.shard.to_snapshot(),
         }
         used = {name: value for name, value in parts.items() if value}
         return WithServices(used, saved) if used else saved
@@ -104,12 +104,12 @@ class Services:
 
     def summary(self) -> tuple[Any, ...]:
         """Return the state that is equal on all nodes, or () if no service was used. Logs contain its digest."""
-        found: tuple[Any, ...] = (self.timers.last, self.timers.summary()) if self.timers.last else ()
+        summary: tuple[Any, ...] = (self.timers.last, self.timers.summary()) if self.timers.last else ()
         if self.feed.last or self._last_token or self.fences:
-            found = *found, "services", self.feed.last, self._last_token, self.fences
+            summary = *summary, "services", self.feed.last, self._last_token, self.fences
         if shard := self.shard.summary():
-            found = *found, "shard", shard
-        return found
+            summary = *summary, "shard", shard
+        return summary
 
     def check(self) -> None:
         self.timers.check()

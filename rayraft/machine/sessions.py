@@ -19,18 +19,18 @@ DEFAULT_TTL_MS = 3_600_000  # part of the protocol, so it must never be a per-re
 class Session(msgspec.Struct, array_like=True):
     applied: int = 0  # the highest applied request number; there are no gaps
     replies: dict[int, bytes] = msgspec.field(default_factory=dict)
-    used: int = 0  # the log time of its creation or its last applied request
+    last_used: int = 0  # the log time of its creation or its last applied request
     ttl: int = DEFAULT_TTL_MS
     confirmed: int = -1  # the client has all replies up to this number; -1 if saved by an older version
-    over: bool = False  # a request went to the wrong shard, so all later ones are rejected too
+    wrong_shard: bool = False  # a request went to the wrong shard, so all later ones are rejected too
 
     @property
     def deadline(self) -> int:
         """The last log time at which the session is alive."""
-        return self.used + self.ttl
+        return self.last_used + self.ttl
 
 
-class Dump(msgspec.Struct, array_like=True):
+class SessionTableSnapshot(msgspec.Struct, array_like=True):
     time: int
     sessions: list[tuple[int, Session]]
 
@@ -50,15 +50,25 @@ class SessionTable:
        sessions.
     """
 
-    __slots__ = ("_alarms", "_kept", "_kept_bytes", "_max_reply_bytes", "_max_sessions", "_sessions", "time")
+    __slots__ = (
+        "_expiry_heap",
+        "_max_reply_bytes",
+        "_max_sessions",
+        "_reply_sizes",
+        "_sessions",
+        "_total_reply_bytes",
+        "time",
+    )
 
     def __init__(self, max_sessions: int = 10_000, max_reply_bytes: int = 64 << 20) -> None:
         self._max_sessions = max_sessions
         self._max_reply_bytes = max_reply_bytes
-        self._kept: dict[int, int] = {}  # session -> size of its cached replies, if any; least recently used first
-        self._kept_bytes = 0
+        self._reply_sizes: dict[
+            int, int
+        ] = {}  # session -> size of its cached replies, if any; least recently used first
+        self._total_reply_bytes = 0
         self._sessions: dict[int, Session] = {}
-        self._alarms: list[tuple[int, int]] = []  # a heap of (time, session)
+        self._expiry_heap: list[tuple[int, int]] = []  # a heap of (time, session)
         self.time = 0
 
     def __len__(self) -> int:
@@ -67,13 +77,13 @@ class SessionTable:
     def advance(self, time: int) -> None:
         """Advance log time, which never moves backward, and expire idle sessions."""
         self.time = max(self.time, time)
-        while self._alarms and self._alarms[0][0] < self.time:
-            session = self._alarms[0][1]
+        while self._expiry_heap and self._expiry_heap[0][0] < self.time:
+            session = self._expiry_heap[0][1]
             known = self._sessions.get(session)
             if known is not None and known.deadline >= self.time:  # used since its heap entry was added
-                heapreplace(self._alarms, (known.deadline, session))
+                heapreplace(self._expiry_heap, (known.deadline, session))
                 continue
-            heappop(self._alarms)
+            heappop(self._expiry_heap)
             self.close(session)
 
     def open(self, session: int, ttl: int = 0) -> None:
@@ -81,16 +91,16 @@ class SessionTable:
 
         It expires ``ttl`` ms of log time after its last use. 0 means `DEFAULT_TTL_MS`.
         """
-        opened = self._sessions[session] = Session(used=self.time, ttl=ttl or DEFAULT_TTL_MS, confirmed=0)
-        heappush(self._alarms, (opened.deadline, session))
+        opened = self._sessions[session] = Session(last_used=self.time, ttl=ttl or DEFAULT_TTL_MS, confirmed=0)
+        heappush(self._expiry_heap, (opened.deadline, session))
         while len(self._sessions) > self._max_sessions:
             self.close(next(iter(self._sessions)))
-        if len(self._alarms) > 2 * self._max_sessions:  # most entries belong to closed sessions
-            self._set_alarms()
+        if len(self._expiry_heap) > 2 * self._max_sessions:  # most entries belong to closed sessions
+            self._rebuild_expiry_heap()
 
     def close(self, session: int) -> bool:
         """Remove a session and return whether it existed. Its stale heap entry is harmless."""
-        self._kept_bytes -= self._kept.pop(session, 0)
+        self._total_reply_bytes -= self._reply_sizes.pop(session, 0)
         return self._sessions.pop(session, None) is not None
 
     def applied(self, session: int) -> int | None:
@@ -98,13 +108,13 @@ class SessionTable:
         known = self._sessions.get(session)
         return None if known is None else known.applied
 
-    def answer(self, header: RequestHeader) -> bytes | None:
+    def reply_without_applying(self, header: RequestHeader) -> bytes | None:
         """Return the reply if the request must not be applied, or None if it is next in its session."""
         known = self._sessions.get(header.session)
         if known is None:
             return reply(Status.SESSION_EXPIRED)
-        if known.over and header.number > known.applied:
-            return reply(Status.ELSEWHERE)
+        if known.wrong_shard and header.number > known.applied:
+            return reply(Status.WRONG_SHARD)
         if header.number == known.applied + 1:
             return None
         if header.number > known.applied:
@@ -112,54 +122,54 @@ class SessionTable:
         # The reply is missing if it was evicted, or if the client confirmed it and this is a late duplicate.
         return known.replies.get(header.number) or reply(Status.SESSION_EXPIRED)
 
-    def end_with(self, session: int) -> bytes:
+    def reject_wrong_shard(self, session: int) -> bytes:
         """Reject a request for another shard's keys, and all later requests in its session. Return the reply.
 
         The client resends them to the owning shard. If this shard applied a later request first, calls on the same key
         could be reordered.
         """
-        self._sessions[session].over = True
-        return reply(Status.ELSEWHERE)
+        self._sessions[session].wrong_shard = True
+        return reply(Status.WRONG_SHARD)
 
     def record(self, header: RequestHeader, answer: bytes) -> None:
         """Cache the reply to an applied request, and drop the replies that the client has confirmed."""
         session = self._sessions.pop(header.session)
         self._sessions[header.session] = session  # move it to the most recently used end
-        session.applied, session.used = header.number, self.time
+        session.applied, session.last_used = header.number, self.time
         session.confirmed = max(session.confirmed, header.answered)
         replies, size = session.replies, len(answer)
         while replies and (first := next(iter(replies))) <= header.answered:  # replies are in request order
             size -= len(replies.pop(first))
         replies[header.number] = answer
-        self._kept[header.session] = self._kept.pop(header.session, 0) + size
-        self._kept_bytes += size
-        if self._kept_bytes > self._max_reply_bytes:
-            self._shed()
+        self._reply_sizes[header.session] = self._reply_sizes.pop(header.session, 0) + size
+        self._total_reply_bytes += size
+        if self._total_reply_bytes > self._max_reply_bytes:
+            self._evict_replies()
 
-    def _shed(self) -> None:
+    def _evict_replies(self) -> None:
         """Evict the replies of the least recently used sessions until the cache fits its limit."""
-        while self._kept_bytes > self._max_reply_bytes and len(self._kept) > 1:
-            oldest = next(iter(self._kept))
-            self._kept_bytes -= self._kept.pop(oldest)
+        while self._total_reply_bytes > self._max_reply_bytes and len(self._reply_sizes) > 1:
+            oldest = next(iter(self._reply_sizes))
+            self._total_reply_bytes -= self._reply_sizes.pop(oldest)
             self._sessions[oldest].replies.clear()
 
     def dump(self) -> bytes:
-        return msgspec.msgpack.encode(Dump(self.time, list(self._sessions.items())))
+        return msgspec.msgpack.encode(SessionTableSnapshot(self.time, list(self._sessions.items())))
 
     def load(self, data: bytes) -> None:
-        dump = msgspec.msgpack.decode(data, type=Dump)
+        dump = msgspec.msgpack.decode(data, type=SessionTableSnapshot)
         self.time, self._sessions = dump.time, dict(dump.sessions)
         for _, known in dump.sessions:
             if known.confirmed < 0:
                 known.confirmed = min(known.replies, default=known.applied + 1) - 1
-        self._kept = {session: _size(known) for session, known in dump.sessions if known.replies}
-        self._kept_bytes = sum(self._kept.values())
-        self._shed()
-        self._set_alarms()
+        self._reply_sizes = {session: _reply_bytes(known) for session, known in dump.sessions if known.replies}
+        self._total_reply_bytes = sum(self._reply_sizes.values())
+        self._evict_replies()
+        self._rebuild_expiry_heap()
 
-    def _set_alarms(self) -> None:
-        self._alarms = [(known.deadline, session) for session, known in self._sessions.items()]
-        heapify(self._alarms)
+    def _rebuild_expiry_heap(self) -> None:
+        self._expiry_heap = [(known.deadline, session) for session, known in self._sessions.items()]
+        heapify(self._expiry_heap)
 
     def digest(self) -> bytes:
         """Return a hash of what is equal on all replicas: which replies a client may retry for, not their bytes.
@@ -168,21 +178,25 @@ class SessionTable:
         node replaying an older log would conclude that it has diverged.
         """
         known = [
-            (session, state.applied, list(range(state.confirmed + 1, state.applied + 1)), state.used, state.ttl)
+            (session, state.applied, list(range(state.confirmed + 1, state.applied + 1)), state.last_used, state.ttl)
             for session, state in self._sessions.items()
         ]
         return hashlib.blake2b(msgspec.msgpack.encode((self.time, known)), digest_size=16).digest()
 
     def check(self) -> None:
         assert len(self._sessions) <= self._max_sessions, "3: the number of sessions is bounded"
-        alarms = {session: time for time, session in self._alarms}
-        kept = {number: _size(session) for number, session in self._sessions.items() if session.replies}
-        assert list(kept.items()) == list(self._kept.items()), "2: reply sizes are tracked in order of use"
-        assert sum(kept.values()) == self._kept_bytes, "2: the total reply size is accurate"
-        assert self._kept_bytes <= self._max_reply_bytes or len(kept) == 1, "2: the reply cache is bounded"
-        assert len(alarms) == len(self._alarms) <= 2 * self._max_sessions + 1, "4: one heap entry per session"
+        alarms = {session: time for time, session in self._expiry_heap}
+        reply_sizes = {number: _reply_bytes(session) for number, session in self._sessions.items() if session.replies}
+        assert list(reply_sizes.items()) == list(self._reply_sizes.items()), (
+            "2: reply sizes are tracked in order of use"
+        )
+        assert sum(reply_sizes.values()) == self._total_reply_bytes, "2: the total reply size is accurate"
+        assert self._total_reply_bytes <= self._max_reply_bytes or len(reply_sizes) == 1, (
+            "2: the reply cache is bounded"
+        )
+        assert len(alarms) == len(self._expiry_heap) <= 2 * self._max_sessions + 1, "4: one heap entry per session"
         for number, session in self._sessions.items():
-            assert session.used <= self.time <= session.deadline, "4: no session outlives its TTL"
+            assert session.last_used <= self.time <= session.deadline, "4: no session outlives its TTL"
             assert alarms[number] <= session.deadline, "4: no heap entry is later than its deadline"
             assert 0 <= session.confirmed <= session.applied, "2: only applied requests are confirmed"
             numbers: list[Any] = sorted(session.replies)
@@ -191,6 +205,6 @@ class SessionTable:
             assert numbers == list(range(session.applied - len(numbers) + 1, session.applied + 1)), "2: no gaps"
 
 
-def _size(session: Session) -> int:
+def _reply_bytes(session: Session) -> int:
     """Return the total size of a session's cached replies."""
     return sum(map(len, session.replies.values()))

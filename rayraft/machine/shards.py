@@ -8,14 +8,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from rayraft.errors import BadCall
-from rayraft.machine.calls import FENCED, decode_item, open_call
+from rayraft.machine.calls import FENCED_CALL, decode_item, load_call
 from rayraft.machine.code.former import Name
 from rayraft.machine.feed import Poll
-from rayraft.machine.routes import SLOTS, Route, at_slots, shard_of_slot, slot_of, tag_of
+from rayraft.machine.routes import SLOTS, Route, shard_of_slot, slot_of, tag_of, values_at_slots
 
-EVERY: Final = "__rayraft_every__"  # wraps a call to all shards: [BROADCAST, last move number, call]
-ONLY_HERE: Final = -1  # as the move number: run the call on whichever keys this shard owns
-LATE: Final = "__rayraft_late__"  # replaces a broadcast call if keys have moved since it was routed
+BROADCAST: Final = "__rayraft_every__"  # wraps a call to all shards: [BROADCAST, last move number, call]
+THIS_SHARD_ONLY: Final = -1  # as the move number: run the call on whichever keys this shard owns
+STALE_BROADCAST: Final = "__rayraft_late__"  # replaces a broadcast call if keys have moved since it was routed
 
 
 class Elsewhere(Exception):
@@ -25,13 +25,13 @@ class Elsewhere(Exception):
     """
 
 
-def refuse() -> None:
+def raise_wrong_shard() -> None:
     raise Elsewhere
 
 
-def for_every(call: bytes, last: int) -> bytes:
+def encode_broadcast(call: bytes, last: int) -> bytes:
     """Wrap an encoded call for all shards. A shard runs it only if ``last`` is the last move that involved it."""
-    return msgspec.msgpack.encode((EVERY, last, call)) if last else call
+    return msgspec.msgpack.encode((BROADCAST, last, call)) if last else call
 
 
 class Exported(NamedTuple):
@@ -51,66 +51,72 @@ class Shard:
     4. A packet is applied or rejected as a whole.
     """
 
-    __slots__ = ("exported", "index", "last", "number", "of", "owned", "table")
+    __slots__ = ("exported", "index", "initial_shard_count", "last_move", "number", "owned", "table")
 
     def __init__(self, stored: Mapping[str, Any] = {}) -> None:
         self.number: int = stored.get("number", 0)
-        self.of: int = stored.get("of", 0)  # the shard count at bootstrap; 0 if the object is not sharded
-        self.last: int = stored.get("last", 0)  # the last move that involved this shard
+        self.initial_shard_count: int = stored.get(
+            "of", 0
+        )  # the shard count at bootstrap; 0 if the object is not sharded
+        self.last_move: int = stored.get("last", 0)  # the last move that involved this shard
         self.owned = bytearray(stored["owned"]) if "owned" in stored else None
         self.exported = Exported(*stored["left"]) if "left" in stored else None
-        self.table: bytes = stored.get("table", b"")  # the routing table (`rayraft.machine.table`); first shard only
-        self.index: Index | None = None
+        self.table: bytes = stored.get(
+            "table", b""
+        )  # the routing table (`rayraft.machine.routing_table`); first shard only
+        self.index: SlotIndex | None = None
 
-    def stored(self) -> dict[str, Any]:
+    def to_snapshot(self) -> dict[str, Any]:
         """Return the state to store in a snapshot."""
-        found: dict[str, Any] = self.summary()
+        state: dict[str, Any] = self.summary()
         if self.exported is not None:
-            found["left"] = tuple(self.exported)
+            state["left"] = tuple(self.exported)
         if self.table:
-            found["table"] = self.table
-        return found
+            state["table"] = self.table
+        return state
 
     def summary(self) -> dict[str, Any]:
         """Return the state that is equal on all nodes. Exported data is omitted because its pickles may differ."""
-        if not self.of:
+        if not self.initial_shard_count:
             return {}
-        found: dict[str, Any] = {"number": self.number, "of": self.of}
-        return found if self.owned is None else {**found, "last": self.last, "owned": bytes(self.owned)}
+        summary: dict[str, Any] = {"number": self.number, "of": self.initial_shard_count}
+        return summary if self.owned is None else {**summary, "last": self.last_move, "owned": bytes(self.owned)}
 
-    def found(self, number: int, of: int, *, empty: bool = False) -> None:
+    def assign(self, number: int, of: int, *, empty: bool = False) -> None:
         """Set the shard number unless it is already set. An ``empty`` shard starts without slots."""
-        if not self.of:
-            self.number, self.of = number, of
+        if not self.initial_shard_count:
+            self.number, self.initial_shard_count = number, of
             self.owned = bytearray(SLOTS) if empty else None
 
     # --- moves --------------------------------------------------------------------------------------------------------
 
-    def begin(self, move: int) -> bool:
+    def begin_move(self, move: int) -> bool:
         """Start a move. Return False if this shard has already taken part in it."""
-        if not self.of:
+        if not self.initial_shard_count:
             raise BadCall("this group is not a shard of a sharded object")
-        if move <= self.last:
+        if move <= self.last_move:
             return False
-        self.know_slots()
+        self.track_ownership()
         return True
 
-    def know_slots(self) -> None:
+    def track_ownership(self) -> None:
         """Start checking the keys of every call against the owned slots."""
         if self.owned is None:
-            self.owned = bytearray(shard_of_slot(slot, self.of) == self.number for slot in range(SLOTS))
+            self.owned = bytearray(
+                shard_of_slot(slot, self.initial_shard_count) == self.number for slot in range(SLOTS)
+            )
 
-    def give(self, move: int, slots: Iterable[int], part: bytes) -> None:
+    def release(self, move: int, slots: Iterable[int], part: bytes) -> None:
         assert self.owned is not None
         for slot in slots:
             self.owned[slot] = False
-        self.last, self.exported = move, Exported(move, part)
+        self.last_move, self.exported = move, Exported(move, part)
 
     def acquire(self, move: int, slots: Iterable[int]) -> None:
         assert self.owned is not None
         for slot in slots:
             self.owned[slot] = True
-        self.last = move
+        self.last_move = move
 
     def has_topics_of(self, poll: Poll) -> bool:
         """Return whether this shard publishes the changes for the poll's key or prefix."""
@@ -118,11 +124,11 @@ class Shard:
             return True
         if poll.exact or tag_of(poll.topic):
             return self.owned is None or bool(self.owned[slot_of(poll.topic)])
-        return not poll.whole or (self.of <= 1 if self.owned is None else False not in self.owned)
+        return not poll.whole or (self.initial_shard_count <= 1 if self.owned is None else False not in self.owned)
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    def select(
+    def check_ownership(
         self,
         calls: list[Any],
         positions: Mapping[str, int],
@@ -143,10 +149,12 @@ class Shard:
                 method = call[0] if type(call) is list and len(call) > 1 else ""
                 if 0 < (position := positions.get(method, 0)) < len(call):
                     keys.append(call[position])
-                elif method == EVERY:
-                    calls[number] = decode_item(call[2]) if call[1] in (self.last, ONLY_HERE) else [LATE]
+                elif method == BROADCAST:
+                    calls[number] = (
+                        decode_item(call[2]) if call[1] in (self.last_move, THIS_SHARD_ONLY) else [STALE_BROADCAST]
+                    )
                 else:
-                    keys += self._open_for_keys(calls, number, routes, names)
+                    keys += self._decode_keys(calls, number, routes, names)
         assert self.owned is not None
         try:
             if self.index is None and all(map(held.__contains__, keys)):  # three times faster than hashing to slots
@@ -154,35 +162,35 @@ class Shard:
         except TypeError:  # the method will reject such a key
             pass
         try:
-            found = at_slots(keys, self.owned)
+            ownership = values_at_slots(keys, self.owned)
         except BadCall:  # the method will reject such a key
             keys = [key for key in keys if isinstance(key, (str, bytes, int))]
-            found = at_slots(keys, self.owned)
-        if False in found:
+            ownership = values_at_slots(keys, self.owned)
+        if False in ownership:
             raise Elsewhere
         if self.index is not None:
             for key in keys:
                 self.index.add(slot_of(key), key)
 
-    def _open_for_keys(
+    def _decode_keys(
         self, calls: list[Any], number: int, routes: Mapping[str, Route], names: Mapping[Name, type]
     ) -> list[Any]:
         """Return the keys of a pickled or multi-key call, and leave the decoded call in ``calls``."""
         try:
-            call = calls[number] = open_call(calls[number], names)
-            if call.method == FENCED:
-                call = open_call(decode_item(call.args[2]), names)
+            call = calls[number] = load_call(calls[number], names)
+            if call.method == FENCED_CALL:
+                call = load_call(decode_item(call.args[2]), names)
         except Exception:  # running the call raises this again for the caller
             return []
         if (route := routes.get(call.method)) is None:
             return []
         keys = route.all_keys(call.args, call.kwargs)
-        if keys is None and self.last and not route.any_time:  # the client is unaware of the moves
+        if keys is None and self.last_move and not route.any_time:  # the client is unaware of the moves
             raise Elsewhere
         return keys or []
 
 
-class Index:
+class SlotIndex:
     """A shard's keys by slot. The index is built incrementally while the shard serves.
 
     1. It contains every key of the object, and possibly some deleted keys.
@@ -190,24 +198,24 @@ class Index:
     """
 
     def __init__(self, keys: Iterable[Any]) -> None:
-        self._unsorted = list(keys)
+        self._unindexed = list(keys)
         self._slots: dict[int, dict[Any, None]] = {}
 
     def add(self, slot: int, key: Any) -> None:
         self._slots.setdefault(slot, {})[key] = None
 
-    def join(self, keys: Iterable[Any]) -> None:
+    def enqueue(self, keys: Iterable[Any]) -> None:
         """Queue keys imported from another shard for indexing."""
-        self._unsorted += keys
+        self._unindexed += keys
 
-    def sort(self, count: int) -> bool:
+    def index_batch(self, count: int) -> bool:
         """Index up to ``count`` more keys. Return whether any remain."""
-        for key in self._unsorted[-count:]:
+        for key in self._unindexed[-count:]:
             self.add(slot_of(key), key)
-        del self._unsorted[-count:]
-        return bool(self._unsorted)
+        del self._unindexed[-count:]
+        return bool(self._unindexed)
 
     def pop_slots(self, slots: Iterable[int]) -> list[Any]:
         """Remove and return the keys in ``slots``."""
-        self.sort(len(self._unsorted) or 1)
+        self.index_batch(len(self._unindexed) or 1)
         return [key for slot in slots for key in self._slots.pop(slot, ())]

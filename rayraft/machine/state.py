@@ -21,7 +21,7 @@ def with_state(cls: type, state: Any) -> Any:
     if state is not None and hasattr(obj, "__setstate__"):
         obj.__setstate__(state)
         return obj
-    attributes, slots = _parts_of(state)
+    attributes, slots = _split_state(state)
     getattr(obj, "__dict__", {}).update(attributes or {})
     for name, value in (slots or {}).items():
         setattr(obj, name, value)
@@ -31,14 +31,14 @@ def with_state(cls: type, state: Any) -> Any:
 def object_state(obj: Any) -> Any:
     """Return the state that pickle would store (``__getstate__``, ``__dict__``, slots), minus query-only caches."""
     cls: type = type(obj)
-    caches = mere_caches(cls)
+    caches = query_only_caches(cls)
     if caches and not caches.isdisjoint(vars(obj)):
-        obj = _without(obj, caches)
+        obj = _copy_without(obj, caches)
     reduced = obj.__reduce_ex__(2)
     return reduced[2] if len(reduced) > 2 else None
 
 
-def _without(obj: Any, names: frozenset[str]) -> Any:
+def _copy_without(obj: Any, names: frozenset[str]) -> Any:
     """Return a shallow copy without ``names``. The state itself cannot be filtered, as it may have any form."""
     copy: Any = object.__new__(type(obj))
     vars(copy).update({name: value for name, value in vars(obj).items() if name not in names})
@@ -48,18 +48,18 @@ def _without(obj: Any, names: frozenset[str]) -> Any:
     return copy
 
 
-def _parts_of(state: Any) -> tuple[Any, Any]:
+def _split_state(state: Any) -> tuple[Any, Any]:
     """Split a result of `object_state` into its attributes and its slots."""
     return state if isinstance(state, tuple) and len(state) == 2 else (state, None)
 
 
 def attributes_in(state: Any) -> dict[str, Any] | None:
     """Return all attributes in a result of `object_state`, or None if ``__getstate__`` gave it another form."""
-    parts = [part or {} for part in _parts_of(state)]
+    parts = [part or {} for part in _split_state(state)]
     return {**parts[0], **parts[1]} if all(isinstance(part, dict) for part in parts) else None
 
 
-def keeps_its_state_itself(cls: type) -> bool:
+def has_custom_state(cls: type) -> bool:
     given = getattr(object, "__getstate__", None)  # every class inherits it since Python 3.11
     return hasattr(cls, "__setstate__") or getattr(cls, "__getstate__", None) is not given
 
@@ -68,21 +68,21 @@ def keeps_its_state_itself(cls: type) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def cached_names(cls: type) -> frozenset[str]:
+def cached_property_names(cls: type) -> frozenset[str]:
     """Return the attribute names of a class's cached properties."""
     names = {name for base in cls.__mro__ for name, member in vars(base).items() if isinstance(member, cached_property)}
     return frozenset(name for name in names if isinstance(inspect.getattr_static(cls, name), cached_property))
 
 
 @lru_cache(maxsize=1024)
-def mere_caches(cls: type) -> frozenset[str]:
+def query_only_caches(cls: type) -> frozenset[str]:
     """Return the cached properties that no command reads, according to the class's bytecode.
 
     They are not part of the state: queries fill them on only one node, and they can be recomputed. A cached property
     that a command reads is kept like any other attribute, because it may hold data that cannot be recomputed. An
     example is `self.orders[number] = order`, where ``orders`` is a cached property that starts as an empty dict.
     """
-    names = cached_names(cls)
+    names = cached_property_names(cls)
     return names - _read_by_commands(cls) if names else names
 
 
@@ -111,4 +111,4 @@ def _read_by(function: FunctionType, cls: type) -> Iterator[str]:
             if instruction.opname.startswith(("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER")):
                 yield str(instruction.argval)
         if "getattr" in code.co_names or "attrgetter" in code.co_names:  # it could read any attribute
-            yield from cached_names(cls)
+            yield from cached_property_names(cls)

@@ -11,8 +11,8 @@ import msgspec
 
 from rayraft.versions import between_versions
 
-OF_LEADER: Final = ("turn", "write", "sync", "followers", "apply")
-OF_FOLLOWER: Final = ("link", "turn", "write", "sync")
+LEADER_SPANS: Final = ("turn", "write", "sync", "followers", "apply")
+FOLLOWER_SPANS: Final = ("link", "turn", "write", "sync")
 _SIZE = struct.Struct("<H")
 
 
@@ -44,9 +44,9 @@ class LeaderSteps(msgspec.Struct, frozen=True, array_like=True):
 
 def average(steps: Sequence[LeaderSteps]) -> LeaderSteps:
     """Return the mean of each span. ``steps`` must not be empty."""
-    turn, write, sync, waiting, apply = (_mean(name, steps) for name in OF_LEADER)
+    turn, write, sync, waiting, apply = (_mean(name, steps) for name in LEADER_SPANS)
     followers = [one.follower for one in steps if one.follower is not None]
-    follower = FollowerSteps(*(_mean(name, followers) for name in OF_FOLLOWER)) if followers else None
+    follower = FollowerSteps(*(_mean(name, followers) for name in FOLLOWER_SPANS)) if followers else None
     return LeaderSteps(turn, write, sync, waiting, apply, follower)
 
 
@@ -54,12 +54,12 @@ def _mean(name: str, steps: Sequence[LeaderSteps] | Sequence[FollowerSteps]) -> 
     return fmean(getattr(one, name) for one in steps)
 
 
-def put_before(steps: LeaderSteps, answer: bytes) -> bytes:
+def prepend_spans(steps: LeaderSteps, answer: bytes) -> bytes:
     encoded = msgspec.msgpack.encode(steps)
     return b"".join((_SIZE.pack(len(encoded)), encoded, answer))
 
 
-def cut_off(answer: bytes) -> tuple[LeaderSteps, bytes]:
+def split_spans(answer: bytes) -> tuple[LeaderSteps, bytes]:
     """Invert `prepend_spans`."""
     (size,) = _SIZE.unpack_from(answer)
     end = _SIZE.size + size

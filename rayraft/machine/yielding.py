@@ -6,7 +6,7 @@ import io
 import pickle
 from typing import Any
 
-STEP = 4 << 20  # bytes per native call
+CHUNK_BYTES = 4 << 20  # bytes per native call
 
 
 class _YieldingStream(io.BytesIO):
@@ -17,20 +17,22 @@ class _YieldingStream(io.BytesIO):
 
     def readinto(self, buffer: Any, /) -> int:
         view, filled = memoryview(buffer), 0
-        while count := super().readinto(view[filled : filled + STEP]):
+        while count := super().readinto(view[filled : filled + CHUNK_BYTES]):
             filled += count
         return filled
 
 
 def stream_of(data: bytes) -> io.BytesIO:
-    return _YieldingStream(data) if len(data) > STEP else io.BytesIO(data)
+    return _YieldingStream(data) if len(data) > CHUNK_BYTES else io.BytesIO(data)
 
 
 def unpickle(data: bytes) -> Any:
-    return pickle.load(_YieldingStream(data)) if len(data) > STEP else pickle.loads(data)
+    return pickle.load(_YieldingStream(data)) if len(data) > CHUNK_BYTES else pickle.loads(data)
 
 
 def contains(data: bytes, part: bytes) -> bool:
-    if len(data) <= STEP:
+    if len(data) <= CHUNK_BYTES:
         return part in data
-    return any(data.find(part, start, start + STEP + len(part)) >= 0 for start in range(0, len(data), STEP))
+    return any(
+        data.find(part, start, start + CHUNK_BYTES + len(part)) >= 0 for start in range(0, len(data), CHUNK_BYTES)
+    )

@@ -59,8 +59,8 @@ class NodeMachine(ObjectMachine):
 
         vars(self).update(apply=refuse, query=refuse)
 
-    def _adopt(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
-        super()._adopt(loaded, upgraded)
+    def _use_class(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
+        super()._use_class(loaded, upgraded)
         if upgraded.version:
             vars(self).pop("apply", None)
             vars(self).pop("query", None)

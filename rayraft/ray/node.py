@@ -170,13 +170,17 @@ class Node(Lifecycle):
     def sharding(self) -> tuple[dict[str, Any], bytes]:
         """Return this group's shard information and its pickled method routes.
 
-        If keys have ever moved, the first shard also includes the routing ``table`` (`rayraft.machine.table`).
+        If keys have ever moved, the first shard also includes the routing ``table`` (`rayraft.machine.routing_table`).
         """
         machine = self._machine
         if machine is None:
             return {}, b""
         shard = machine.services.shard
-        known = {"number": shard.number, "of": shard.of, "table": shard.table} if shard.of else {}
+        known = (
+            {"number": shard.number, "of": shard.initial_shard_count, "table": shard.table}
+            if shard.initial_shard_count
+            else {}
+        )
         return known, cloudpickle.dumps(machine.routes)
 
     def prepare_upgrade(self, packed: bytes) -> int:
@@ -197,7 +201,7 @@ class Node(Lifecycle):
         state, version = _when_not_paused(self, between_turns)
         if stores:
             _check_upgrade_fits(self, len(state))
-            machine.rehearse(state, packed)
+            machine.dry_run_upgrade(state, packed)
         store_founding(self._spec.directory, self._spec.machine)
         expect_upgrades(self._spec.directory)
         self._spec = replace(self._spec, keep_class=True)
@@ -222,7 +226,7 @@ class Node(Lifecycle):
         if machine is None:
             return []
         _check_upgrade_fits(self, 0)
-        return _when_not_paused(self, lambda _: machine.left_behind(packed))
+        return _when_not_paused(self, lambda _: machine.orphaned_classes(packed))
 
     def code(self, modules: Collection[str]) -> Code:
         """Return the code of this node's class. ``modules`` lists the modules that the caller's class uses."""

@@ -11,7 +11,7 @@ import cloudpickle
 
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, StorageError
-from rayraft.machine.parting import check_parts
+from rayraft.machine.parting import check_reshardable
 from rayraft.machine.user_class import plain_class
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
@@ -84,7 +84,7 @@ def restore(
     if spread:
         check_routes(machine, len(files) if shards is None else shards)
     if shards not in (None, len(files)):
-        check_parts(machine)
+        check_reshardable(machine)
     rules = placement_of(placement, allow_colocated=allow_colocated)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, plant=plant)

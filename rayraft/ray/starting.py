@@ -15,7 +15,7 @@ from rayraft.errors import BadConfiguration, NoQuorum
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.lint import faults_warning
-from rayraft.machine.moving import SHARD, TABLE
+from rayraft.machine.shard_commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.ray.cluster import Origin, end_supervisor
 from rayraft.ray.flows import resume_workers
 from rayraft.ray.names import list_groups, shards_in
@@ -183,7 +183,7 @@ def _start_spread(options: StartOptions, shards: int | None, there: int) -> Shar
         part = options.for_shard(number)
         handle = started[number] = _start_group(part, launches.pop(part.name, None))
         client, _ = handle._access.client(options.timeout_s)
-        call = encode_call(SHARD, (number, of, number >= of), {})
+        call = encode_call(ASSIGN_SHARD, (number, of, number >= of), {})
         known: int = client.command(call, options.timeout_s).result()["of"]
         return known
 
@@ -191,7 +191,7 @@ def _start_spread(options: StartOptions, shards: int | None, there: int) -> Shar
         create_actors(range(there))
         of = start_part(0, there)
         client, _ = started[0]._access.client(options.timeout_s)
-        table = stored(client.query(encode_call(TABLE, (), {}), options.timeout_s).result(), of)
+        table = stored(client.query(encode_call(ROUTING_TABLE, (), {}), options.timeout_s).result(), of)
         if shards not in (None, table.groups):
             raise BadConfiguration(
                 f"{name!r} has {table.groups} shards, not {shards}. Start it with shards={table.groups}, then call "

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
     from ray.actor import ActorClass
 
-    from rayraft.machine.table import Table
+    from rayraft.machine.routing_table import Table
     from rayraft.machine.typed import Instance
     from rayraft.ray.cluster import Cluster
 

@@ -6,7 +6,15 @@ import struct
 from collections.abc import Callable, Iterator
 from typing import TypeAlias
 
-from rayraft.machine.requests import LAST, NEW_SESSION, RequestHeader, RequestKey, Status, reply, request_header
+from rayraft.machine.requests import (
+    CLOSE_SESSION,
+    NEW_SESSION,
+    RequestHeader,
+    RequestKey,
+    Status,
+    reply,
+    request_header,
+)
 from rayraft.machine.sessions import SessionTable
 
 Answer: TypeAlias = Callable[[bytes], None]
@@ -47,14 +55,14 @@ class Admission:
             waiting.append(answer)
             return []
         applied = self._sessions.applied(session)
-        if applied is None or session == NEW_SESSION or number == LAST:
+        if applied is None or session == NEW_SESSION or number == CLOSE_SESSION:
             # Only the log can prove that a session has expired, because a deposed leader may not know the newest
             # sessions.
             self.waiting[session, number] = [answer]
             return [request]
         last = max(applied, self._proposed.get(session, 0))  # the highest number known to be in the log
         if number <= last:
-            answer(self._sessions.answer(header) or reply(Status.BUSY))
+            answer(self._sessions.reply_without_applying(header) or reply(Status.BUSY))
             return []
         if number > last + 1:
             self._hold(header, request, answer)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from rayraft.machine.determinism import Evidence
-from rayraft.machine.guard import WATCHED_CALLS
+from rayraft.machine.query_guard import CHECKS_AFTER_DIVERGENCE
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.quorum import UNBOUNDED, majority
 from rayraft.raft.raft import Raft
@@ -214,7 +214,7 @@ class StateCheck:
 
     def _on_queries(self, found: bytes) -> None:
         guard = self._machine.guard
-        told = guard.distrust(found) if found and guard is not None else ""
+        told = guard.flag_queries(found) if found and guard is not None else ""
         if told and self._health.divergence is not None:
             self._health.divergence = replace(self._health.divergence, culprit=told, by_query=True)
 
@@ -231,7 +231,7 @@ class StateCheck:
         suspects = verdict.suspects() if len(set(verdict.digests.values())) > 1 else ()
         is_wrong = own is not None and agreed is not None and own != agreed
         if (is_wrong or suspects) and self._machine.guard is not None:
-            self._machine.guard.check_next(WATCHED_CALLS)
+            self._machine.guard.check_next(CHECKS_AFTER_DIVERGENCE)
         if is_wrong:
             self._health.divergence = Divergence(verdict.index, tuple(sorted({*suspects, id})), True)
             self._halt(HaltReason.DIVERGED, index)
@@ -261,7 +261,7 @@ class StateCheck:
             newest.digests[self._raft.id] = newest.verdict = None
         self.checked = max(self.checked, index)
         if self._health.halted is not None and self._machine.guard is not None:
-            self.digester.begin(QUERIES, self._machine.guard.find_culprits)
+            self.digester.begin(QUERIES, self._machine.guard.find_mutating_queries)
         self.has_work = True
 
     # --- finding the cause --------------------------------------------------------------------------------------------

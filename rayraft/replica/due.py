@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import CommandBatch, encode_batch, encode_due
+from rayraft.machine.requests import CommandBatch, encode_batch, encode_timer_request
 from rayraft.machine.timers import Timers
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -30,25 +30,28 @@ class DueCalls:
         self._log_time, self._liveness = log_time, liveness
         self.timers = machine.services.timers
         self._entry = 0  # index of the last entry proposed here
-        self._nothing_at = (0, 0)  # `Timers.orders` and `Liveness.news` at the last check that found nothing due
+        self._nothing_at = (
+            0,
+            0,
+        )  # `Timers.process_generation` and `Liveness.news` at the last check that found nothing due
         self.next_due = FOREVER  # when to call `propose` again
 
     @property
     def awaited(self) -> list[str]:
         """The processes that have an exit callback and are not known to be dead."""
-        return [one for one in self.timers.ends if one not in self._liveness.over]
+        return [one for one in self.timers.by_process if one not in self._liveness.over]
 
     def process_shows(self, process: str, *, asks: bool) -> None:
         """Record a keepalive from ``process``. ``polling`` is whether it came with a long poll."""
         self._liveness.tick(self._raft.term, self._clock.read())
-        self._liveness.show(process, awaited=process in self.timers.ends, asks=asks)
+        self._liveness.show(process, awaited=process in self.timers.by_process, asks=asks)
 
     def propose(self) -> None:
         """Propose the calls that are due, or set ``next_due``. Call this only on a leader that may propose."""
         raft, now, timers = self._raft, self._clock.turn_start, self.timers
         if raft.log.applied < self._entry <= raft.log.last:
             return
-        if timers.ends:
+        if timers.by_process:
             self._liveness.tick(raft.term, now)
         time = self._log_time.read(now)
         numbers = self._of_ended(timers)
@@ -61,16 +64,16 @@ class DueCalls:
                 return
         elif not numbers:
             return
-        calls = list(map(self._machine.machine.call_due, numbers))
-        batch = CommandBatch(time, [encode_due(calls)] if calls else [], self._log_time.founded, opened=True)
+        calls = list(map(self._machine.machine.encode_timer_call, numbers))
+        batch = CommandBatch(time, [encode_timer_request(calls)] if calls else [], self._log_time.founded, opened=True)
         self._entry = raft.propose([encode_batch(batch)])
 
     def _of_ended(self, timers: Timers) -> list[int]:
         over = self._liveness.over
-        present = timers.orders, self._liveness.news
-        if not timers.ends or not over or present == self._nothing_at:
+        present = timers.process_generation, self._liveness.news
+        if not timers.by_process or not over or present == self._nothing_at:
             return []
-        found = timers.due_at_end(over)
+        found = timers.due_on_exit(over)
         if not found:
             self._nothing_at = present
         return found

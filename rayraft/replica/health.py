@@ -6,7 +6,7 @@ import enum
 from dataclasses import dataclass, field
 
 from rayraft.errors import CommandFailed, StateDiverged
-from rayraft.machine.calls import encode_refusal
+from rayraft.machine.calls import encode_node_error
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.lease import NEVER
 from rayraft.raft.types import NodeId, SnapshotMeta
@@ -55,6 +55,6 @@ class StateHealth:
         assert self.halted is not None
         reason = self.halted.reason
         if reason is HaltReason.STUCK:
-            return reply(Status.FAILED, encode_refusal(CommandFailed(str(self.stuck))))
+            return reply(Status.FAILED, encode_node_error(CommandFailed(str(self.stuck))))
         why = self.divergence if reason is HaltReason.DIVERGED else reason.value
-        return reply(Status.FAILED, encode_refusal(StateDiverged(f"node {self.node} is being rebuilt: {why}")))
+        return reply(Status.FAILED, encode_node_error(StateDiverged(f"node {self.node} is being rebuilt: {why}")))

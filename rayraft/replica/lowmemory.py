@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, BinaryIO, Final, cast
 
-from rayraft.machine.depth import compact_memo, with_room
+from rayraft.machine.recursion import compact_memo, with_deep_stack
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.forked import POLL_EVERY, machine_turn
 from rayraft.replica.headroom import UNLIMITED, headroom, heap_bytes, megabytes, memo_bytes
@@ -40,7 +40,7 @@ def save_in_process(
             with compact_memo() if compact else nullcontext():
                 save(cast(BinaryIO, _Metered(stream, budget, check_cancelled)))
 
-        with_room(lambda: store.save(meta, write))
+        with_deep_stack(lambda: store.save(meta, write))
 
     with machine_turn(check_cancelled):  # nodes in one container must not count on the same headroom
         budget = int(headroom() * FAST_SHARE)

@@ -17,12 +17,12 @@ import msgspec
 
 from rayraft.errors import QueryAborted
 from rayraft.machine.calls import Raised, decode_item, encode_results
-from rayraft.machine.interrupter import Overtime
-from rayraft.machine.oversized import ADVICE, Budget, Oversized, write_results
+from rayraft.machine.interrupter import QueryTimeLimitExceeded
+from rayraft.machine.oversized import PAGINATION_ADVICE, InlineBudget, Oversized, write_results
 from rayraft.machine.pieces import HOLD_SECONDS, PIECE_BYTES, decode_fetch, encode_piece
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply, unpack
-from rayraft.machine.shards import EVERY, Elsewhere
+from rayraft.machine.shards import BROADCAST, Elsewhere
 from rayraft.raft.raft import Raft
 from rayraft.replica.admission import Answer
 from rayraft.replica.clock import TurnClock
@@ -48,7 +48,7 @@ class Question(msgspec.Struct):
     """A packet of queries and the format of its reply."""
 
     packet: bytes
-    elsewhere: Status = Status.ELSEWHERE  # the status to return if another shard owns the keys
+    elsewhere: Status = Status.WRONG_SHARD  # the status to return if another shard owns the keys
     around: tuple[bytes, bytes] | None = None  # the bytes before the size of the results, and after the results
 
     def reply(self, results: bytes) -> bytes:
@@ -148,16 +148,18 @@ class Querying:
             if job.methods and self._is_suspect(job):
                 machine.calls_in(question.packet)
             elif self._forks:
-                return question.reply(machine.interrupter.within(self._limit, machine.query, question.packet, Budget()))
+                return question.reply(
+                    machine.interrupter.run_with_time_limit(self._limit, machine.query, question.packet, InlineBudget())
+                )
             else:
-                return question.reply(machine.query(question.packet, Budget()))
+                return question.reply(machine.query(question.packet, InlineBudget()))
         except Elsewhere:
             return reply(question.elsewhere)
         except msgspec.DecodeError as error:
             return reply(Status.FAILED, f"malformed queries: {error}".encode())
         except Oversized as oversized:
             job.oversized, results = True, oversized.results
-        except Overtime:
+        except QueryTimeLimitExceeded:
             job.slow, job.methods = True, _methods_in(question.packet)
             self._learn(job.methods, _SLOW)
         try:
@@ -199,10 +201,10 @@ class Querying:
         machine, report = self._machine.machine, _NOT_RUN
         if results is None:
             began = time.monotonic()
-            run = partial(machine.results_of, question.packet)
+            run = partial(machine.query_results, question.packet)
             try:
-                results = run() if seconds is None else machine.interrupter.within(seconds, run)
-            except Overtime:
+                results = run() if seconds is None else machine.interrupter.run_with_time_limit(seconds, run)
+            except QueryTimeLimitExceeded:
                 raise TimeoutError(
                     f"it blocked commands for {seconds} s and could not run in a forked process"
                 ) from None
@@ -309,7 +311,9 @@ class Querying:
 
 
 def _aborted(question: Question, why: str) -> bytes:
-    error = Raised.of(QueryAborted(f"the node aborted this query, which is slow or has a large reply: {why}. {ADVICE}"))
+    error = Raised.of(
+        QueryAborted(f"the node aborted this query, which is slow or has a large reply: {why}. {PAGINATION_ADVICE}")
+    )
     return question.reply(encode_results([error] * len(unpack(question.packet))))
 
 
@@ -320,7 +324,7 @@ def _methods_in(packet: bytes) -> frozenset[str]:
         name = ""
         with suppress(Exception):  # a malformed call is reported when it runs
             item = decode_item(call)
-            item = decode_item(item[2]) if type(item) is list and item[0] == EVERY else item
+            item = decode_item(item[2]) if type(item) is list and item[0] == BROADCAST else item
             strings = (value for _, value, _ in pickletools.genops(item)) if type(item) is bytes else item
             name = next(value for value in strings if type(value) is str)
         names.add(name)

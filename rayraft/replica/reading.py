@@ -6,12 +6,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from rayraft.machine.pieces import is_resent, takes_pieces
+from rayraft.machine.pieces import accepts_pieces, is_resent
 from rayraft.machine.requests import (
     Consistency,
     Status,
     consistency_of,
-    is_of_screen,
+    is_monitoring_read,
     not_leader,
     query_header,
     query_packet,
@@ -121,9 +121,9 @@ class Reading:
 
     def run(self, queries: bytes, answer: Answer) -> None:
         """Serve the queries from the current state, or from a later one if they are deferred."""
-        self._counters.reads += not is_of_screen(queries)  # monitoring queries are not counted
+        self._counters.reads += not is_monitoring_read(queries)  # monitoring queries are not counted
         ask = partial(self._question, queries)
-        self._querying.run(ask, answer, pieces=takes_pieces(queries), resent=is_resent(queries))
+        self._querying.run(ask, answer, pieces=accepts_pieces(queries), resent=is_resent(queries))
 
     def _question(self, queries: bytes) -> Question | bytes:
         raft = self._raft
@@ -131,7 +131,7 @@ class Reading:
             return reply(Status.FAILED, b"this node stores no data. Query another node")
         # A follower with a stale state may not have received the keys yet.
         is_old = queries[0] == Consistency.STALE and not raft.is_leader
-        return Question(query_packet(queries), Status.TOO_STALE if is_old else Status.ELSEWHERE)
+        return Question(query_packet(queries), Status.TOO_STALE if is_old else Status.WRONG_SHARD)
 
     def _answer(self, pending: PendingRead, data: bytes) -> None:
         if pending in self._open:  # otherwise it was rejected while the core was confirming it

@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
-from rayraft.machine.calls import PICKLED
+from rayraft.machine.calls import PICKLE_PREFIX
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.pieces import is_fetch
 from rayraft.machine.replicated import ReplicatedMachine
@@ -337,7 +337,9 @@ class Replica:
         admitted: list[bytes] = []
         for taken, (request, answer) in enumerate(requests, 1):
             for entering in self.admission.admit(request, answer):
-                admitted.append(self.machine.only_opened(entering) if PICKLED in entering else entering)
+                admitted.append(
+                    self.machine.reject_unloadable_calls(entering) if PICKLE_PREFIX in entering else entering
+                )
             if self.machine.upgrading:
                 self._requests = requests[taken:]
                 break

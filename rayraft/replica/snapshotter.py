@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import BinaryIO, NamedTuple, Protocol
 
-from rayraft.machine.depth import with_room
+from rayraft.machine.recursion import with_deep_stack
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.forked import LONGEST_WAIT, Copy, CopyFailed, OutOfHeadroom, fork, fork_fits
 from rayraft.replica.headroom import memo_bytes, state_bytes
@@ -64,7 +64,7 @@ class InlineSnapshotter:
 
     def begin(self, meta: SnapshotMeta, save: Save) -> Reader | None:
         try:
-            with_room(lambda: self._store.save(meta, save))
+            with_deep_stack(lambda: self._store.save(meta, save))
         except Exception as error:
             raise SnapshotNotSaved(_failure(meta, f"{type(error).__name__}: {error}")) from error
         self._done = meta
@@ -139,7 +139,7 @@ class ForkSnapshotter(InlineSnapshotter):
             return super().begin(meta, save)
 
         def work() -> bytes:
-            with_room(lambda: self._store.save(meta, save))
+            with_deep_stack(lambda: self._store.save(meta, save))
             return b""
 
         try:

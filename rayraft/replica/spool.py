@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from typing import BinaryIO
 
-from rayraft.machine.oversized import MAX_REPLY
+from rayraft.machine.oversized import MAX_REPLY_BYTES
 from rayraft.replica.forked import Copy, CopyFailed, fork, fork_fits
 from rayraft.replica.pausing import Reader
 
@@ -21,7 +21,7 @@ class Spool:
 
     def __init__(self) -> None:
         """Create the file. Raise OSError on failure."""
-        if hasattr(os, "memfd_create") and fork_fits(MAX_REPLY):
+        if hasattr(os, "memfd_create") and fork_fits(MAX_REPLY_BYTES):
             self._fd = os.memfd_create("rayraft-reply")
         else:
             with tempfile.TemporaryFile(prefix="rayraft-reply-") as file:

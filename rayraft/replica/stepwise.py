@@ -10,8 +10,8 @@ from typing import Any, cast
 
 from rayraft.errors import CommandFailed
 from rayraft.machine.calls import Raised, decode_item, decode_results, encode_call, encode_results
-from rayraft.machine.determinism import describe
-from rayraft.machine.objects import LATER, UPGRADE, ObjectMachine
+from rayraft.machine.determinism import describe_command
+from rayraft.machine.objects import FIRE_TIMER, UPGRADE, ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import RequestKey, decode_batch, pack, request_commands, request_packet, unpack
 from rayraft.raft.types import Entry
@@ -81,13 +81,13 @@ def format_call(call: bytes) -> str:
     """Format a call as Python code, without running any code contained in its pickled arguments."""
     item = decode_item(call)
     if type(item) is not bytes:
-        return describe(call)
+        return describe_command(call)
     try:
         _PlainValues(io.BytesIO(item)).load()
     except Exception:
         names = (value for _, value, _ in pickletools.genops(item) if type(value) is str)
         return f"{next(names, 'a command')}(…)"
-    return describe(call)
+    return describe_command(call)
 
 
 class _PlainValues(pickle.Unpickler):
@@ -100,7 +100,7 @@ class _PlainValues(pickle.Unpickler):
 def _cancel_if_due(machine: ObjectMachine, call: bytes) -> None:
     """Cancel a skipped `rayraft.after` call, which every leader would otherwise propose again."""
     item = decode_item(call)
-    if type(item) is list and item[0] == LATER:
+    if type(item) is list and item[0] == FIRE_TIMER:
         machine.services.timers.pop(item[1])
 
 

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from rayraft.machine.steps import FollowerSteps, LeaderSteps, average, put_before
+from rayraft.machine.steps import FollowerSteps, LeaderSteps, average, prepend_spans
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.ready import Ready
@@ -78,7 +78,7 @@ class Tracing:
         steps = traced.steps(self._clock())
         if sample and traced.synced > traced.arrived:  # otherwise it was rejected
             self._samples.append((traced.committed, steps))
-        answer(data if sample else put_before(steps, data))
+        answer(data if sample else prepend_spans(steps, data))
 
     @property
     def recent(self) -> LeaderSteps | None:

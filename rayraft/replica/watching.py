@@ -10,7 +10,16 @@ from itertools import chain
 
 import msgspec
 
-from rayraft.machine.feed import MAX_NEWS, Feed, News, Numbered, Poll, around_state, decode_poll, encode
+from rayraft.machine.feed import (
+    MAX_RESPONSE_BYTES,
+    Feed,
+    NumberedEvent,
+    Poll,
+    PollResponse,
+    decode_poll,
+    encode,
+    response_envelope,
+)
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
 from rayraft.raft.raft import Raft
@@ -79,7 +88,7 @@ class Watching:
         if process := process_of(poll):
             self._due_calls.process_shows(process, asks=True)
         if not self._services.shard.has_topics_of(poll):
-            answer(reply(Status.ELSEWHERE))
+            answer(reply(Status.WRONG_SHARD))
         elif poll.home != self._home or poll.after < feed.first - 1:
             self._anew(poll, answer)
         elif self._newest.has_news(feed, poll):
@@ -99,17 +108,19 @@ class Watching:
         """Return the query for the current state, together with the matching feed position."""
         position, process = self._services.feed.last, process_of(poll)
         if not self._services.shard.has_topics_of(poll):
-            return reply(Status.ELSEWHERE)
+            return reply(Status.WRONG_SHARD)
         if not (packet := self._machine.scan_packet(poll.topic, exact=poll.exact)):
             return self._encode_news(poll, position, [], b"")
-        return Question(packet, around=around_state(self._home, position, self._trust(process) if process else None))
+        return Question(
+            packet, around=response_envelope(self._home, position, self._trust(process) if process else None)
+        )
 
-    def _encode_news(self, poll: Poll, position: int, events: list[Numbered], state: bytes | None = None) -> bytes:
+    def _encode_news(self, poll: Poll, position: int, events: list[NumberedEvent], state: bytes | None = None) -> bytes:
         process = process_of(poll)
         trust = self._trust(process) if process else None
         old = self._services.feed.old if poll.old else {}
         gone = {number: old[number] for number, _, _ in events if number in old} if old else {}
-        return reply(Status.OK, encode(News(self._home, position, events, state, trust, gone)))
+        return reply(Status.OK, encode(PollResponse(self._home, position, events, state, trust, gone)))
 
     def _trust(self, process: str) -> float:
         """Return the liveness lease, in seconds, to grant a polling process."""
@@ -118,13 +129,13 @@ class Watching:
             return 0.0
         return self._liveness.trust(process, self._clock.read() - leading.lease_start())
 
-    def _news(self, feed: Feed, poll: Poll, events: Iterable[Numbered]) -> bytes:
+    def _news(self, feed: Feed, poll: Poll, events: Iterable[NumberedEvent]) -> bytes:
         """Encode as many events as fit in one response. The next poll gets the rest."""
-        found: list[Numbered] = []
+        found: list[NumberedEvent] = []
         size = 0
         for event in events:
             size += len(event[2] or feed.old.get(event[0], b"")) + len(event[1])
-            if found and size > MAX_NEWS:
+            if found and size > MAX_RESPONSE_BYTES:
                 return self._encode_news(poll, found[-1][0], found)
             found.append(event)
         return self._encode_news(poll, feed.last, found)
@@ -132,12 +143,12 @@ class Watching:
     def publish(self) -> None:
         """Respond to the polls that have new events. Call this after applying entries."""
         services = self._services
-        if services.shard.last != self._last_move:
-            self._last_move = services.shard.last
+        if services.shard.last_move != self._last_move:
+            self._last_move = services.shard.last_move
             for watcher in [*self.waiting]:
                 if not services.shard.has_topics_of(watcher.poll):
                     self._remove(watcher)
-                    watcher.answer(reply(Status.ELSEWHERE))
+                    watcher.answer(reply(Status.WRONG_SHARD))
         if services.feed.last == self._published:
             return
         feed, published = services.feed, self._published
@@ -147,7 +158,7 @@ class Watching:
                 self._remove(watcher)
                 self._anew(watcher.poll, watcher.answer)
             return
-        hits: dict[WaitingPoll, list[Numbered]] = {}
+        hits: dict[WaitingPoll, list[NumberedEvent]] = {}
         for event in feed.since(published):
             for length, prefixes in self._by_prefix.items():
                 for watcher in prefixes.get(event[1][:length], ()):
@@ -175,7 +186,7 @@ class Watching:
 
     def _add(self, watcher: WaitingPoll) -> None:
         if not self.waiting:
-            self._published, self._last_move = self._services.feed.last, self._services.shard.last
+            self._published, self._last_move = self._services.feed.last, self._services.shard.last_move
         self.waiting[watcher] = None
         if process_of(watcher.poll):
             self._shorter[watcher] = None
@@ -213,7 +224,7 @@ def _length(poll: Poll) -> int | None:
     return None if poll.exact else len(poll.topic)
 
 
-def _wanted(poll: Poll, events: Iterable[Numbered]) -> Iterator[Numbered]:
+def _wanted(poll: Poll, events: Iterable[NumberedEvent]) -> Iterator[NumberedEvent]:
     length = _length(poll)
     return (event for event in events if event[1][:length] == poll.topic)
 

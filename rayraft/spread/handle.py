@@ -19,9 +19,9 @@ from rayraft.client.hints import reject_await
 from rayraft.client.results import Packet, Result
 from rayraft.errors import BadCall, ClientClosed, CommandFailed
 from rayraft.machine.arguments import SealedArguments
-from rayraft.machine.routes import Route, at_slots, slot_of, tag_of
-from rayraft.machine.shards import Elsewhere, for_every
-from rayraft.machine.table import MOVING, Table, decode_table, encode_table
+from rayraft.machine.routes import Route, slot_of, tag_of, values_at_slots
+from rayraft.machine.routing_table import MOVING, Table, decode_table, encode_table
+from rayraft.machine.shards import Elsewhere, encode_broadcast
 from rayraft.spread.router import Divisible, Router, Ways
 from rayraft.versions import pickled_as, stored_with
 
@@ -232,7 +232,7 @@ class ShardedMethod:
                     f"{self._name}: its keys are in {len(ways.handles)} shards, but it requires a single shard: {_SAME}"
                 )
             return EveryGroup(self, args, kwargs)
-        owners = at_slots(keys, ways.owners) or {0}
+        owners = values_at_slots(keys, ways.owners) or {0}
         if len(owners) == 1:
             method = self._method(ways, owners.pop())
             if self._in_parts:  # resharding may separate its keys before it arrives
@@ -248,10 +248,10 @@ class ShardedMethod:
             )
         if not self._in_parts:
             raise not_one_step(self._name, len(owners))
-        parts = route.parts(args, kwargs, ways.owners)
+        parts = route.split_by_shard(args, kwargs, ways.owners)
         methods = {number: self._method(ways, number) for number in parts}
         results = [self._send_part(methods[number], *given) for number, given in parts.items()]
-        return AllResults(results, lambda answers: route.joined(self._name, answers, args, kwargs))
+        return AllResults(results, lambda answers: route.merge_results(self._name, answers, args, kwargs))
 
     def _send_part(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
         try:
@@ -339,7 +339,7 @@ class EveryGroup(AllResults):
             router.wait_beyond(ways, method._handle._timeout_s)
         results: list[Result] = []
         for number, joined in enumerate(table.joined):
-            mark = partial(for_every, last=0 if method._route.any_time else joined)
+            mark = partial(encode_broadcast, last=0 if method._route.any_time else joined)
             try:
                 results.append(method._method(ways, number).marked(mark, self._args, self._kwargs))
             except Elsewhere as error:
@@ -352,7 +352,7 @@ class EveryGroup(AllResults):
         if len(answers) == 1 and not late:
             return answers[0]
         if not late:
-            return self._method._route.joined(self._method._name, answers, self._args, self._kwargs)
+            return self._method._route.merge_results(self._method._name, answers, self._args, self._kwargs)
         if self._is_command and late < len(answers) and not self._method._route.any_time:
             raise CommandFailed(
                 f"{self._method._name} took effect in only {len(answers) - late} of {len(answers)} shards, because "

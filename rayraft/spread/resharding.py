@@ -10,8 +10,16 @@ from collections.abc import Callable, Generator
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.machine.moving import FORGET, JOIN, LEAVE, SHARD, SORT, TABLE, is_part
-from rayraft.machine.table import Table, decode_table, encode_table
+from rayraft.machine.routing_table import Table, decode_table, encode_table
+from rayraft.machine.shard_commands import (
+    ASSIGN_SHARD,
+    EXPORT_SLOTS,
+    FINISH_MOVES,
+    IMPORT_SLOTS,
+    INDEX_KEYS,
+    ROUTING_TABLE,
+    is_exported_data,
+)
 
 SORTED_AT_ONCE: Final = 5_000  # keys; blocks a shard for a few milliseconds
 FIRST_SLOTS: Final = 8
@@ -61,7 +69,7 @@ def reshard(
     """
     table = yield from _read(founded)
     for number in range(len(table.joined)):  # first, because this shows whether the class can be split by key
-        while (yield Order(number, SORT, (SORTED_AT_ONCE,))):
+        while (yield Order(number, INDEX_KEYS, (SORTED_AT_ONCE,))):
             pass
     if table.groups != groups:  # before starting shards: an empty shard that the table does not need is stopped
         table = yield from _swap(table, table.resized(groups), founded)
@@ -81,16 +89,16 @@ def reshard(
             if table.move != move:
                 continue  # another process is also executing this plan
         try:
-            part = yield Order(move.source, LEAVE, (move.number, move.slots))
+            part = yield Order(move.source, EXPORT_SLOTS, (move.number, move.slots))
         except BadCall:
             before, table = table, (yield from _read(founded))
             if table.version == before.version:
                 raise
             continue  # another process has finished this move
-        if not is_part(part):
+        if not is_exported_data(part):
             yield from _swap(table, table.cancelled(), founded)
             raise BadCall(part.decode())
-        yield Order(move.target, JOIN, (move.number, move.slots, part))
+        yield Order(move.target, IMPORT_SLOTS, (move.number, move.slots, part))
         table = yield from _swap(table, table.ended(), founded)
         took = clock() - begun
         factor = 2.0 if len(part) < SMALL_PART else min(2.0, MOVE_SECONDS / max(took, 1e-6))
@@ -98,7 +106,7 @@ def reshard(
         on_progress(table)
         yield Pause(took)
     for number in range(len(table.joined)):
-        yield Order(number, FORGET, (table.last,))
+        yield Order(number, FINISH_MOVES, (table.last,))
     if len(table.joined) > groups:
         table = yield from _swap(table, table.without_the_empty(), founded)
     return table
@@ -108,16 +116,16 @@ def _with_new_groups(table: Table, founded: int) -> Steps:
     last_moves, new = [], range(len(table.joined), table.groups)
     yield Start(new)
     for number in new:
-        last_moves.append((yield Order(number, SHARD, (number, founded, True)))["last"])
+        last_moves.append((yield Order(number, ASSIGN_SHARD, (number, founded, True)))["last"])
     return (yield from _swap(table, table.with_groups(last_moves), founded))
 
 
 def _read(founded: int) -> Steps:
-    data: bytes = yield Order(0, TABLE, (-1, b""))  # no table has this version, so nothing is stored
+    data: bytes = yield Order(0, ROUTING_TABLE, (-1, b""))  # no table has this version, so nothing is stored
     return stored(data, founded)
 
 
 def _swap(table: Table, new: Table, founded: int) -> Steps:
     """Compare and swap the routing table. Return the table that is stored afterwards."""
-    data: bytes = yield Order(0, TABLE, (table.version, encode_table(new)))
+    data: bytes = yield Order(0, ROUTING_TABLE, (table.version, encode_table(new)))
     return stored(data, founded)

@@ -18,11 +18,11 @@ from rayraft.client.interrupts import wait_for
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout
-from rayraft.machine.calls import FENCED, Raised, decode_call, encode_call, freeze
-from rayraft.machine.moving import TABLE
+from rayraft.machine.calls import FENCED_CALL, Raised, decode_call, encode_call, freeze
 from rayraft.machine.routes import Route, slot_of
-from rayraft.machine.shards import EVERY, Elsewhere
-from rayraft.machine.table import MOVING, Table
+from rayraft.machine.routing_table import MOVING, Table
+from rayraft.machine.shard_commands import ROUTING_TABLE
+from rayraft.machine.shards import BROADCAST, Elsewhere
 from rayraft.spread.resharding import stored
 
 log = logging.getLogger("rayraft")
@@ -168,7 +168,7 @@ class Router:
         if asker is None or asker[0].closed:
             client = self.ways.handles[0]._access.client(ANSWER_SECONDS)[0].successor(keeps_links=True)
             asker = self._asker = client, client.hold()
-        data = asker[0].query(encode_call(TABLE, (), {}), ANSWER_SECONDS, waits=True).result()
+        data = asker[0].query(encode_call(ROUTING_TABLE, (), {}), ANSWER_SECONDS, waits=True).result()
         table = stored(data, len(self.ways.handles))
         with self._changed:
             if table.version >= self.table.version:
@@ -303,9 +303,9 @@ class Router:
             what = "of this batch" if others else f"of this {name}"
             one.packet.fail(BadCall(f"the keys {what} now belong to several shards, so it had no effect"))
             return
-        parts = route.parts(args, kwargs, owners)
+        parts = route.split_by_shard(args, kwargs, owners)
         calls = {number: Divisible(encode_call(name, *given)) for number, given in parts.items()}
-        packets = split(one.packet, calls, lambda answers: route.joined(name, answers, args, kwargs))
+        packets = split(one.packet, calls, lambda answers: route.merge_results(name, answers, args, kwargs))
         for number, packet in packets.items():
             clients[number].resend(packet, one.reads)
 
@@ -327,11 +327,11 @@ class Router:
 
     def _slots(self, call: bytes) -> frozenset[int] | None:
         name, args, kwargs = decode_call(call)
-        if name == FENCED:
+        if name == FENCED_CALL:
             name, args, kwargs = decode_call(args[2])
         route = self._routes.get(name)
         if route is None:
-            return None if name == EVERY else frozenset()
+            return None if name == BROADCAST else frozenset()
         try:
             keys = route.all_keys(args, kwargs)
             return None if keys is None else frozenset(map(slot_of, keys))

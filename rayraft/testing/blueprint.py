@@ -64,7 +64,7 @@ class Blueprint:
             raise BadConfiguration(
                 f"{self.cls.__name__} cannot be created from args and kwargs: {type(error).__name__}: {error}"
             ) from error
-        machine.check_saves()
+        machine.check_picklable()
         return ReplicatedMachine(machine)
 
     def verify(self, entries: list[Entry], digest: bytes) -> None:

@@ -13,7 +13,7 @@ from queue import Empty, SimpleQueue
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.leader import View
 from rayraft.errors import BadConfiguration, RayraftError, StateDiverged
-from rayraft.machine.moment import MOMENT
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.requests import CommandBatch, Status, encode_batch, reply
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.ready import RaftConfig
@@ -39,11 +39,11 @@ _applying = threading.RLock()  # `MOMENT` is process-wide, so only one replica r
 def as_node() -> Iterator[None]:
     """Let this thread run replica code, then restore the process-wide state that the code changes."""
     with _applying:
-        limit, time = sys.getrecursionlimit(), MOMENT.time
+        limit, time = sys.getrecursionlimit(), APPLY_CONTEXT.time
         try:
             yield
         finally:
-            MOMENT.time = time
+            APPLY_CONTEXT.time = time
             if sys.getrecursionlimit() != limit:
                 sys.setrecursionlimit(limit)
 
@@ -102,7 +102,7 @@ class LocalNode:
             try:
                 with as_node():
                     if self.shutdown_error is None:
-                        MOMENT.time = self._replica.machine.time  # a query may be answered immediately
+                        APPLY_CONTEXT.time = self._replica.machine.time  # a query may be answered immediately
                         work(self._replica)
                         self._turn()
                         timeout = min(max(0.0, self._replica.next_deadline - self._now()), 60.0)
@@ -113,7 +113,7 @@ class LocalNode:
                 self._on_failure(self.shutdown_error)
 
     def _turn(self) -> None:
-        MOMENT.time = self._replica.machine.time
+        APPLY_CONTEXT.time = self._replica.machine.time
         self._replica.turn(self._now())
 
     def _log_time(self) -> int:

@@ -50,7 +50,7 @@ from rayraft.lab.bench.targets import TARGET_NOTE, TARGETS, targets_table
 from rayraft.lab.bench.verifier import Verification
 from rayraft.lab.bench.ycsb import key_name
 from rayraft.machine.routes import shard_of
-from rayraft.machine.steps import OF_FOLLOWER
+from rayraft.machine.steps import FOLLOWER_SPANS
 from rayraft.ray.settings import Settings
 from tests.bench.test_sections import text
 
@@ -103,7 +103,7 @@ def everything(speed: float) -> dict[str, Results]:
     cut = {name: factor * 0.0001 / speed for name, factor in (("p50", 1.0), ("p99", 4.0))}
     around = {
         name: SpanBreakdown(
-            {step: each * place for place, step in enumerate(STEPS, 1)}, dict.fromkeys(OF_FOLLOWER, each)
+            {step: each * place for place, step in enumerate(STEPS, 1)}, dict.fromkeys(FOLLOWER_SPANS, each)
         )
         for name, each in cut.items()
     }

@@ -313,7 +313,7 @@ class FlakyGroup:
             try:
                 answer = reply(Status.OK, self.log.machine.machine.query(query_packet(queries)))
             except Elsewhere:
-                answer = reply(Status.ELSEWHERE)
+                answer = reply(Status.WRONG_SHARD)
             self._answer(done, answer)
 
     def _on_watch(self, term: int, leader: NodeId, done: ReplyCallback) -> None:

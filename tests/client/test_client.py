@@ -24,7 +24,7 @@ from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, CommandTimeout, Overloaded, SessionExpired, TooStale
 from rayraft.machine.calls import encode_call, encode_results, freeze
 from rayraft.machine.pieces import is_resent
-from rayraft.machine.requests import LAST, NEW_SESSION, Status, reply
+from rayraft.machine.requests import CLOSE_SESSION, NEW_SESSION, Status, reply
 from tests.client.support import (
     NODES,
     PATIENCE,
@@ -1304,7 +1304,7 @@ def check_a_client_that_leaves_ends_its_session() -> None:
     with story_in_session() as s:
         s.client.end_session_and_close()
         ending = s.next()
-        assert ending.header == (SESSION, LAST, 0)
+        assert ending.header == (SESSION, CLOSE_SESSION, 0)
         ending.fail()
         s.client.end_session_and_close()
         assert s.endpoints.calls.empty()
@@ -1327,7 +1327,7 @@ def test_what_is_under_way_when_a_client_leaves_fails() -> None:
         s.client.end_session_and_close()
         with pytest.raises(ClientClosed):
             made.result()
-        assert s.next().header == (SESSION, LAST, 0)
+        assert s.next().header == (SESSION, CLOSE_SESSION, 0)
         late.ok()
 
 
@@ -1370,7 +1370,7 @@ def check_a_client_that_nobody_held_for_its_time_leaves() -> None:
     thread = client._thread
     assert thread is not None
     del held
-    assert s.next().header == (SESSION, LAST, 0)
+    assert s.next().header == (SESSION, CLOSE_SESSION, 0)
     thread.join(PATIENCE)
     assert not thread.is_alive()
 

@@ -12,7 +12,7 @@ from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.handle import Handle
 from rayraft.client.trace import STEPS, Trace
 from rayraft.errors import BadConfiguration
-from rayraft.machine.steps import FollowerSteps, LeaderSteps, cut_off, put_before
+from rayraft.machine.steps import FollowerSteps, LeaderSteps, prepend_spans, split_spans
 from tests.client.support import Deferred, Scripted
 from tests.client.test_handle import Store, access_to
 
@@ -90,4 +90,4 @@ def test_what_cannot_take_a_trace_is_refused(handle: Handle) -> None:
 
 
 def test_steps_travel_in_front_of_the_answer() -> None:
-    assert cut_off(put_before(TOLD, b"answer")) == (TOLD, b"answer")
+    assert split_spans(prepend_spans(TOLD, b"answer")) == (TOLD, b"answer")

@@ -12,15 +12,15 @@ import pytest
 from rayraft.client import client as module
 from rayraft.client.node_errors import NodeErrors
 from rayraft.errors import CommandTimeout, DiskFull, NoQuorum, NoSuchGroup, Overloaded
-from rayraft.machine.calls import decode_refusal, encode_refusal
+from rayraft.machine.calls import decode_node_error, encode_node_error
 from rayraft.machine.requests import Status, not_leader, reply
 from tests.client.support import PATIENCE, SESSION, Call, Scripted, Story, story, story_in_session
 
-FULL = reply(Status.FAILED, encode_refusal(DiskFull("the disk of /d is full")))
+FULL = reply(Status.FAILED, encode_node_error(DiskFull("the disk of /d is full")))
 
 
 def test_a_refusal_arrives_as_the_error_it_was() -> None:
-    text, cause = decode_refusal(encode_refusal(DiskFull("the disk of /d is full: make room")))
+    text, cause = decode_node_error(encode_node_error(DiskFull("the disk of /d is full: make room")))
     assert text == "the disk of /d is full: make room"
     assert (type(cause), str(cause)) == (DiskFull, text)
 
@@ -29,13 +29,13 @@ def test_a_refusal_arrives_as_the_error_it_was() -> None:
     "text", ["a malformed request: x", "ValueError: no", "RayraftErrors", "", "annotations: x", "é"]
 )
 def test_a_refusal_that_is_no_error_of_ours_is_told_as_it_is(text: str) -> None:
-    assert decode_refusal(text.encode()) == (text, None)
+    assert decode_node_error(text.encode()) == (text, None)
 
 
 def test_what_a_node_said_itself_stands_while_it_cannot_be_reached() -> None:
     trouble = NodeErrors()
     trouble.record_unreachable(2, ConnectionError())
-    trouble.record_reply(1, reply(Status.FAILED, encode_refusal(DiskFull("full"))))
+    trouble.record_reply(1, reply(Status.FAILED, encode_node_error(DiskFull("full"))))
     trouble.record_unreachable(1, ConnectionError())
     assert str(trouble) == "node 1: full; node 2: unreachable (ConnectionError)"
     trouble.record_reply(1, not_leader(3, 1))
@@ -50,7 +50,7 @@ def test_the_cause_is_what_a_node_says_of_itself() -> None:
     trouble.record_reply(2, not_leader(0, 1))
     assert str(trouble) == "nodes 1 and 2: no known leader"
     assert isinstance(trouble.cause, NoQuorum)
-    trouble.record_reply(3, reply(Status.FAILED, encode_refusal(DiskFull("full"))))
+    trouble.record_reply(3, reply(Status.FAILED, encode_node_error(DiskFull("full"))))
     assert isinstance(trouble.cause, DiskFull)
 
 

@@ -15,8 +15,8 @@ from rayraft.machine.coordination.flows import Scheduling
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.feed import decode_value
-from rayraft.machine.moment import MOMENT
-from rayraft.machine.objects import LATER, ObjectMachine
+from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.objects import FIRE_TIMER, ObjectMachine
 from rayraft.machine.requests import pack
 from tests.machine.support import ask, restored, run, saved
 from tests.stateful import run_machine
@@ -31,7 +31,7 @@ class Model(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        MOMENT.time, MOMENT.founded = 1_000, 0
+        APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time = 1_000, 0
         self.machine = ObjectMachine(Coordinator)
         self.steps: dict[str, list[str]] = {}  # of the runs that are known
         self.kept: set[str] = set()
@@ -44,12 +44,12 @@ class Model(RuleBasedStateMachine):
         self.last = self.seen = 0
 
     def teardown(self) -> None:
-        MOMENT.time = None
+        APPLY_CONTEXT.time = None
 
     @property
     def clock(self) -> float:
-        assert MOMENT.time is not None
-        return 1e9 + MOMENT.time / 1000
+        assert APPLY_CONTEXT.time is not None
+        return 1e9 + APPLY_CONTEXT.time / 1000
 
     def new_ticket(self, process: str) -> str:
         self.last += 1
@@ -184,16 +184,16 @@ class Model(RuleBasedStateMachine):
     def end_process(self, process: str) -> None:
         self.waits = {ticket: name for ticket, name in self.waits.items() if not ticket.startswith(process)}
         self.has = {ticket: name for ticket, name in self.has.items() if not ticket.startswith(process)}
-        for number in self.machine.services.timers.due_at_end([process]):
-            self.machine.apply(pack([encode_call(LATER, (number,), {})]))
+        for number in self.machine.services.timers.due_on_exit([process]):
+            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {})]))
         self.hear()
 
     @rule(seconds=st.sampled_from([0.3, 8.0, 700.0]))
     def pass_time(self, seconds: float) -> None:
-        assert MOMENT.time is not None
-        MOMENT.time += int(seconds * 1000)
-        while due := self.machine.services.timers.due(MOMENT.time):
-            self.machine.apply(pack([encode_call(LATER, (number,), {}) for number in due]))
+        assert APPLY_CONTEXT.time is not None
+        APPLY_CONTEXT.time += int(seconds * 1000)
+        while due := self.machine.services.timers.due(APPLY_CONTEXT.time):
+            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {}) for number in due]))
         self.hear()
 
     # --- what people do -----------------------------------------------------------------------------------------------
@@ -250,7 +250,7 @@ class Lifecycle(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        MOMENT.time, MOMENT.founded = 1_000, 0
+        APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time = 1_000, 0
         self.machine, self.last, self.retention = ObjectMachine(Coordinator), 0, None
 
     teardown, clock = Model.teardown, Model.clock
@@ -315,10 +315,10 @@ class Lifecycle(RuleBasedStateMachine):
         done = {
             name for name, each in ask(self.machine, "runs").items() if each["state"] == "done" and not each["parent"]
         }
-        assert MOMENT.time is not None
-        MOMENT.time += 8000
-        while due := self.machine.services.timers.due(MOMENT.time):
-            self.machine.apply(pack([encode_call(LATER, (number,), {}) for number in due]))
+        assert APPLY_CONTEXT.time is not None
+        APPLY_CONTEXT.time += 8000
+        while due := self.machine.services.timers.due(APPLY_CONTEXT.time):
+            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {}) for number in due]))
         assert done & self.states().keys() == (done if self.retention is None else set())
 
     @invariant()

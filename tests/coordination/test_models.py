@@ -22,8 +22,8 @@ from rayraft.machine.coordination.ledgers import Ledger
 from rayraft.machine.coordination.locks import Line
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.feed import decode_value
-from rayraft.machine.moment import MOMENT
-from rayraft.machine.objects import LATER, ObjectMachine
+from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.objects import FIRE_TIMER, ObjectMachine
 from rayraft.machine.requests import pack
 from tests.coordination.support import Solo
 from tests.machine.support import run
@@ -38,7 +38,7 @@ class Lines(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        MOMENT.time, MOMENT.founded = 1_000, 0
+        APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time = 1_000, 0
         self.machine = ObjectMachine(Coordinator)
         self.line: list[tuple[str, int]] = []  # all who wait
         self.held: dict[str, int] = {}
@@ -48,7 +48,7 @@ class Lines(RuleBasedStateMachine):
         self.seen = 0
 
     def teardown(self) -> None:
-        MOMENT.time = None
+        APPLY_CONTEXT.time = None
 
     def told(self) -> list[tuple[str, Any]]:
         """Return what the object has told processes since the last time."""
@@ -113,8 +113,8 @@ class Lines(RuleBasedStateMachine):
 
     @rule(process=st.sampled_from(PROCESSES))
     def end(self, process: str) -> None:
-        for number in self.machine.services.timers.due_at_end([process]):
-            self.machine.apply(pack([encode_call(LATER, (number,), {})]))
+        for number in self.machine.services.timers.due_on_exit([process]):
+            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {})]))
         self.held = {ticket: amount for ticket, amount in self.held.items() if not ticket.startswith(process)}
         self.line = [each for each in self.line if not each[0].startswith(process)]
         self.expect()

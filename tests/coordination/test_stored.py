@@ -16,7 +16,7 @@ from rayraft.machine.code.modules import use_files
 from rayraft.machine.coordination.pools import Pool
 from rayraft.machine.coordination.registry import KINDS
 from rayraft.machine.coordination.runs import Run
-from rayraft.machine.objects import LATER, UPGRADE, ObjectMachine
+from rayraft.machine.objects import FIRE_TIMER, UPGRADE, ObjectMachine
 from rayraft.machine.requests import pack
 from tests.machine.support import ask, run
 from tests.releases.support import StoredGroup, samples
@@ -55,8 +55,8 @@ def test_it_goes_on_after_an_upgrade(machine: ObjectMachine) -> None:
     assert run(machine, "work", "progress/1", "m/3/c#3") is False
     assert ask(machine, "counts", "progress/1") == {"todo": 0, "doing": 0, "done": 3}
     coordinator.check()
-    for number in machine.services.timers.due_at_end(["m/1/a", "m/2/b"]):
-        machine.apply(pack([encode_call(LATER, (number,), {})]))
+    for number in machine.services.timers.due_on_exit(["m/1/a", "m/2/b"]):
+        machine.apply(pack([encode_call(FIRE_TIMER, (number,), {})]))
     coordinator.check()
 
 

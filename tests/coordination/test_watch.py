@@ -151,7 +151,7 @@ def test_many_changes_come_in_several_answers(store: Solo) -> None:
     watch = rayraft.watch(kv)
     with pytest.raises(TimeoutError):
         watch.next(timeout_s=0.01)
-    kv.put_many({f"{number:03}": bytes(feed.MAX_NEWS // 10) for number in range(35)})
+    kv.put_many({f"{number:03}": bytes(feed.MAX_RESPONSE_BYTES // 10) for number in range(35)})
     assert [key for _, key, _ in seen(watch, 35)] == [f"{number:03}" for number in range(35)]
 
 

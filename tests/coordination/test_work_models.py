@@ -17,8 +17,8 @@ from rayraft.machine.coordination.ledgers import Ledger
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.feed import decode_value
-from rayraft.machine.moment import MOMENT
-from rayraft.machine.objects import LATER, ObjectMachine
+from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.objects import FIRE_TIMER, ObjectMachine
 from rayraft.machine.requests import pack
 from tests.machine.support import ask, restored, run, saved
 from tests.stateful import run_machine
@@ -65,7 +65,7 @@ class Model(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        MOMENT.time, MOMENT.founded = 1_000, 0
+        APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time = 1_000, 0
         self.machine = ObjectMachine(Coordinator)
         self.there: list[Item] = []
         self.has: dict[str, tuple[Item, int]] = {}  # by ticket, with the limit of its worker
@@ -73,12 +73,12 @@ class Model(RuleBasedStateMachine):
         self.last = self.places = self.seen = 0
 
     def teardown(self) -> None:
-        MOMENT.time = None
+        APPLY_CONTEXT.time = None
 
     @property
     def now(self) -> float:
-        assert MOMENT.time is not None
-        return MOMENT.time / 1000
+        assert APPLY_CONTEXT.time is not None
+        return APPLY_CONTEXT.time / 1000
 
     def new_ticket(self, process: str) -> str:
         self.last += 1
@@ -169,8 +169,8 @@ class Model(RuleBasedStateMachine):
 
     @rule(process=st.sampled_from(PROCESSES))
     def end_process(self, process: str) -> None:
-        for number in self.machine.services.timers.due_at_end([process]):
-            self.machine.apply(pack([encode_call(LATER, (number,), {})]))
+        for number in self.machine.services.timers.due_on_exit([process]):
+            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {})]))
         self.line = [asking for asking in self.line if not asking.ticket.startswith(process)]
         for ticket in [ticket for ticket in self.has if ticket.startswith(process)]:
             self.fail(ticket)
@@ -178,10 +178,10 @@ class Model(RuleBasedStateMachine):
 
     @rule(seconds=st.sampled_from([0.31, 0.31, 5.3, 701.7]))
     def pass_time(self, seconds: float) -> None:
-        assert MOMENT.time is not None
-        MOMENT.time += int(seconds * 1000)
-        while due := self.machine.services.timers.due(MOMENT.time):
-            self.machine.apply(pack([encode_call(LATER, (number,), {}) for number in due]))
+        assert APPLY_CONTEXT.time is not None
+        APPLY_CONTEXT.time += int(seconds * 1000)
+        while due := self.machine.services.timers.due(APPLY_CONTEXT.time):
+            self.machine.apply(pack([encode_call(FIRE_TIMER, (number,), {}) for number in due]))
         self.rested()
         self.expect()
 

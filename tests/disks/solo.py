@@ -16,7 +16,7 @@ import msgspec
 
 from rayraft.lab.chaos.sync_errors import fail_next_sync
 from rayraft.machine.calls import encode_call
-from rayraft.machine.requests import Status, encode_opening, encode_request
+from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.ray.node import Node
 from rayraft.ray.process import diskwatch, lifecycle, loop
 from rayraft.ray.spec import NodeSpec, NodeState
@@ -45,7 +45,7 @@ def come_up(spec: NodeSpec) -> Node:
 def write(solo: Node, order: Order) -> None:
     """Add one number after another without end. Repeat those that are refused."""
     nonce = 1
-    while (answer := solo.submit(encode_opening(nonce, 0)))[0] != Status.OK:
+    while (answer := solo.submit(encode_open_session(nonce, 0)))[0] != Status.OK:
         nonce += 1
     session = int.from_bytes(answer[1:], "little")
     for number in itertools.count(1):

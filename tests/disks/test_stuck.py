@@ -12,7 +12,7 @@ import cloudpickle
 import rayraft
 from rayraft.errors import CommandFailed
 from rayraft.machine.calls import decode_results, encode_call, unwrap
-from rayraft.machine.requests import Status, encode_opening, encode_request
+from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.repairs import Repair
 from rayraft.ray.node import Node
@@ -46,7 +46,7 @@ def node_at(directory: str) -> Node:
 def opened(node: Node) -> int:
     """Open a session as soon as the node serves."""
     nonce = iter(range(1, 1_000))
-    answer = wait_until(lambda: (got := node.submit(encode_opening(next(nonce), 0)))[0] == Status.OK and got)
+    answer = wait_until(lambda: (got := node.submit(encode_open_session(next(nonce), 0)))[0] == Status.OK and got)
     return int.from_bytes(answer[1:], "little")
 
 
@@ -81,7 +81,7 @@ def test_a_node_stays_up_at_the_command_that_has_ended_it(tmp_path: Path) -> Non
         assert replica is not None
         assert replica.stuck is not None
         assert replica.stuck.place == (0, 1)
-        assert node.submit(encode_opening(99, 0))[0] == Status.FAILED
+        assert node.submit(encode_open_session(99, 0))[0] == Status.FAILED
         repair = Repair(replica.stuck.index, skipped=replica.stuck.place)
         assert node.order(encode_order(RepairEntry(repair)))[0] == Status.OK
         opened(node)

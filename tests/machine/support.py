@@ -7,7 +7,7 @@ from typing import Any
 
 from hypothesis import settings
 
-from rayraft.machine import depth
+from rayraft.machine import recursion
 from rayraft.machine.calls import decode_results, encode_call, unwrap
 from rayraft.machine.marks import command, query
 from rayraft.machine.objects import ObjectMachine
@@ -29,7 +29,7 @@ def ask(machine: ObjectMachine, method: str, *args: Any, **kwargs: Any) -> Any:
 
 
 def saved(machine: ObjectMachine | ReplicatedMachine) -> bytes:
-    return depth.saved(machine.save)
+    return recursion.save_to_bytes(machine.save)
 
 
 def restored(cls: type, data: bytes, *args: Any) -> ObjectMachine:

@@ -21,7 +21,7 @@ from rayraft.machine.calls import (
     encode_call,
     encode_results,
     freeze,
-    open_call,
+    load_call,
     unwrap,
 )
 from rayraft.machine.requests import pack
@@ -56,7 +56,7 @@ def test_a_call_arrives_as_it_was_made(method: str, args: list[Any], kwargs: dic
 )
 def test_an_argument_keeps_its_value_and_type_however_it_travels(arg: Any) -> None:
     [item] = decode_calls(pack([encode_call("put", (arg,), {})]))
-    [arrived] = open_call(item).args
+    [arrived] = load_call(item).args
     assert (arrived, type(arrived)) == (arg, type(arg))
 
 
@@ -78,7 +78,7 @@ def test_a_result_is_frozen_and_belongs_to_its_caller(result: Any) -> None:
 def test_a_call_of_an_older_log_is_still_understood() -> None:
     """There, each call is a pickle of its own in a list of bytes."""
     older = msgspec.msgpack.encode([pickle.dumps(("put", ("key", 1), {}))])
-    assert [open_call(item) for item in decode_calls(older)] == [("put", ("key", 1), {})]
+    assert [load_call(item) for item in decode_calls(older)] == [("put", ("key", 1), {})]
 
 
 @QUICK

@@ -10,9 +10,9 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadConfiguration
-from rayraft.machine import depth
-from rayraft.machine.depth import depth_of, dumps
+from rayraft.machine import recursion
 from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.recursion import dumps, nesting_depth
 from rayraft.raft.types import SnapshotMeta
 from rayraft.replica.forked import fork
 from rayraft.replica.snapshotter import ForkSnapshotter
@@ -102,19 +102,19 @@ def test_classes_and_functions_travel_by_value_as_with_cloudpickle() -> None:
     value: object = None
     for _ in range(3_000):
         value = Local(value)
-    other = depth.cloudpickle.loads(dumps(value))
+    other = recursion.cloudpickle.loads(dumps(value))
     assert other.inner.call() == 7
     assert type(other) is type(other.inner)
 
 
 def test_without_room_the_depth_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = chain()
-    monkeypatch.setattr(depth, "STACKS", ())
+    monkeypatch.setattr(recursion, "STACK_SIZES", ())
     words = r"the attribute 'first' of Chain has objects nested 20,00\d deep"
     with pytest.raises(BadConfiguration, match=words):
-        machine.check_saves()
+        machine.check_picklable()
 
 
 def test_the_depth_counts_objects() -> None:
-    assert depth_of([[[]]]) == 3
-    assert depth_of(Link(1, Link(2, None))) in (3, 4)  # the numbers are objects, too
+    assert nesting_depth([[[]]]) == 3
+    assert nesting_depth(Link(1, Link(2, None))) in (3, 4)  # the numbers are objects, too

@@ -21,7 +21,7 @@ from rayraft.machine.determinism import Evidence, ReplayedState, check_determini
 from rayraft.machine.requests import (
     CommandBatch,
     encode_batch,
-    encode_opening,
+    encode_open_session,
     encode_request,
     request_header,
     session_id,
@@ -241,7 +241,7 @@ def test_a_process_that_dies_or_hangs_ends_the_search() -> None:
 
 
 def log_of(calls: list[tuple[str, tuple[Any, ...]]]) -> list[Entry]:
-    requests = [encode_opening(1, 1 << 40)]
+    requests = [encode_open_session(1, 1 << 40)]
     session = session_id(request_header(requests[0]).number, index=1, position=0)
     for number, (name, args) in enumerate(calls, 1):
         call = encode_call(name, args, {})
@@ -266,7 +266,7 @@ def test_it_is_found_wherever_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     def replay(work: determinism.ReplayWork, timeout_s: float) -> list[tuple[ReplayedState, ...]]:
         low, high, stride = work.span
         steps = [*range(low + stride, high, stride), high]
-        assert len(steps) <= determinism.PARTS, "each state costs a digest"
+        assert len(steps) <= determinism.DIGESTS_PER_PASS, "each state costs a digest"
         return [tuple(ReplayedState(step, step, "", bytes([step >= place and i])) for i in (0, 1)) for step in steps]
 
     monkeypatch.setattr(determinism, "_replay_twice", replay)

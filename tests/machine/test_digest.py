@@ -102,5 +102,5 @@ def test_large_values_are_hashed_in_place_with_the_same_digest(monkeypatch: pyte
         assert tracemalloc.get_traced_memory()[1] < 100_000
     finally:
         tracemalloc.stop()
-    monkeypatch.setattr("rayraft.machine.digest._MANY", 1 << 60)
+    monkeypatch.setattr("rayraft.machine.digest._STREAMING_THRESHOLD", 1 << 60)
     assert list(map(digest_of, values)) == in_place

@@ -56,10 +56,10 @@ def kinds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(System, "lives", True)
     table = arguments.ValuePickler.dispatch_table
     monkeypatch.setattr(arguments.ValuePickler, "dispatch_table", table.new_child({}))
-    arguments.close_argument(
+    arguments.register_foreign_type(
         Remote, ForeignClass("the handle of a remote", "its name", lambda found: bytes([found.key]))
     )
-    arguments.refuse_argument(Reference, "a reference ends with its process: store the value")
+    arguments.reject_argument_type(Reference, "a reference ends with its process: store the value")
 
 
 def call(machine: ObjectMachine, method: str, *args: Any) -> Any:
@@ -85,7 +85,7 @@ def test_a_command_can_find_the_one_that_it_has_got() -> None:
     call(machine, "note", Remote(1))
     call(machine, "note", Remote(2))
     notes = machine._object.notes
-    again = pickle.loads(arguments.pickled(Remote(1)))
+    again = pickle.loads(arguments.pickle_value(Remote(1)))
     assert again in notes
     assert notes.index(again) == 0
     assert {again: 1}[notes[0]] == 1

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from rayraft.machine import guard
+from rayraft.machine import query_guard
 from rayraft.machine.calls import decode_results, encode_call, unwrap
 from rayraft.machine.marks import command, query
 from rayraft.machine.objects import ObjectMachine
@@ -82,7 +82,7 @@ CALLS: list[tuple[str, tuple[Any, ...], Any]] = [
 def used(machine: ObjectMachine) -> ObjectMachine:
     """Return a machine whose first queries were checked and changed nothing."""
     run(machine, "vote", "ann")
-    for _ in range(guard.FIRST_CALLS + 1):
+    for _ in range(query_guard.INITIAL_CHECKS + 1):
         for name, args in (("votes_for", ("ann",)), ("votes_at", ("here", "ann")), ("total", ())):
             ask(machine, name, *args)
     return machine
@@ -97,7 +97,7 @@ def test_what_a_query_does_to_the_object_is_undone_and_no_answer_shows_it(
 ) -> None:
     machine = used(ObjectMachine(Votes))
     if large:
-        run(machine, "fill", 2 * guard.FEW)
+        run(machine, "fill", 2 * query_guard.SMALL_STATE_ITEMS)
     before = machine.digest()
     with caplog.at_level(logging.WARNING):
         for _ in range(5):
@@ -125,18 +125,18 @@ def test_a_query_that_changes_the_object_late_is_found_by_a_check_among_many() -
     before = machine.digest()
     ask(machine, "votes_at", "here", "bob")  # deep inside, after the first calls were good
     assert machine.digest() != before
-    for number in range(guard.CHECK_EVERY):
+    for number in range(query_guard.CHECK_INTERVAL_PACKETS):
         ask(machine, "votes_at", "here", f"name {number}")
     assert machine.guard is not None
-    assert machine.guard.named == {"votes_at": "by_place"}
+    assert machine.guard.mutating_queries == {"votes_at": "by_place"}
 
 
 def test_queries_that_change_nothing_are_not_named() -> None:
     machine = used(ObjectMachine(Votes))
-    for _ in range(2 * guard.CHECK_EVERY):
+    for _ in range(2 * query_guard.CHECK_INTERVAL_PACKETS):
         ask(machine, "total")
     assert machine.guard is not None
-    assert machine.guard.named == {}
+    assert machine.guard.mutating_queries == {}
     direct: Any = machine._queries["total"]
     assert direct.args == (machine._object.total,), "it is called without a check"
 
@@ -182,7 +182,7 @@ def test_what_is_left_out_of_the_state_is_the_business_of_the_query(caplog: pyte
     assert (Connected.opened, len(machine._object.memo)) == (1, 20)
     assert caplog.records == []
     run(machine, "add", "x")
-    for _ in range(guard.FIRST_CALLS + 1):
+    for _ in range(query_guard.INITIAL_CHECKS + 1):
         ask(machine, "look_up", "x")
     before = machine.digest()
     ask(machine, "look_up", "y")
@@ -265,7 +265,7 @@ def test_what_queries_cache_is_no_part_of_the_state(cls: type[Catalogue]) -> Non
 def test_a_cache_that_no_command_reads_is_kept_until_a_command_removes_it() -> None:
     machine = ObjectMachine(Catalogue)
     run(machine, "add", "Austen", "Emma")
-    for _ in range(guard.FIRST_CALLS + 1):
+    for _ in range(query_guard.INITIAL_CHECKS + 1):
         ask(machine, "find", "Austen")
     made = Catalogue.made
     for _ in range(5):
@@ -319,7 +319,7 @@ def test_what_queries_cache_in_the_objects_of_a_state_does_not_count_when_states
 
 def test_a_malformed_packet_leaves_no_cache_where_a_command_would_find_it() -> None:
     machine = ObjectMachine(Catalogue)
-    for _ in range(guard.FIRST_CALLS + 1):
+    for _ in range(query_guard.INITIAL_CHECKS + 1):
         ask(machine, "lent_to", "Emma")
     with pytest.raises(msgspec.DecodeError):
         machine.query(b"\xc1")

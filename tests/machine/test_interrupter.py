@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.machine.interrupter import Interrupter, Overtime
+from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 
 
 @pytest.fixture
@@ -35,10 +35,10 @@ def test_the_work_between_two_calls_is_not_interrupted(interrupter: Interrupter)
         steps.append("between")
         interrupter.call(steps.append, "second")
 
-    with pytest.raises(Overtime):
-        interrupter.within(0.0, work)
+    with pytest.raises(QueryTimeLimitExceeded):
+        interrupter.run_with_time_limit(0.0, work)
     assert steps == ["first", "between"]
-    assert interrupter.within(0.0, interrupter.call, len, steps) == 2, "the next packet begins anew"
+    assert interrupter.run_with_time_limit(0.0, interrupter.call, len, steps) == 2, "the next packet begins anew"
     assert not interrupter.check()
 
 
@@ -49,6 +49,8 @@ def test_an_import_is_not_interrupted(
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "while_importing", lambda: check_from_another_thread(interrupter), raising=False)
     try:
-        assert interrupter.within(0.0, interrupter.call, importlib.import_module, "slow_to_import").complete
+        assert interrupter.run_with_time_limit(
+            0.0, interrupter.call, importlib.import_module, "slow_to_import"
+        ).complete
     finally:
         sys.modules.pop("slow_to_import", None)

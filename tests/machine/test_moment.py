@@ -10,7 +10,7 @@ import rayraft
 from rayraft.errors import BadCall, StateDiverged, UpgradeFailed
 from rayraft.machine.calls import decode_results, encode_call, unwrap
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.moment import MOMENT
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE, ObjectMachine
 from rayraft.machine.requests import pack
 
@@ -54,7 +54,7 @@ class WithoutEnd:
 
 
 def test_the_plain_class_can_be_tested_without_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MOMENT, "time", None)  # other tests have made nodes in this process
+    monkeypatch.setattr(APPLY_CONTEXT, "time", None)  # other tests have made nodes in this process
     lease = Lease()
     assert lease.take("ann") == pytest.approx(time.time(), abs=60)
     assert lease.holder == "ann"
@@ -62,7 +62,7 @@ def test_the_plain_class_can_be_tested_without_a_group(monkeypatch: pytest.Monke
 
 def test_a_class_that_uses_them_is_deterministic() -> None:
     rayraft.check_determinism(Lease, [("take", ("ann",)), ("take", ("bob",))])
-    assert MOMENT.time is None  # this process is in no group
+    assert APPLY_CONTEXT.time is None  # this process is in no group
     with pytest.raises(StateDiverged, match="call 1 of 1"):
         rayraft.check_determinism(Hasty, [("take", ("ann",))])
 
@@ -88,7 +88,7 @@ def test_a_slip_is_explained(seconds: float, method: object, problem: str) -> No
 
 
 def test_an_upgrade_keeps_the_methods_that_are_still_to_be_called(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MOMENT, "time", 5_000)  # as on a node
+    monkeypatch.setattr(APPLY_CONTEXT, "time", 5_000)  # as on a node
     machine = ObjectMachine(Lease)
     machine.apply(pack([encode_call("take", ("ann",), {})]))
     [result] = decode_results(machine.apply(pack([encode_call(UPGRADE, (0, pack_class(WithoutEnd)), {})])))

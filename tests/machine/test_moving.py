@@ -12,13 +12,21 @@ from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.calls import decode_results, encode_call, unwrap
 from rayraft.machine.feed import Poll
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.moment import MOMENT
-from rayraft.machine.moving import FORGET, JOIN, LEAVE, SHARD, SORT, TABLE, is_part
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import pack
 from rayraft.machine.routes import SLOTS, shard_of_slot, slot_of
-from rayraft.machine.shards import ONLY_HERE, Elsewhere, for_every
-from rayraft.machine.table import MOVING, Table, decode_table, encode_table
+from rayraft.machine.routing_table import MOVING, Table, decode_table, encode_table
+from rayraft.machine.shard_commands import (
+    ASSIGN_SHARD,
+    EXPORT_SLOTS,
+    FINISH_MOVES,
+    IMPORT_SLOTS,
+    INDEX_KEYS,
+    ROUTING_TABLE,
+    is_exported_data,
+)
+from rayraft.machine.shards import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
 from tests.machine.support import ask, restored, run, saved
 
 KEYS = [f"key-{number}" for number in range(30)]
@@ -26,29 +34,31 @@ KEYS = [f"key-{number}" for number in range(30)]
 
 @pytest.fixture(autouse=True)
 def on_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MOMENT, "time", 5_000)
+    monkeypatch.setattr(APPLY_CONTEXT, "time", 5_000)
 
 
 def group(number: int, cls: type = KeyValue) -> ObjectMachine:
     machine = ObjectMachine(cls)
-    run(machine, SHARD, number, 1, number > 0)
+    run(machine, ASSIGN_SHARD, number, 1, number > 0)
     return machine
 
 
 def here(machine: ObjectMachine, method: str, *args: Any) -> Any:
     """Ask about what this group has."""
-    return unwrap(decode_results(machine.query(pack([for_every(encode_call(method, args, {}), ONLY_HERE)])))[0])
+    return unwrap(
+        decode_results(machine.query(pack([encode_broadcast(encode_call(method, args, {}), THIS_SHARD_ONLY)])))[0]
+    )
 
 
 def test_a_part_goes_once_however_often_it_is_ordered() -> None:
     old, new = group(0), group(1)
     run(old, "put_many", dict.fromkeys(KEYS, 1))
     slots = [slot_of(key) for key in KEYS[:10]]
-    part = run(old, LEAVE, 1, slots)
-    assert run(old, LEAVE, 1, slots) == part
-    run(new, JOIN, 1, slots, part)
+    part = run(old, EXPORT_SLOTS, 1, slots)
+    assert run(old, EXPORT_SLOTS, 1, slots) == part
+    run(new, IMPORT_SLOTS, 1, slots, part)
     run(new, "put", KEYS[0], 2)
-    run(new, JOIN, 1, slots, part)
+    run(new, IMPORT_SLOTS, 1, slots, part)
     assert here(new, "get", KEYS[0]) == 2, "what has changed since stays"
     assert (here(old, "count"), here(new, "count")) == (20, 10)
     for machine, theirs in ((old, KEYS[0]), (new, KEYS[20])):
@@ -66,7 +76,7 @@ def test_who_watches_all_keys_is_refused_by_a_group_that_has_some() -> None:
         return [shard.has_topics_of(Poll("", 0, topic, exact=False, **how)) for shard in shards]
 
     assert watched("model/", whole=True) == [True, False]
-    run(new, JOIN, 1, [slot_of("{b}")], run(old, LEAVE, 1, [slot_of("{b}")]))
+    run(new, IMPORT_SLOTS, 1, [slot_of("{b}")], run(old, EXPORT_SLOTS, 1, [slot_of("{b}")]))
     assert watched("model/", whole=True) == [False, False]
     assert watched("model/") == [True, True], "one who looks at a group alone"
     assert watched("{a}/", whole=True) == [True, False]
@@ -77,24 +87,24 @@ def test_a_part_is_kept_until_its_move_is_over() -> None:
     old = group(0)
     run(old, "put_many", dict.fromkeys(KEYS, 1))
     slots = [slot_of(KEYS[0])]
-    part = run(old, LEAVE, 4, slots)
-    run(old, FORGET, 3)  # from somebody who has not seen this move
+    part = run(old, EXPORT_SLOTS, 4, slots)
+    run(old, FINISH_MOVES, 3)  # from somebody who has not seen this move
     old = restored(KeyValue, saved(old))
-    assert run(old, LEAVE, 4, slots) == part
-    run(old, FORGET, 4)
+    assert run(old, EXPORT_SLOTS, 4, slots) == part
+    run(old, FINISH_MOVES, 4)
     with pytest.raises(BadCall, match="move 4 has already completed"):
-        run(old, LEAVE, 4, slots)
+        run(old, EXPORT_SLOTS, 4, slots)
 
 
 def test_a_node_that_was_restored_in_the_middle_gives_the_same() -> None:
     first = group(0)
     run(first, "put_many", dict.fromkeys(KEYS, 1))
-    assert run(first, SORT, 7), "there are more"
+    assert run(first, INDEX_KEYS, 7), "there are more"
     second = restored(KeyValue, saved(first))
     for machine in (first, second):
         run(machine, "put", "later", 1)
         run(machine, "delete", KEYS[3])
-        run(machine, LEAVE, 1, [slot for slot in range(SLOTS) if slot % 2])
+        run(machine, EXPORT_SLOTS, 1, [slot for slot in range(SLOTS) if slot % 2])
     assert first.digest() == second.digest()
     assert here(first, "scan") == here(second, "scan")
 
@@ -104,7 +114,7 @@ def test_keys_take_their_ends_and_versions_along() -> None:
     run(old, "put", "a", 1, ttl=3.0)
     run(old, "put", "b", 1, owned="host/1/x")
     version = run(old, "version", "a")
-    run(new, JOIN, 1, [slot_of("a"), slot_of("b")], run(old, LEAVE, 1, [slot_of("a"), slot_of("b")]))
+    run(new, IMPORT_SLOTS, 1, [slot_of("a"), slot_of("b")], run(old, EXPORT_SLOTS, 1, [slot_of("a"), slot_of("b")]))
     assert not old.services.timers.waiting
     assert sorted(str(later[0]) for later in new.services.timers.waiting.values()) == ["8000", "host/1/x"]
     assert run(new, "version", "a") == version
@@ -134,17 +144,17 @@ def test_what_cannot_go_stays() -> None:
     machine = group(0, Things)
     run(machine, "add", "a", 1)
     machine._object.things["a"] = threading.Lock()
-    assert b"what a Things has of some keys cannot be pickled" in run(machine, LEAVE, 1, [slot_of("a")])
+    assert b"what a Things has of some keys cannot be pickled" in run(machine, EXPORT_SLOTS, 1, [slot_of("a")])
     assert "a" in machine._object.things
     assert "a" in machine._object.names
     del machine._object.things["a"]
     run(machine, "clear_later", "a")
-    reason = run(machine, LEAVE, 2, [slot_of("a")])
+    reason = run(machine, EXPORT_SLOTS, 2, [slot_of("a")])
     assert b"a Things has ordered calls with rayraft.after, which cannot go with its keys" in reason
     machine.services.timers.pop(1)
-    assert run(machine, LEAVE, 2, [slot_of("a")]) == reason, "who repeats the move gets the same answer"
+    assert run(machine, EXPORT_SLOTS, 2, [slot_of("a")]) == reason, "who repeats the move gets the same answer"
     run(machine, "add", "a", 2)
-    assert is_part(run(machine, LEAVE, 3, [slot_of("a")]))
+    assert is_exported_data(run(machine, EXPORT_SLOTS, 3, [slot_of("a")]))
 
 
 def test_a_class_is_told_what_to_add() -> None:
@@ -153,7 +163,7 @@ def test_a_class_is_told_what_to_add() -> None:
         def add(self, name: str) -> None: ...
 
     with pytest.raises(BadConfiguration, match=r'Plain cannot be resharded.*@rayraft.by_key\("items"\)'):
-        run(group(0, Plain), SORT, 10)
+        run(group(0, Plain), INDEX_KEYS, 10)
     with pytest.raises(BadConfiguration, match="by_key takes attribute names"):
         rayraft.by_key()
 
@@ -188,7 +198,7 @@ def test_a_new_table_says_what_the_numbers_of_groups_do() -> None:
 def test_a_table_is_only_replaced_by_who_knows_it() -> None:
     machine = group(0)
     first = Table.first(1).resized(2)
-    assert ask(machine, TABLE) == b""
-    assert run(machine, TABLE, 0, encode_table(first)) == encode_table(first)
-    assert run(machine, TABLE, 0, encode_table(Table.first(1).resized(3))) == encode_table(first)
-    assert ask(machine, TABLE) == encode_table(first)
+    assert ask(machine, ROUTING_TABLE) == b""
+    assert run(machine, ROUTING_TABLE, 0, encode_table(first)) == encode_table(first)
+    assert run(machine, ROUTING_TABLE, 0, encode_table(Table.first(1).resized(3))) == encode_table(first)
+    assert ask(machine, ROUTING_TABLE) == encode_table(first)

@@ -24,13 +24,13 @@ def any_story_of_sessions() -> None:
 
 
 def numbers_may_overtake(patch: pytest.MonkeyPatch) -> None:
-    answer = SessionTable.answer
+    answer = SessionTable.reply_without_applying
 
     def lenient(self: SessionTable, header: RequestHeader) -> bytes | None:
         applied = self.applied(header.session)
         return None if applied is not None and header.number > applied else answer(self, header)
 
-    patch.setattr(SessionTable, "answer", lenient)
+    patch.setattr(SessionTable, "reply_without_applying", lenient)
 
 
 def replies_dropped_too_early(patch: pytest.MonkeyPatch) -> None:
@@ -103,8 +103,8 @@ def times_of_use_left_out_of_the_snapshot(patch: pytest.MonkeyPatch) -> None:
     def load_anew(self: SessionTable, data: bytes) -> None:
         load(self, data)
         for session in self._sessions.values():
-            session.used = self.time + 1000
-        self._set_alarms()
+            session.last_used = self.time + 1000
+        self._rebuild_expiry_heap()
 
     patch.setattr(SessionTable, "load", load_anew)
 
@@ -116,7 +116,7 @@ def times_to_live_left_out_of_the_snapshot(patch: pytest.MonkeyPatch) -> None:
         load(self, data)
         for session in self._sessions.values():
             session.ttl = sessions.DEFAULT_TTL_MS
-        self._set_alarms()
+        self._rebuild_expiry_heap()
 
     patch.setattr(SessionTable, "load", load_with_defaults)
 

@@ -18,7 +18,7 @@ import rayraft
 from rayraft.errors import BadCall, BadConfiguration, CommandFailed
 from rayraft.machine.calls import decode_results, encode_call, encode_tracebacks, unwrap
 from rayraft.machine.marks import RESERVED_NAMES, command, marked_methods, query
-from rayraft.machine.moment import MOMENT
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import MAX_TRACEBACKS, ObjectMachine
 from rayraft.machine.requests import pack
 from tests.machine.support import Journal, ask, restored, run, saved
@@ -78,7 +78,7 @@ def test_wrong_arguments_are_the_callers_error() -> None:
     "item", [b"nonsense", b"", pickle.dumps(3), [], [1], [["deposit"]], {"deposit": 1}, None, ["deposit", "ann", "ten"]]
 )
 def test_what_is_no_call_is_an_error_of_that_call_alone(item: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MOMENT, "opened", False)  # other tests have made nodes in this process
+    monkeypatch.setattr(APPLY_CONTEXT, "leader_unpickled", False)  # other tests have made nodes in this process
     machine, broken_call = ObjectMachine(Ledger), msgspec.msgpack.encode(item)
     broken, sound = decode_results(machine.apply(pack([broken_call, encode_call("deposit", ("ann", 1), {})])))
     assert unwrap(sound) == 1
@@ -579,7 +579,7 @@ class Holder:
 def test_what_can_not_be_pickled_is_named(cls: type, lock: Any, words: str) -> None:
     machine = ObjectMachine(cls, (lock,))
     with pytest.raises(BadConfiguration, match=words):
-        machine.check_saves()
+        machine.check_picklable()
     with pytest.raises(TypeError, match=words):
         saved(machine)
 
@@ -595,4 +595,4 @@ def test_a_disk_that_fails_is_not_taken_for_a_state_that_can_not_be_pickled() ->
 
 def test_what_can_be_pickled_is_let_through() -> None:
     for machine in (ObjectMachine(Slotted, ("none",)), ObjectMachine(Ledger), ObjectMachine(Secretive, ("none",))):
-        machine.check_saves()
+        machine.check_picklable()

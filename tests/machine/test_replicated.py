@@ -18,7 +18,7 @@ from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
     NEW_SESSION,
     Status,
-    encode_opening,
+    encode_open_session,
     encode_request,
     pack,
     request_header,
@@ -82,8 +82,8 @@ def test_a_session_of_another_group_is_not_known() -> None:
     client's.
     """
     old, new = Log(replicated()), Log(replicated())
-    [(_, opened)] = old.commit(encode_opening(7, 0))
-    [(_, again)] = new.commit(encode_opening(8, 0))
+    [(_, opened)] = old.commit(encode_open_session(7, 0))
+    [(_, again)] = new.commit(encode_open_session(8, 0))
     assert opened != again
     theirs, ours = (int.from_bytes(answer[1:], "little") for answer in (opened, again))
     assert new.send(theirs, 1, "note", "of an old process") == bytes([Status.SESSION_EXPIRED])
@@ -94,7 +94,7 @@ def test_a_session_of_another_group_is_not_known() -> None:
 def test_an_opening_that_is_applied_twice_opens_two_sessions() -> None:
     """A late copy must not bring back a session that has ended, or its old commands would be applied again."""
     log = Log(replicated())
-    [(_, one)], [(_, other)] = log.commit(encode_opening(7, 0)), log.commit(encode_opening(7, 0))
+    [(_, one)], [(_, other)] = log.commit(encode_open_session(7, 0)), log.commit(encode_open_session(7, 0))
     assert one != other
 
 
@@ -248,7 +248,7 @@ def check_sessions_expire_by_the_clock_of_the_log(patch: pytest.MonkeyPatch) -> 
         wall = count(start, 3600.0)
         patch.setattr("time.time", lambda wall=wall: next(wall))
         log = Log(replicated())
-        [(_, opened)] = log.commit(encode_opening(1, 500), time=1_000)
+        [(_, opened)] = log.commit(encode_open_session(1, 500), time=1_000)
         brief = int.from_bytes(opened[1:], "little")
         [(_, opened)] = log.commit(encode_request(NEW_SESSION, 2, 0, []), time=1_000)
         lasting = int.from_bytes(opened[1:], "little")

@@ -11,8 +11,8 @@ from rayraft.errors import BadCall
 from rayraft.machine import feed, services
 from rayraft.machine.calls import decode_results, encode_call, encode_fenced, unwrap
 from rayraft.machine.feed import Feed, decode_value, encode_value
-from rayraft.machine.moment import MOMENT
-from rayraft.machine.objects import LATER, ObjectMachine
+from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.objects import FIRE_TIMER, ObjectMachine
 from rayraft.machine.requests import pack
 from tests.machine.support import ask, restored, run, saved
 
@@ -56,8 +56,8 @@ class Desk:
 
 @pytest.fixture(autouse=True)
 def on_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MOMENT, "time", 5_000)
-    monkeypatch.setattr(MOMENT, "founded", 1)
+    monkeypatch.setattr(APPLY_CONTEXT, "time", 5_000)
+    monkeypatch.setattr(APPLY_CONTEXT, "bootstrap_time", 1)
 
 
 def events(machine: ObjectMachine) -> list[tuple[int, str, Any]]:
@@ -70,9 +70,9 @@ def test_the_end_of_a_process_is_a_call_in_the_log() -> None:
     number = run(machine, "sit", "ann")
     run(machine, "sit", "bob")
     assert run(machine, "leave", "bob")
-    assert machine.services.timers.due_at_end(["ann", "bob", "cid"]) == [number]
-    machine.apply(pack([encode_call(LATER, (number,), {})]))
-    assert machine.services.timers.due_at_end(["ann"]) == []
+    assert machine.services.timers.due_on_exit(["ann", "bob", "cid"]) == [number]
+    machine.apply(pack([encode_call(FIRE_TIMER, (number,), {})]))
+    assert machine.services.timers.due_on_exit(["ann"]) == []
     assert events(machine) == [(1, "ann", "sits"), (2, "bob", "sits"), (3, "ann", None)]
     machine.services.check()
 
@@ -104,7 +104,7 @@ def test_what_is_undone_was_never_announced() -> None:
 
 def test_a_fence_lets_nothing_else_through() -> None:
     machine = ObjectMachine(Desk)
-    for call in (encode_call("stand_up", ("ann",), {}), encode_call(LATER, (1,), {})):
+    for call in (encode_call("stand_up", ("ann",), {}), encode_call(FIRE_TIMER, (1,), {})):
         [refused] = decode_results(machine.apply(pack([encode_fenced("lock", 1, call)])))
         with pytest.raises(BadCall, match="no command or query"):
             unwrap(refused)
@@ -114,10 +114,10 @@ def test_fences_are_forgotten_in_the_order_of_their_use(monkeypatch: pytest.Monk
     monkeypatch.setattr(services, "MAX_FENCES", 2)
     found = services.Services()
     for name in ("a", "b", "a", "c"):
-        found.pass_fence(name, 5)
-    found.pass_fence("b", 1)
+        found.check_fence(name, 5)
+    found.check_fence("b", 1)
     with pytest.raises(rayraft.StaleFence):
-        found.pass_fence("c", 1)
+        found.check_fence("c", 1)
 
 
 def test_the_feed_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,8 +137,8 @@ def test_what_was_there_before_is_kept_as_long_as_its_end(monkeypatch: pytest.Mo
     monkeypatch.setattr(feed, "MAX_BYTES", 100)
     found = Feed()
     for topic, old in (("a", bytes(40)), ("b", None), ("c", bytes(40)), ("d", bytes(40))):
-        found.add_end(topic, old)
-    found.cut(3)
+        found.add_deletion(topic, old)
+    found.truncate(3)
     assert found.old == {1: bytes(40), 3: bytes(40)}
     found.add("e", bytes(50))
     found.trim()
@@ -148,9 +148,9 @@ def test_what_was_there_before_is_kept_as_long_as_its_end(monkeypatch: pytest.Mo
 
 def test_what_was_there_before_is_in_snapshots() -> None:
     one, other = services.Services(), services.Services()
-    one.feed.add_end("a", None)
+    one.feed.add_deletion("a", None)
     assert one.wrap("state").used.keys() == {"feed"}, "as without old values"
-    one.feed.add_end("b", encode_value(["old"]))
+    one.feed.add_deletion("b", encode_value(["old"]))
     assert other.unwrap(one.wrap("state")) == "state"
     other.check()
     assert {number: decode_value(data) for number, data in other.feed.old.items()} == {2: ["old"]}
@@ -169,7 +169,7 @@ def test_slips_are_explained() -> None:
 
 
 def test_the_plain_class_can_be_tested_without_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MOMENT, "time", None)
+    monkeypatch.setattr(APPLY_CONTEXT, "time", None)
     desk = Desk()
     assert desk.sit(rayraft.this_process()) == 0
     assert desk.token() < desk.token()

@@ -24,7 +24,7 @@ def ok(session: int, number: int) -> bytes:
 def apply(table: SessionTable, session: int, number: int, answered: int = 0) -> bytes:
     """Handle a request as the log does."""
     header = RequestHeader(session, number, answered)
-    answer = table.answer(header)
+    answer = table.reply_without_applying(header)
     if answer is None:
         answer = ok(session, number)
         table.record(header, answer)
@@ -38,7 +38,7 @@ def test_a_retry_gets_the_first_answer_and_is_not_applied_again() -> None:
     table = SessionTable()
     table.open(5)
     assert apply(table, 5, 1) == ok(5, 1)
-    assert table.answer(RequestHeader(5, 1, 0)) == ok(5, 1)
+    assert table.reply_without_applying(RequestHeader(5, 1, 0)) == ok(5, 1)
     assert table.applied(5) == 1
 
 
@@ -188,13 +188,17 @@ def test_of_too_many_bytes_of_replies_those_of_who_was_silent_for_longest_go() -
         number = (table.applied(session) or 0) + 1
         table.record(RequestHeader(session, number, number - 1), b"four")
         table.check()
-    assert [table.answer(RequestHeader(*key, 0)) for key in ((1, 2), (2, 1), (3, 1))] == [b"four", EXPIRED, b"four"]
+    assert [table.reply_without_applying(RequestHeader(*key, 0)) for key in ((1, 2), (2, 1), (3, 1))] == [
+        b"four",
+        EXPIRED,
+        b"four",
+    ]
     assert apply(table, 2, 2) == ok(2, 2)
     large = reply(Status.OK, bytes(100))
     table.record(RequestHeader(3, 2, 1), large)
     table.check()
-    assert table.answer(RequestHeader(3, 2, 0)) == large, "the last one is kept, however large"
-    assert table.answer(RequestHeader(2, 2, 0)) == EXPIRED
+    assert table.reply_without_applying(RequestHeader(3, 2, 0)) == large, "the last one is kept, however large"
+    assert table.reply_without_applying(RequestHeader(2, 2, 0)) == EXPIRED
 
 
 # --- any story at all -------------------------------------------------------------------------------------------------

@@ -279,9 +279,9 @@ def test_a_hook_that_misses_a_module_stops_the_node_too() -> None:
 def test_a_rehearsal_tells_before_anything_is_logged() -> None:
     machine = full()
     before, state = machine.digest(), machine.pickled_state()
-    machine.rehearse(state, pack_class(Wallet))
+    machine.dry_run_upgrade(state, pack_class(Wallet))
     with pytest.raises(UpgradeFailed, match="butterfingers"):
-        machine.rehearse(state, pack_class(Clumsy))
+        machine.dry_run_upgrade(state, pack_class(Clumsy))
     assert machine.digest() == before
 
 

@@ -10,7 +10,7 @@ from rayraft.machine import yielding
 
 
 def test_steps_change_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(yielding, "STEP", 1_000)
+    monkeypatch.setattr(yielding, "CHUNK_BYTES", 1_000)
     value = [bytes(range(256)) * 1_000, "é" * 100_000, [(number, str(number)) for number in range(20_000)]]
     assert yielding.unpickle(pickle.dumps(value, 5)) == value
     assert all(yielding.contains(bytes(before) + b"mark" + bytes(2_000), b"mark") for before in range(990, 1_010))

@@ -19,7 +19,7 @@ from rayraft.links.link import Link
 from rayraft.machine.calls import decode_results, encode_call
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Status, encode_opening, encode_request
+from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.raft.types import NodeId
 from rayraft.ray.process import loop as loop_module
 from rayraft.ray.process import runtime
@@ -162,7 +162,7 @@ class Caller:
         assert loop.offer is not None
         self.link = Link(loop.offer.accept()[0])
         self._number = 0
-        self._session = int.from_bytes(self._served(encode_opening(1, 60_000)), "little")
+        self._session = int.from_bytes(self._served(encode_open_session(1, 60_000)), "little")
 
     def ask(self, request: bytes, kind: Kind = Kind.SUBMIT) -> bytes:
         """Return the answer. Repeat the request while the node is busy."""

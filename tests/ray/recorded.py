@@ -22,7 +22,7 @@ class Shape:
 
     kind: Kind
     key: Callable[..., str]
-    given: Callable[..., Any] = lambda *_: None
+    argument_value: Callable[..., Any] = lambda *_: None
     answer: Callable[[Any], Any] = unchanged
 
 
@@ -62,7 +62,7 @@ class Recorded:
 
     def _recorded(self, shape: Shape, method: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any) -> Any:
-            ticket = self.recording.begin(self._client, shape.kind, shape.key(*args), shape.given(*args))
+            ticket = self.recording.begin(self._client, shape.kind, shape.key(*args), shape.argument_value(*args))
             answer = method(*args)  # after an error its outcome stays unknown
             self.recording.end(ticket, shape.answer(answer))
             return answer

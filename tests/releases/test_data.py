@@ -15,7 +15,7 @@ from rayraft.machine.code.classes import PYTHON
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.modules import use_files
 from rayraft.machine.requests import Status, encode_request
-from rayraft.machine.sessions import Dump
+from rayraft.machine.sessions import SessionTableSnapshot
 from rayraft.ray.process.hosting.tombstones import has_tombstone
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
@@ -163,7 +163,7 @@ def check_digests(group: StoredGroup, found: dict[str, Any]) -> None:
 def check_repeated_requests(group: StoredGroup, found: dict[str, Any]) -> None:
     """A client that repeats a request after the upgrade gets the first answer again."""
     leader = group.elect()
-    sessions = msgspec.msgpack.decode(leader.machine.sessions.dump(), type=Dump).sessions
+    sessions = msgspec.msgpack.decode(leader.machine.sessions.dump(), type=SessionTableSnapshot).sessions
     assert sessions
     for session, known in sessions:
         answers: list[bytes] = []

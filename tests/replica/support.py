@@ -11,7 +11,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import NEW_SESSION, Consistency, Status, encode_queries, encode_request, pack
-from rayraft.machine.shards import ONLY_HERE, for_every
+from rayraft.machine.shards import THIS_SHARD_ONLY, encode_broadcast
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import AnyMessage, Configuration, InstallSnapshot, InstallSnapshotResponse, NodeId
 from rayraft.replica import Replica, ReplicaConfig, Transport
@@ -215,7 +215,7 @@ def ask(
     """Send a query about what this group has, and return the list that will get its answers."""
     answers: list[bytes] = []
     shard = replica.machine.services.shard
-    call = for_every(encode_call(method, args, {}), ONLY_HERE if shard.last else 0)
+    call = encode_broadcast(encode_call(method, args, {}), THIS_SHARD_ONLY if shard.last_move else 0)
     replica.query(encode_queries(pack([call]), reads, max_age), answers.append)
     return answers
 

@@ -41,7 +41,7 @@ class Door:
     def apply(self) -> bytes:
         """Apply the oldest request of the log."""
         header = request_header(self.log.pop(0))
-        answer = self.table.answer(header)
+        answer = self.table.reply_without_applying(header)
         if answer is None:
             answer = reply(Status.OK, repr(header.key).encode())
             self.table.record(header, answer)

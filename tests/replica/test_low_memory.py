@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 import pytest
 
 import rayraft
-from rayraft.machine import depth
+from rayraft.machine import recursion
 from rayraft.machine.requests import Consistency
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.replica import Replica, compaction, forked, lowmemory, snapshotter
@@ -246,7 +246,9 @@ def test_the_memo_is_compact_only_where_the_fast_one_does_not_fit(
     container.leave(free)
     seen: list[bool] = []
     store = FileSnapshotStore(tmp_path / "snapshots")
-    save_in_process(store, META, lambda _: seen.append(getattr(depth._here, "compact", False)), threading.Event())
+    save_in_process(
+        store, META, lambda _: seen.append(getattr(recursion._thread_state, "compact", False)), threading.Event()
+    )
     assert seen == [compact]
 
 
@@ -257,7 +259,7 @@ def test_a_snapshot_that_does_not_fit_at_all_fails_and_leaves_no_file(
     container.leave(-1)
     store = FileSnapshotStore(tmp_path / "snapshots")
     with pytest.raises(MemoryError, match="Give the node more memory"):
-        save_in_process(store, META, lambda stream: depth.dump([1], stream), threading.Event())
+        save_in_process(store, META, lambda stream: recursion.dump([1], stream), threading.Event())
     assert not list((tmp_path / "snapshots").iterdir())
 
 
@@ -267,9 +269,9 @@ def test_the_compact_memo_gives_the_bytes_of_the_ordinary_one() -> None:
     ring.append((ring, frozenset({"é"}), Tally()))
     value = [shared, shared[::-7], ring[0], ring, bytearray(b"x")]
     compact, ordinary = io.BytesIO(), io.BytesIO()
-    with depth.compact_memo():
-        depth.dump(value, compact)
-    depth._DeepPickler(ordinary, depth.PROTOCOL).dump(value)
+    with recursion.compact_memo():
+        recursion.dump(value, compact)
+    recursion._DeepPickler(ordinary, recursion.PROTOCOL).dump(value)
     assert compact.getvalue() == ordinary.getvalue()
     lists, some, member, cycle, _ = pickle.loads(compact.getvalue())
     assert some[0] is lists[-1]

@@ -152,7 +152,7 @@ def fetched(group: Solo, packet: bytes, *, resent: bool = False) -> list[Any]:
 
 
 def test_a_reply_above_the_limit_fails_alone_and_with_advice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(oversized, "MAX_REPLY", 10_000)
+    monkeypatch.setattr(oversized, "MAX_REPLY_BYTES", 10_000)
     with forking(rayraft.KeyValue) as (group, kv):
         kv.put_many(ITEMS)
         calls = [("count", ()), ("scan", ()), ("scan", ("", -1)), ("get", ("key001",))]
@@ -177,7 +177,7 @@ def test_a_large_initial_state_of_a_watch_is_followed_by_every_change(monkeypatc
 
 
 def test_a_watch_of_one_key_does_not_read_those_that_begin_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(oversized, "MAX_REPLY", 10_000)
+    monkeypatch.setattr(oversized, "MAX_REPLY_BYTES", 10_000)
     with forking(rayraft.KeyValue) as (_, kv):
         kv.put_many({**ITEMS, "key": 1})
         with rayraft.watch(kv, key="key") as watch:

@@ -10,7 +10,7 @@ import pytest
 from rayraft.errors import BadConfiguration, DiskFailed, DiskFull
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command
-from rayraft.machine.requests import NEW_SESSION, OF_SCREEN, Consistency, Status, decode_hint, encode_request
+from rayraft.machine.requests import MONITORING_READ, NEW_SESSION, Consistency, Status, decode_hint, encode_request
 from rayraft.raft.ready import RaftConfig, Role
 from rayraft.raft.types import AppendEntries, InstallSnapshot, SnapshotMeta
 from rayraft.replica import ReplicaConfig
@@ -546,7 +546,7 @@ def test_a_session_is_opened_at_most_once_while_its_request_is_under_way() -> No
 def test_what_a_screen_reads_is_answered_and_not_counted() -> None:
     group = Group()
     leader = group.elect()
-    answers = [ask(leader, "count", max_age=age) for age in (0.0, OF_SCREEN, 0.0, OF_SCREEN)]
+    answers = [ask(leader, "count", max_age=age) for age in (0.0, MONITORING_READ, 0.0, MONITORING_READ)]
     group.until(lambda: all(answers))
     assert [result_of(each) for each in answers] == [0] * 4
     assert leader.status().counters.reads == 2

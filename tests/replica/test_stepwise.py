@@ -14,9 +14,16 @@ from rayraft.errors import CommandFailed
 from rayraft.machine.calls import decode_results, encode_call, unwrap
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command
-from rayraft.machine.objects import LATER, ObjectMachine
+from rayraft.machine.objects import FIRE_TIMER, ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import CommandBatch, Status, encode_batch, encode_due, encode_opening, encode_request
+from rayraft.machine.requests import (
+    CommandBatch,
+    Status,
+    encode_batch,
+    encode_open_session,
+    encode_request,
+    encode_timer_request,
+)
 from rayraft.machine.state import object_state
 from rayraft.raft.types import Entry, EntryKind
 from rayraft.replica.stepwise import apply_call_by_call, call_at, format_call
@@ -41,7 +48,9 @@ def _explode() -> None:
 
 def opened() -> tuple[ReplicatedMachine, int]:
     machine = ReplicatedMachine(ObjectMachine(Shop))
-    [(_, answer)] = machine.apply(Entry(1, 1, EntryKind.COMMAND, encode_batch(CommandBatch(1, [encode_opening(7, 0)]))))
+    [(_, answer)] = machine.apply(
+        Entry(1, 1, EntryKind.COMMAND, encode_batch(CommandBatch(1, [encode_open_session(7, 0)])))
+    )
     return machine, int.from_bytes(answer[1:], "little")
 
 
@@ -101,12 +110,12 @@ def test_a_call_that_was_due_and_is_skipped_is_not_due_any_more() -> None:
         batch = encode_batch(CommandBatch(index * 1_000, [request]))
         apply_call_by_call(machine, Entry(index, 1, EntryKind.COMMAND, batch), skipped, lambda *place: None)
 
-    opening = encode_batch(CommandBatch(1, [encode_opening(7, 0)]))
+    opening = encode_batch(CommandBatch(1, [encode_open_session(7, 0)]))
     [(_, answer)] = machine.apply(Entry(1, 1, EntryKind.COMMAND, opening))
     session = int.from_bytes(answer[1:], "little")
     apply(2, encode_request(session, 1, 0, [encode_call("offer", (name,), {}) for name in "ab"]), set())
     assert offers.services.timers.due(3_000) == [1, 2]
-    apply(3, encode_due([encode_call(LATER, (number,), {}) for number in (1, 2)]), {(0, 0)})
+    apply(3, encode_timer_request([encode_call(FIRE_TIMER, (number,), {}) for number in (1, 2)]), {(0, 0)})
     assert offers.services.timers.due(3_000) == []
     assert object_state(offers._object)["ended"] == ["b"]
 

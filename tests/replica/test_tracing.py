@@ -9,7 +9,7 @@ import pytest
 
 from rayraft.machine.calls import encode_call
 from rayraft.machine.requests import Status, encode_request
-from rayraft.machine.steps import LeaderSteps, cut_off
+from rayraft.machine.steps import LeaderSteps, split_spans
 from rayraft.raft.types import AnyMessage, StepsReport, StepsRequest
 from rayraft.replica import Replica
 from tests.replica.support import Caller, Group, result_of, status_of
@@ -48,7 +48,7 @@ def trace(group: Group, caller: Caller, replica: Replica, value: int) -> tuple[L
     request = encode_request(caller.session, caller.number, 0, [encode_call("put", ("k", value), {})])
     replica.submit_traced(request, answers.append)
     group.until(lambda: answers)
-    steps, answer = cut_off(answers[0])
+    steps, answer = split_spans(answers[0])
     return steps, [answer]
 
 
@@ -127,5 +127,5 @@ def test_a_leader_that_loses_its_office_answers_and_forgets() -> None:
     answers: list[bytes] = []
     leader.submit_traced(encode_request(0, 7, 0, []), answers.append)
     group.until(lambda: answers)
-    assert status_of([cut_off(answers[0])[1]]) is Status.NOT_LEADER
+    assert status_of([split_spans(answers[0])[1]]) is Status.NOT_LEADER
     assert not leader._tracing.active

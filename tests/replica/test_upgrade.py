@@ -69,13 +69,13 @@ def test_a_retry_of_the_upgrade_does_it_once() -> None:
 def test_what_comes_after_an_upgrade_is_opened_by_the_new_class(monkeypatch: pytest.MonkeyPatch) -> None:
     """The old one may have brought modules that the new one lacks, and every node would stop at such a call."""
     opened_by: list[int] = []
-    only_opened = ObjectMachine.only_opened
+    only_opened = ObjectMachine.reject_unloadable_calls
 
     def noted(self: ObjectMachine, packet: bytes) -> bytes:
         opened_by.append(self.version)
         return only_opened(self, packet)
 
-    monkeypatch.setattr(ObjectMachine, "only_opened", noted)
+    monkeypatch.setattr(ObjectMachine, "reject_unloadable_calls", noted)
     group, leader, caller = a_group()
     others = [Caller(group, leader) for _ in range(2)]
     answers = [caller.submit(leader, UPGRADE, 0, pack_class(Wallet))]

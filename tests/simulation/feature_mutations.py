@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import LAST, RequestHeader, Status, reply, request_header
-from rayraft.machine.sessions import Dump, SessionTable
+from rayraft.machine.requests import CLOSE_SESSION, RequestHeader, Status, reply, request_header
+from rayraft.machine.sessions import SessionTable, SessionTableSnapshot
 from rayraft.machine.timers import Timers
 from rayraft.raft import leader as leader_module
 from rayraft.raft import raft as raft_module
@@ -353,7 +353,7 @@ def a_session_is_ended_by_its_leader_alone(patch: Patch) -> None:
 
     def mutant(self: Admission, request: bytes, answer: Answer) -> list[bytes]:
         header = request_header(request)
-        if header.number == LAST:
+        if header.number == CLOSE_SESSION:
             self._sessions.close(header.session)
             answer(reply(Status.OK))
             return []
@@ -368,9 +368,9 @@ def a_session_expires_while_it_is_used(patch: Patch) -> None:
     record = SessionTable.record
 
     def mutant(self: SessionTable, header: RequestHeader, answer: bytes) -> None:
-        used = self._sessions[header.session].used
+        used = self._sessions[header.session].last_used
         record(self, header, answer)
-        self._sessions[header.session].used = used
+        self._sessions[header.session].last_used = used
 
     patch.setattr(SessionTable, "record", mutant)
 
@@ -383,7 +383,7 @@ def snapshot_without_the_time(patch: Patch) -> None:
     """
 
     def dump(self: SessionTable) -> bytes:
-        return msgspec.msgpack.encode(Dump(0, list(self._sessions.items())))
+        return msgspec.msgpack.encode(SessionTableSnapshot(0, list(self._sessions.items())))
 
     patch.setattr(SessionTable, "dump", dump)
 

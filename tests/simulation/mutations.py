@@ -477,7 +477,11 @@ def retry_applied_twice(patch: Patch) -> None:
         return [request]
 
     patch.setattr(Admission, "admit", admit)
-    patch.setattr(SessionTable, "answer", lambda self, header: None if header.session in self._sessions else b"\x01")
+    patch.setattr(
+        SessionTable,
+        "reply_without_applying",
+        lambda self, header: None if header.session in self._sessions else b"\x01",
+    )
 
 
 @mutation
@@ -488,8 +492,8 @@ def retry_gets_a_new_answer(patch: Patch) -> None:
     def mutant(self: SessionTable, header: RequestHeader, answer: bytes) -> None:
         record(self, header, answer)
         dropped = self._sessions[header.session].replies.pop(header.number - 1, b"")
-        self._kept[header.session] -= len(dropped)
-        self._kept_bytes -= len(dropped)
+        self._reply_sizes[header.session] -= len(dropped)
+        self._total_reply_bytes -= len(dropped)
 
     patch.setattr(SessionTable, "record", mutant)
     patch.setattr(SessionTable, "check", lambda self: None)

@@ -72,10 +72,10 @@ class PoorMachine(CheckedMachine):
         finally:
             Provisions.lacks = None
 
-    def only_opened(self, request: bytes) -> bytes:
+    def reject_unloadable_calls(self, request: bytes) -> bytes:
         Provisions.lacks = self._lacks
         try:
-            return super().only_opened(request)
+            return super().reject_unloadable_calls(request)
         finally:
             Provisions.lacks = None
 

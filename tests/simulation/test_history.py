@@ -41,7 +41,7 @@ def test_a_command_applied_twice_is_found_by_the_clients_alone(monkeypatch: pyte
     monkeypatch.setattr(SessionTable, "check", lambda self: None)
     monkeypatch.setattr("rayraft.lab.simulation.world.World.compare_states", lambda self: None)
     MUTATIONS["retry_applied_twice"](monkeypatch)
-    assert SessionTable.answer.__name__ == "<lambda>"  # the bug is in place
+    assert SessionTable.reply_without_applying.__name__ == "<lambda>"  # the bug is in place
     failure = first_failure(simulate, range(LIMIT), seconds=15.0)
     assert failure.violation.name == "linearizable history"
 

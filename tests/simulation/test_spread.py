@@ -9,11 +9,11 @@ import pytest
 
 from rayraft.lab.simulation import Report, SimulationFailed
 from rayraft.lab.simulation.campaign import Setting
-from rayraft.machine import moving
+from rayraft.machine import shard_commands
 from rayraft.machine.requests import Status, reply
 from rayraft.machine.services import Services
 from rayraft.machine.sessions import SessionTable
-from rayraft.machine.shards import Index, Shard
+from rayraft.machine.shards import Shard, SlotIndex
 from tests.simulation.support import first_failure
 
 SEEDS = 12
@@ -63,27 +63,27 @@ def test_a_failure_tells_the_story_of_its_own_group() -> None:
 
 def keys_that_have_come_stay_behind(patch: pytest.MonkeyPatch) -> None:
     """A key that has come from another group does not go on to a third one."""
-    patch.setattr(Index, "join", lambda self, keys: None)
+    patch.setattr(SlotIndex, "enqueue", lambda self, keys: None)
 
 
 def a_move_is_made_twice(patch: pytest.MonkeyPatch) -> None:
     """A part that comes again replaces what has changed since."""
 
     def begin(self: Shard, move: int) -> bool:
-        self.know_slots()
-        return move >= self.last
+        self.track_ownership()
+        return move >= self.last_move
 
-    patch.setattr(Shard, "begin", begin)
+    patch.setattr(Shard, "begin_move", begin)
 
 
 def a_group_takes_any_key(patch: pytest.MonkeyPatch) -> None:
     """Calls are carried out wherever they arrive."""
-    patch.setattr(Shard, "select", lambda self, *packet: None)
+    patch.setattr(Shard, "check_ownership", lambda self, *packet: None)
 
 
 def a_session_goes_on(patch: pytest.MonkeyPatch) -> None:
     """A call that was refused is carried out when it comes once more, and its key is back."""
-    patch.setattr(SessionTable, "end_with", lambda self, session: reply(Status.ELSEWHERE))
+    patch.setattr(SessionTable, "reject_wrong_shard", lambda self, session: reply(Status.WRONG_SHARD))
 
 
 def two_movers_do_not_notice_each_other(patch: pytest.MonkeyPatch) -> None:
@@ -92,7 +92,7 @@ def two_movers_do_not_notice_each_other(patch: pytest.MonkeyPatch) -> None:
             services.shard.table = table
         return services.shard.table
 
-    patch.setattr(moving, "swap_table", swap_table)
+    patch.setattr(shard_commands, "swap_table", swap_table)
 
 
 # The invariants that each breaks. Which one is noticed first depends on the run.

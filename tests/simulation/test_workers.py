@@ -61,7 +61,7 @@ def two_have_the_lock(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_token_comes_twice(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Services, "token", lambda self, founded: 7)
+    patch.setattr(Services, "next_token", lambda self, founded: 7)
 
 
 def a_job_is_done_and_stays(patch: pytest.MonkeyPatch) -> None:

@@ -16,9 +16,9 @@ from rayraft.client.handle import Handle
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.moving import SHARD
+from rayraft.machine.routing_table import Table
+from rayraft.machine.shard_commands import ASSIGN_SHARD
 from rayraft.machine.shards import Shard
-from rayraft.machine.table import Table
 from rayraft.ray.spread.cluster import check_routes
 from rayraft.spread.handle import ShardedHandle, ShardedObject
 from rayraft.spread.resharding import Order, Start, reshard
@@ -96,7 +96,7 @@ class Spread:
         group = FlakyGroup(self._rng.getrandbits(32), machine=self._machine)
         self.groups.append(group)
         self._operators.append(Client(group, CONFIG))
-        self.order(Order(number, SHARD, (number, of, empty)))
+        self.order(Order(number, ASSIGN_SHARD, (number, of, empty)))
 
     def connect(self, number: int) -> Handle:
         return Handle(access_to(Client(self.groups[number], CONFIG)), self)  # type: ignore[arg-type]

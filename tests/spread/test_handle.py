@@ -225,5 +225,5 @@ def test_merge_gets_the_arguments_that_it_asks_for() -> None:
 
     route = Route.of(top, None, None, None, best)
     assert route is not None
-    assert route.joined("top", [[1, 9], [5]], (2,), {}) == [9, 5]
-    assert route.joined("top", [[1, 9], [5]], (), {"count": 1, "least": 3}) == [9]
+    assert route.merge_results("top", [[1, 9], [5]], (2,), {}) == [9, 5]
+    assert route.merge_results("top", [[1, 9], [5]], (), {"count": 1, "least": 3}) == [9]

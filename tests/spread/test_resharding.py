@@ -15,7 +15,7 @@ import rayraft
 from rayraft.client.client import Client
 from rayraft.errors import BadCall, CommandFailed, NoQuorum, RayraftError
 from rayraft.machine.routes import SLOTS, slot_of
-from rayraft.machine.table import MOVING
+from rayraft.machine.routing_table import MOVING
 from rayraft.machine.timers import Timer
 from rayraft.spread.router import Router, Ways
 from tests.ray.support import wait_until

@@ -20,7 +20,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.machine.moment import MOMENT
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.testing import Sandbox, blueprint
 from tests.coordination.support import PATIENCE, Thread, until
 from tests.docs.pages import ROOT, blocks
@@ -258,13 +258,13 @@ def test_it_leaves_the_process_as_it_was() -> None:
             self.items.append(1)
             return len(self.items)
 
-    before, method, threads = (sys.getrecursionlimit(), MOMENT.time), Shared.add, {*threading.enumerate()}
+    before, method, threads = (sys.getrecursionlimit(), APPLY_CONTEXT.time), Shared.add, {*threading.enumerate()}
     with Sandbox() as sandbox:
         shared = sandbox.start(Shared)
         shared.add()
         sandbox.restart()
         assert shared.add() == 2
-    assert (sys.getrecursionlimit(), MOMENT.time) == before
+    assert (sys.getrecursionlimit(), APPLY_CONTEXT.time) == before
     assert (Shared.items, Shared.add) == ([], method)
     until(lambda: {*threading.enumerate()} <= threads)
 

@@ -20,7 +20,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.reads import MONITORING_READS
 from rayraft.coordination.flows import Flows
 from rayraft.errors import NoSuchGroup
-from rayraft.machine.steps import OF_FOLLOWER, OF_LEADER, LeaderSteps
+from rayraft.machine.steps import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.connecting import connect
 from rayraft.ray.names import find_nodes, list_groups
@@ -215,8 +215,8 @@ def _fetch_primitives(handle: Handle) -> dict[str, Any]:
 
 def _breakdown_rows(steps: LeaderSteps) -> list[dict[str, Any]]:
     """Return the latency breakdown of recent commands: the leader's phases, then a follower's concurrent phases."""
-    lanes = [{"who": "leader", "steps": [[PHASE_LABELS[name], getattr(steps, name)] for name in OF_LEADER]}]
+    lanes = [{"who": "leader", "steps": [[PHASE_LABELS[name], getattr(steps, name)] for name in LEADER_SPANS]}]
     if steps.follower is not None:
-        meanwhile = [[PHASE_LABELS[name], getattr(steps.follower, name)] for name in OF_FOLLOWER]
+        meanwhile = [[PHASE_LABELS[name], getattr(steps.follower, name)] for name in FOLLOWER_SPANS]
         lanes.append({"who": "follower (in parallel)", "steps": meanwhile})
     return lanes

@@ -35,7 +35,7 @@ from rayraft.coordination.replay.remote import RemoteCall, attempt_here, launch,
 from rayraft.coordination.replay.results import RecordedResult, StepResult, entry_future, load_outcome
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, CommandFailed, FlowStopped, NonRetryableError
-from rayraft.machine.arguments import PLAIN
+from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code.border import OWN_LOADS
 from rayraft.machine.coordination.retries import LONGEST_REST, backoff
 
@@ -124,7 +124,7 @@ class InlineCall:
         return [each for each in (*self._args, *self._kwargs.values()) if isinstance(each, StepResult)]
 
     def _has_plain_inputs(self) -> bool:
-        return self._step.owner is None and PLAIN.issuperset(map(type, self._args))
+        return self._step.owner is None and PLAIN_TYPES.issuperset(map(type, self._args))
 
     def _prepare(self, values: dict[StepResult, Any]) -> None:
         """Substitute the results of other steps into the arguments, and start watching for mutations."""
@@ -134,7 +134,7 @@ class InlineCall:
         claim = self._claim
         if claim.entry is None or claim.entry.flags & WATCHED:
             inputs = [*self._args, *self._kwargs.values(), *self._run.inputs.captured_by(self._step)]
-            if not PLAIN.issuperset(map(type, inputs)):
+            if not PLAIN_TYPES.issuperset(map(type, inputs)):
                 outer = self._run.inputs.outer_cells
                 self._watch = ArgumentWatch(claim.covered, inputs, outer, snapshots=claim.entry is None)
 

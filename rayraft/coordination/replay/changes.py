@@ -24,7 +24,7 @@ from uuid import UUID
 from rayraft.coordination.replay.classes import Classes, ClassPickler
 from rayraft.coordination.replay.identity import attributes_of, has_own_attributes, stable_value
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.machine.arguments import PLAIN
+from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.digest import digest_of
 
 Path: TypeAlias = tuple[Any, ...]  # the path from the step's inputs to an object
@@ -67,7 +67,7 @@ class ArgumentWatch:
 
     def _walk(self, pending: list[tuple[int, Any, Any]], snapshots: bool) -> None:
         for parent, place, value in pending:  # the list grows during iteration
-            if type(value) in PLAIN or id(value) in self._outer_cells:
+            if type(value) in PLAIN_TYPES or id(value) in self._outer_cells:
                 continue
             if callable(value) and (reached := _captured_objects(value)) is not None:
                 self._callbacks += [(parent, (place, at), each) for at, each in enumerate(reached)]
@@ -124,7 +124,7 @@ class ArgumentWatch:
             if kind != OPAQUE and any(id(value) in rival for rival in self.concurrent_nodes):
                 raise Unreplayable(f"a step in another thread used the same {name}")
             for key, new in [*change[1].items()] if kind in (ATTRIBUTES, CELL) else ():
-                if _content_kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN and id(new) not in self.nodes:
+                if _content_kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN_TYPES and id(new) not in self.nodes:
                     try:
                         classes.dumps(new)
                     except Exception:
@@ -183,8 +183,8 @@ class _AliasPickler(ClassPickler):
 def _mutable_children(
     parent: int, values: Iterable[Any], pairs: Iterable[tuple[Any, Any]]
 ) -> Iterator[tuple[int, Any, Any]]:
-    if not PLAIN.issuperset(map(type, values)):
-        yield from ((parent, place, value) for place, value in pairs if type(value) not in PLAIN)
+    if not PLAIN_TYPES.issuperset(map(type, values)):
+        yield from ((parent, place, value) for place, value in pairs if type(value) not in PLAIN_TYPES)
 
 
 def _captured_objects(callback: Any) -> list[Any] | None:

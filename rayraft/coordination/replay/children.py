@@ -17,7 +17,7 @@ from rayraft.coordination.replay.execution import EFFECT, WAIT, Claim
 from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.errors import BadCall
-from rayraft.machine.arguments import pickled
+from rayraft.machine.arguments import pickle_value
 
 if TYPE_CHECKING:
     from rayraft.coordination.flow import Flow
@@ -63,7 +63,7 @@ def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall)
         return entry if sent else None
 
     if claim.entry is None:
-        run.record_soon(claim.make_entry(True, pickled(None)), write)
+        run.record_soon(claim.make_entry(True, pickle_value(None)), write)
     yield _UninterruptibleResult(claim)
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 
 from cloudpickle import cloudpickle
 
-from rayraft.machine.arguments import PLAIN, PROTOCOL, ValuePickler
+from rayraft.machine.arguments import PLAIN_TYPES, PROTOCOL, ValuePickler
 from rayraft.machine.code.border import OWN_LOADS, BorderUnpickler, ResultUnpickler, loads_with
 
 Name: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
@@ -66,7 +66,7 @@ class Classes:
         """Register the classes in a value or a function's closure that the workflow defined at run time."""
         if type(value) is not FunctionType:
             cls = value if isinstance(value, type) else type(value)
-            if cls not in self.names and cls not in PLAIN and not cloudpickle._should_pickle_by_reference(cls):
+            if cls not in self.names and cls not in PLAIN_TYPES and not cloudpickle._should_pickle_by_reference(cls):
                 self.add(cls, 0 if "<locals>" in cls.__qualname__ else None)
         elif value.__closure__ and id(value) not in (seen := seen or set()):
             seen.add(id(value))
@@ -86,7 +86,7 @@ class Classes:
 
     def dumps(self, value: Any, *, portable: bool = False) -> bytes:
         """Pickle a value. Only a ``portable`` pickle can be read without the run's code."""
-        if type(value) in PLAIN:
+        if type(value) in PLAIN_TYPES:
             return pickle.dumps(value, PROTOCOL)
         return ClassPickler(self, portable=portable).dumps(value)
 

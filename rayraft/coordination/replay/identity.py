@@ -21,10 +21,10 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import task_or_thread
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.machine.arguments import PLAIN
+from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code.modules import MAIN, is_own
 from rayraft.machine.digest import digest_of
-from rayraft.machine.state import cached_names
+from rayraft.machine.state import cached_property_names
 
 HASH_BYTES: Final = 8
 _PICKLE_METHODS: Final = frozenset({"__getstate__", "__reduce__", "__reduce_ex__"})
@@ -55,7 +55,7 @@ def call_hash(
 
     Process-local arguments, such as connections, are ignored.
     """
-    if not kwargs and PLAIN.issuperset(map(type, args)):  # version 2 of marshal ignores which objects are shared
+    if not kwargs and PLAIN_TYPES.issuperset(map(type, args)):  # version 2 of marshal ignores which objects are shared
         return CallHash(blake2b(marshal.dumps((name, args), 2), digest_size=HASH_BYTES).digest(), [])
 
     def stand_in(value: Any) -> Any:
@@ -67,7 +67,7 @@ def call_hash(
     parts, covered = list[Any](), list[Any]()
     for value in (*args, *kwargs.values()):
         try:
-            parts.append(value if type(value) in PLAIN else digest_of(value, stand_in))
+            parts.append(value if type(value) in PLAIN_TYPES else digest_of(value, stand_in))
             covered.append(value)
         except Exception:
             parts.append(None)
@@ -80,7 +80,7 @@ def thread_hash(arguments: list[Any], function: Any) -> bytes:
     for value in (*arguments, *(getattr(function, "__closure__", None) or ())):
         with suppress(Exception):
             content = value.cell_contents if type(value) is CellType else value
-            if type(content) in PLAIN or has_own_attributes(type(content)):
+            if type(content) in PLAIN_TYPES or has_own_attributes(type(content)):
                 digests.append(digest_of(content, receiver_state))
     return digest_of(digests)[:HASH_BYTES]
 
@@ -110,7 +110,7 @@ def receiver_state(value: Any) -> Any:
 
 
 def _digest_or_none(value: Any) -> Any:
-    if type(value) in PLAIN or type(value) in (list, tuple, dict, set) or has_own_attributes(type(value)):
+    if type(value) in PLAIN_TYPES or type(value) in (list, tuple, dict, set) or has_own_attributes(type(value)):
         return value
     with suppress(Exception):
         return digest_of(value, stable_value)
@@ -130,7 +130,7 @@ class Inputs:
     def register_roots(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self.outer_cells = {*map(id, getattr(function, "__closure__", None) or ())}
         for name, root in (("self", getattr(function, "__self__", None)), *enumerate(args), *kwargs.items()):
-            if type(root) not in PLAIN:
+            if type(root) not in PLAIN_TYPES:
                 parts = attributes_of(root) if has_own_attributes(type(root)) else {}
                 for part, value in (("", root), *parts.items()):
                     self._roots.setdefault(id(value), (value, f"{name}.{part}"))
@@ -219,7 +219,7 @@ def attributes_of(value: Any) -> dict[str, Any]:
             if type(slot) is MemberDescriptorType and name != "__dict__":
                 with suppress(AttributeError):
                     attributes[name] = slot.__get__(value)
-    for name in cached_names(cls):
+    for name in cached_property_names(cls):
         attributes.pop(name, None)
     return attributes
 
@@ -273,7 +273,7 @@ def _digest_or_empty(argument: Any) -> bytes:
 
 
 def _display_value(argument: Any) -> Any:
-    if type(argument) in PLAIN:
+    if type(argument) in PLAIN_TYPES:
         return argument
     if isinstance(argument, StepResult):
         return _Earlier(argument)

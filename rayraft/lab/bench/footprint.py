@@ -16,9 +16,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.depth import compact_memo
 from rayraft.machine.marks import command
 from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.recursion import compact_memo
 from rayraft.replica.forked import fork
 
 SHAPES: dict[str, Callable[[], Any]] = {
@@ -79,7 +79,7 @@ def peak_memory_factor(shape: str, pass_name: str) -> float:
 
         if pass_name == "install":
             _in_fork(save)
-        others = {"install": install, "upgrade": lambda: machine.rehearse(machine.pickled_state(), packed)}
+        others = {"install": install, "upgrade": lambda: machine.dry_run_upgrade(machine.pickled_state(), packed)}
         work: Callable[[], object] = machine.digest if pass_name.endswith("digest") else others.get(pass_name, save)
         return 1 + (_in_fork if pass_name.startswith("fork") else _growth)(work) / size
 

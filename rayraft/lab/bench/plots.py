@@ -14,7 +14,7 @@ from rayraft.console import format_duration
 from rayraft.lab.bench.metrics import Metric, Unit
 from rayraft.lab.bench.report import Report
 from rayraft.lab.bench.results import Results, Row
-from rayraft.machine.steps import OF_FOLLOWER
+from rayraft.machine.steps import FOLLOWER_SPANS
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -250,7 +250,7 @@ def draw_breakdown(anatomy: Results) -> bytes:
         leader = {span: durations[span] for span in STEPS}
         lanes: dict[str, Mapping[str, float]] = {f"traced, {format_duration(durations['total'])}": leader}
         follower = {
-            span: durations[name] for span in OF_FOLLOWER if (name := f"follower, in parallel: {span}") in durations
+            span: durations[name] for span in FOLLOWER_SPANS if (name := f"follower, in parallel: {span}") in durations
         }
         begins = [0.0]
         if follower:  # the follower's lane ends when the leader starts to apply the entry

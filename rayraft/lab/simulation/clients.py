@@ -18,8 +18,8 @@ from rayraft.machine.requests import (
     RequestKey,
     Status,
     decode_hint,
-    encode_ending,
-    encode_opening,
+    encode_close_session,
+    encode_open_session,
     encode_queries,
     encode_request,
     pack,
@@ -82,7 +82,7 @@ class SessionClient(ABC, Generic[Purpose]):
     def _open_session(self) -> None:
         self._session, self._last_number = NEW_SESSION, 0
         nonce = self._rng.getrandbits(63) or 1
-        self._send((NEW_SESSION, nonce), Request(encode_opening(nonce, self.world.plan.session_ttl_ms)))
+        self._send((NEW_SESSION, nonce), Request(encode_open_session(nonce, self.world.plan.session_ttl_ms)))
 
     def _pending_commands(self) -> list[RequestKey]:
         """Return the keys of this session's pending commands."""
@@ -221,7 +221,7 @@ class Client(SessionClient[list[int]]):
         if request.purpose is None or request.consistency is not None or self.stopped:
             return
         if self._session_end_rng.random() < self.world.plan.session_end_probability and not self._pending_commands():
-            ending = ClientCall(encode_ending(self._session), RequestKind.COMMAND, lambda data, at: None)
+            ending = ClientCall(encode_close_session(self._session), RequestKind.COMMAND, lambda data, at: None)
             self.world.send(self.id, self._target, ending)
             self.world.trace.counts["sessions ended"] += 1
             self._open_session()

@@ -8,15 +8,15 @@ from typing import Any, TypeAlias
 from rayraft.lab.simulation.plan import Plan
 from rayraft.machine.calls import Raised, decode_call, decode_results
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.feed import Numbered
+from rayraft.machine.feed import NumberedEvent
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command
 from rayraft.machine.moment import after
-from rayraft.machine.objects import REFUSED, ObjectMachine
+from rayraft.machine.objects import REJECTED_CALL, ObjectMachine
 from rayraft.machine.requests import (
-    LAST,
+    CLOSE_SESSION,
     NEW_SESSION,
-    TIMERS,
+    TIMER_SESSION,
     RequestKey,
     Status,
     decode_batch,
@@ -64,7 +64,7 @@ def initial_machine(plan: Plan) -> ObjectMachine:
     machine = ObjectMachine(Coordinator if plan.with_workers else Ringing if plan.with_timers else Notebook)
     if plan.shard is not None:
         number, of = plan.shard
-        machine.services.shard.found(number, of, empty=number >= of)
+        machine.services.shard.assign(number, of, empty=number >= of)
     return machine
 
 
@@ -136,7 +136,7 @@ class ReferenceModel:
         if header.key != key:
             return f"the reply is for {key}"
         status, body = Status(answer[0]), answer[1:]
-        if owner == TIMERS:
+        if owner == TIMER_SESSION:
             return self._fire_timers(request_commands(request))
         if owner == NEW_SESSION:
             opened = int.from_bytes(body, "little")
@@ -146,7 +146,7 @@ class ReferenceModel:
             return ""
         if (session := self.sessions.get(owner)) is None:
             return "" if status is Status.SESSION_EXPIRED else f"got {status.name} for a session that is not open"
-        if number == LAST:
+        if number == CLOSE_SESSION:
             del self.sessions[owner]
             self.first_reply[key] = answer
             return "" if status is Status.OK else f"got {status.name} when ending a session"
@@ -155,7 +155,7 @@ class ReferenceModel:
                 return ""  # a request whose reply the client has confirmed may be rejected
             return f"the retry got {answer!r}, but the first reply was {self.first_reply[key]!r}"
         if self._is_wrong_shard(owner, request):
-            return "" if status is Status.ELSEWHERE else f"got {status.name} for another shard's keys"
+            return "" if status is Status.WRONG_SHARD else f"got {status.name} for another shard's keys"
         if number > session.applied + 1:
             return "" if status is Status.OUT_OF_ORDER else f"got {status.name} for an out-of-order request"
         session.applied, session.last_used, session.confirmed = number, self.time, max(session.confirmed, answered)
@@ -191,7 +191,7 @@ class ReferenceModel:
 
     def _apply_call(self, data: bytes) -> Any:
         method, args, _ = decode_call(data)
-        if method == REFUSED:
+        if method == REJECTED_CALL:
             return args[0]
         key, state = args[0], self.state
         if method == "increment":
@@ -235,7 +235,7 @@ class ShadowModel(ReferenceModel):
     def __init__(self, plan: Plan) -> None:
         super().__init__()
         self.machine = initial_machine(plan)
-        self.events: list[Numbered] = []  # every event emitted so far
+        self.events: list[NumberedEvent] = []  # every event emitted so far
         self.state = comparable_state(self.machine)
 
     def _apply_entry(self, entry: Entry, replies: Replies) -> str:

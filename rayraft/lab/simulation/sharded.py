@@ -25,11 +25,11 @@ from rayraft.lab.simulation.record import Call
 from rayraft.lab.simulation.run import Run
 from rayraft.lab.simulation.world import World
 from rayraft.machine.calls import Raised, decode_results, encode_call, unwrap
-from rayraft.machine.moving import TABLE
 from rayraft.machine.requests import NEW_SESSION, Consistency, RequestKey, Status, request_packet
 from rayraft.machine.routes import slot_of
+from rayraft.machine.routing_table import MOVING, Table
+from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.shards import Elsewhere
-from rayraft.machine.table import MOVING, Table
 from rayraft.raft.types import Entry
 from rayraft.spread.resharding import Pause, Start, Steps, reshard, stored
 
@@ -48,9 +48,9 @@ class ShardModel(ShadowModel):
         self._check, self._rejected_sessions = check, set[int]()
 
     def apply(self, entry: Entry, replies: Replies) -> str:
-        last = self.shard.last
+        last = self.shard.last_move
         wrong = super().apply(entry, replies)
-        if self.shard.last != last:
+        if self.shard.last_move != last:
             self._check()
         return wrong
 
@@ -108,7 +108,7 @@ class ShardSession(SessionClient[ShardCall]):
             self._submit([letter.call], letter)
 
     def _on_reply(self, key: RequestKey, data: bytes) -> None:
-        if data[0] != Status.ELSEWHERE or key not in self._pending:
+        if data[0] != Status.WRONG_SHARD or key not in self._pending:
             super()._on_reply(key, data)
             return
         refused = [key]
@@ -195,7 +195,7 @@ class ShardedClient:
             self._run.scheduler.after(0.1, self._request_table)
 
     def _request_table(self) -> None:
-        self._sessions[0].send(ShardCall(encode_call(TABLE, (-1, b""), {}), self._on_table))
+        self._sessions[0].send(ShardCall(encode_call(ROUTING_TABLE, (-1, b""), {}), self._on_table))
 
     def _on_table(self, data: bytes) -> None:
         table = stored(data, INITIAL_SHARDS)
@@ -310,4 +310,4 @@ class ShardedSimulation(Run):
                 raise self.worlds[number].fail(
                     "one owner", f"shard {number} holds keys that other shards own: {misplaced}"
                 )
-        self.worlds[0].trace.counts["key moves"] = max(model.shard.last for model in self._models)
+        self.worlds[0].trace.counts["key moves"] = max(model.shard.last_move for model in self._models)

@@ -15,7 +15,7 @@ from rayraft.lab.simulation.world import World
 from rayraft.machine.calls import Raised, encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.runs import RUNS
-from rayraft.machine.feed import FROM_NOW, News, Poll, decode_news, decode_value, encode
+from rayraft.machine.feed import FROM_NOW, Poll, PollResponse, decode_poll_response, decode_value, encode
 from rayraft.machine.requests import Status
 
 LOCKS = ("lock/north", "lock/south")
@@ -122,7 +122,7 @@ class WorkerInvariants:
         runs = self._coordinator.runs()
         return {run: told["state"] for run, told in runs.items() if told["state"] not in ("done", "failed")}
 
-    def on_poll_response(self, watcher: str, poll: Poll, response: News) -> None:
+    def on_poll_response(self, watcher: str, poll: Poll, response: PollResponse) -> None:
         """Check the response to a poll for all events."""
         missed = poll.after != FROM_NOW and response.state is not None
         self.world.trace.counts["events missed"] += missed
@@ -409,7 +409,7 @@ class Worker(SessionClient[Command]):
             if answered or name != self.name or self.world.now < self._paused_until:
                 return
             if data[0] == Status.OK:
-                news = decode_news(data[1:])
+                news = decode_poll_response(data[1:])
                 if mine:
                     self._renew_lease(asked, news)
                 if name == self.name:
@@ -428,14 +428,14 @@ class Worker(SessionClient[Command]):
         """Return whether this process still considers ``claim`` valid."""
         return self.world.now < min(claim.valid_until, self.lease_until)
 
-    def _renew_lease(self, asked: float, news: News) -> None:
+    def _renew_lease(self, asked: float, news: PollResponse) -> None:
         assert news.trust is not None
         if self.world.now >= self.lease_until:  # a real process would verify its holdings; this one restarts
             self._crash()
         else:
             self.lease_until = asked + news.trust / self._max_clock_rate
 
-    def _on_poll_response(self, poll: Poll, news: News, *, mine: bool) -> None:
+    def _on_poll_response(self, poll: Poll, news: PollResponse, *, mine: bool) -> None:
         if not mine:
             self._invariants.on_poll_response(self.name, poll, news)
             self._feed_position = news.home, news.position

@@ -22,7 +22,7 @@ from rayraft.errors import RayraftError, Unreadable
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former import Name, former_names, here, how_to_find
 from rayraft.machine.code.modules import MAIN, Overlay
-from rayraft.machine.foreign import OLD_HANDLE, old_builtin, open_if_possible
+from rayraft.machine.foreign import LEGACY_HANDLE_MARKER, legacy_builtin_type, open_if_possible
 from rayraft.machine.yielding import contains, unpickle
 
 _MADE = b"_make_skeleton_"  # appears in every pickle that contains a class by value
@@ -81,7 +81,7 @@ def loads(data: bytes, names: Mapping[Name, type]) -> Any:
 
 def loads_call(data: bytes, names: Mapping[Name, type]) -> Any:
     """Unpickle a call, using the classes in ``names`` or else those shipped by value in the call."""
-    if _MADE in data or OLD_HANDLE in data or names:
+    if _MADE in data or LEGACY_HANDLE_MARKER in data or names:
         unpickler = CallUnpickler(io.BytesIO(data), names.get)
         call = unpickler.load()
         replaced = sum(map(note_class, unpickler.made.values()))  # if any were already known, reload with those
@@ -131,7 +131,7 @@ class BorderUnpickler(pickle.Unpickler):
         if module == _PICKLER and name in ("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"):
             return {"_make_skeleton_class": self._class, "_make_skeleton_enum": self._enum}.get(name, self._fill)
         if module == _PICKLER and name == "_builtin_type":
-            return old_builtin
+            return legacy_builtin_type
         known = self._find((module, name))
         return super().find_class(module, name) if known is None else known
 

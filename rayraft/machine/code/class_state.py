@@ -17,8 +17,8 @@ import cloudpickle
 from rayraft.machine.code.functions import source_of
 from rayraft.machine.code.travelling import dumps_visiting
 from rayraft.machine.digest import digest_of
-from rayraft.machine.guard import SIZED
 from rayraft.machine.marks import marked_methods
+from rayraft.machine.query_guard import CONTAINER_TYPES
 from rayraft.versions import pickled_as
 
 Key: TypeAlias = tuple[str, str]  # (defining class, attribute name)
@@ -141,7 +141,7 @@ def _changed_by_methods(cls: type) -> dict[str, Any]:
 
     Only definite mutations count, because most class attributes are constants.
     """
-    containers = {name: value for (_, name), value in reversed([*_data_of(cls)]) if type(value) in SIZED}
+    containers = {name: value for (_, name), value in reversed([*_data_of(cls)]) if type(value) in CONTAINER_TYPES}
     queries = {name for name, mark in marked_methods(cls).items() if not mark.is_command}
     members = [item for base in cls.__mro__ for item in vars(base).items()] if containers else []
     functions = [member for name, member in members if isinstance(member, FunctionType) and name not in queries]

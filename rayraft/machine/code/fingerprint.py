@@ -9,7 +9,7 @@ from functools import cache, cached_property
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-from rayraft.machine.arguments import PLAIN
+from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code.functions import codes_in, functions_of, outer_values, parse, used_globals
 from rayraft.machine.code.modules import MAIN, Source, from_import
 from rayraft.machine.digest import digest_of
@@ -43,7 +43,7 @@ def _package(cls: type) -> str:
 def _members(cls: type) -> list[Any]:
     members: list[Any] = []
     for name, value in sorted(vars(cls).items()):
-        if type(value) in PLAIN and not name.startswith("__"):
+        if type(value) in PLAIN_TYPES and not name.startswith("__"):
             members.append((name, value))
         if not isinstance(value, cached_property):  # stored hashes exclude cached properties
             members.extend((name, _function(function)) for function in functions_of(value))
@@ -172,7 +172,7 @@ class _ClassWalk:
         value = without_ray_remote(value)
         if isinstance(value, ModuleType):
             return self._note_module(value, user)
-        if type(value) in PLAIN:
+        if type(value) in PLAIN_TYPES:
             return _hash(value)
         if not isinstance(value, type) and (functions := list(functions_of(value))):
             return self._note_functions(value, functions, is_inner)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from rayraft.errors import UpgradeFailed
-from rayraft.machine.arguments import PLAIN
+from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code.border import OwnNames, full_name, loads
 from rayraft.machine.code.classes import LoadedClass, lacks
 from rayraft.machine.code.functions import source_of
@@ -31,8 +31,8 @@ from rayraft.machine.code.layout import (
     slots_of,
 )
 from rayraft.machine.code.travelling import dumps_visiting
-from rayraft.machine.depth import dumps
 from rayraft.machine.marks import marked_methods
+from rayraft.machine.recursion import dumps
 from rayraft.machine.state import object_state, with_state
 from rayraft.versions import pickled_as
 
@@ -114,7 +114,7 @@ def _state_format(cls: type) -> tuple[Any, ...]:
 
 
 def _is_plain(value: Any) -> bool:
-    if isinstance(value, tuple(PLAIN)):
+    if isinstance(value, tuple(PLAIN_TYPES)):
         return True
     if type(value) is tuple:
         return all(map(_is_plain, value))

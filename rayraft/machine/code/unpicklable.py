@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 import cloudpickle
 
 from rayraft.machine.code.functions import functions_of, outer_values, used_globals
-from rayraft.machine.depth import depth_of, is_too_deep
+from rayraft.machine.recursion import is_too_deep, nesting_depth
 from rayraft.machine.state import attributes_in, object_state
 
 _DEEPEST = 20
@@ -57,7 +57,7 @@ def why_not_saved(obj: Any, error: Exception) -> str:
         what, culprit = "the state", ""
     if is_too_deep(error):
         return (
-            f"{what} of {type(obj).__name__} has objects nested {depth_of(obj):,} deep, which exceeds this node's "
+            f"{what} of {type(obj).__name__} has objects nested {nesting_depth(obj):,} deep, which exceeds this node's "
             f"stack, so no snapshot can be saved ({error}). Store the objects in a dict by ID, and link them by ID"
         )
     return (

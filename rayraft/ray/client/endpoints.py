@@ -14,7 +14,7 @@ from rayraft.client.leader import REFRESH_DELAY_SECONDS, View
 from rayraft.errors import NoSuchGroup
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
-from rayraft.machine.steps import LeaderSteps, cut_off
+from rayraft.machine.steps import LeaderSteps, split_spans
 from rayraft.raft.types import NodeId
 from rayraft.ray.client import lifelines
 from rayraft.ray.client.callers import Caller
@@ -64,7 +64,7 @@ class RayEndpoints:
     ) -> PendingReply | None:
         def cut_steps_off(answer: bytes | BaseException) -> None:
             if isinstance(answer, bytes):
-                steps, answer = cut_off(answer)
+                steps, answer = split_spans(answer)
                 on_steps(steps)
             done(answer)
 

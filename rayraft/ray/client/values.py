@@ -6,7 +6,7 @@ import ray
 from ray.actor import ActorHandle
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
-from rayraft.machine.arguments import close_argument, refuse_argument
+from rayraft.machine.arguments import register_foreign_type, reject_argument_type
 from rayraft.machine.code.travelling import REDUCERS
 from rayraft.machine.foreign import ForeignClass
 
@@ -30,21 +30,23 @@ def teach() -> None:
     """Register Ray's object types with the call encoder."""
     # The user's class is passed to its nodes as an argument.
     ray.cloudpickle.CloudPickler.dispatch_table.update(REDUCERS)
-    refuse_argument(ray.ObjectRef, _REFERENCE)
-    refuse_argument(ray.ObjectRefGenerator, _REFERENCE)
+    reject_argument_type(ray.ObjectRef, _REFERENCE)
+    reject_argument_type(ray.ObjectRefGenerator, _REFERENCE)
     name = "the actor's name, and look it up with ray.get_actor(name)"
-    close_argument(ActorHandle, ForeignClass("an actor handle", name, _actor_key))
+    register_foreign_type(ActorHandle, ForeignClass("an actor handle", name, _actor_key))
     name = "its name, and look it up with ray.util.get_placement_group(name)"
-    close_argument(PlacementGroup, ForeignClass("a placement group", name, lambda group: group.id.binary(), _exists))
+    register_foreign_type(
+        PlacementGroup, ForeignClass("a placement group", name, lambda group: group.id.binary(), _exists)
+    )
 
 
 def teach_ray_client() -> None:
     """Register the equivalent Ray Client types with the call encoder."""
     from ray.util.client.common import ClientActorHandle, ClientObjectRef  # requires grpc, like Ray Client
 
-    refuse_argument(ClientObjectRef, _REFERENCE)
+    reject_argument_type(ClientObjectRef, _REFERENCE)
     name = "the actor's name, and look it up with ray.get_actor(name)"
-    close_argument(ClientActorHandle, ForeignClass("an actor handle", name, _actor_key))
+    register_foreign_type(ClientActorHandle, ForeignClass("an actor handle", name, _actor_key))
 
 
 teach()

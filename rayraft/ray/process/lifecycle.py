@@ -273,7 +273,7 @@ class Lifecycle:
             if self._state in (NodeState.BLANK, NodeState.FORMATTED):
                 forget_founding(self._spec.directory)
                 self._fresh = make_founding(self._spec.machine)
-                self._fresh.check_saves()
+                self._fresh.check_picklable()
                 initial = self._fresh.digest()
             if self._state is NodeState.BLANK:
                 self._identity = create_identity(

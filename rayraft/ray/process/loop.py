@@ -23,7 +23,7 @@ from rayraft.client.uptime import uptime as raft_time
 from rayraft.errors import RayraftError, StorageError
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.hub import Connection, Hub
-from rayraft.machine.calls import encode_refusal
+from rayraft.machine.calls import encode_node_error
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
@@ -204,7 +204,7 @@ class RaftLoop:
         slot: SimpleQueue[bytes] = SimpleQueue()
         self.post(
             lambda replica: getattr(replica, kind)(data, slot.put),
-            lambda error: slot.put(reply(Status.FAILED, encode_refusal(error))),
+            lambda error: slot.put(reply(Status.FAILED, encode_node_error(error))),
         )
         return _wait_for(slot) or reply(Status.BUSY)
 
@@ -359,7 +359,7 @@ class RaftLoop:
         self._stopped_by = RayraftError(reason)
         self._ends = True
         self.stopped.set()
-        self._replica.refuse_all(reply(Status.FAILED, encode_refusal(self._stopped_by)))
+        self._replica.refuse_all(reply(Status.FAILED, encode_node_error(self._stopped_by)))
         self._replica.close()
         self._transport.close()
         self._watchers.answer_all(self.view)
@@ -452,7 +452,7 @@ class RaftLoop:
             self.stopped.set()
             self._on_failure(error)
             with contextlib.suppress(Exception):
-                self._replica.refuse_all(reply(Status.FAILED, encode_refusal(error)))
+                self._replica.refuse_all(reply(Status.FAILED, encode_node_error(error)))
                 self._transport.close_slots()
                 self._transport.close()
                 self._watchers.answer_all(self.view)

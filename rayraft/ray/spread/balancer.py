@@ -6,7 +6,7 @@ import contextlib
 import threading
 import time
 
-from rayraft.machine.table import Table
+from rayraft.machine.routing_table import Table
 from rayraft.ray.placement import Place
 from rayraft.ray.spread.cluster import ShardedCluster, end_empty_groups
 from rayraft.ray.supervision import Rules

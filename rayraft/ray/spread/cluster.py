@@ -15,9 +15,9 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.marks import marked_methods, route_of
-from rayraft.machine.moving import TABLE
 from rayraft.machine.routes import MAX_SHARDS, Route
-from rayraft.machine.table import Table
+from rayraft.machine.routing_table import Table
+from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.user_class import plain_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.cluster import Cluster, Found, Passed, end_supervisor, find_cluster
@@ -132,7 +132,7 @@ def _leaders_table(name: str, founded: int, timeout_s: float) -> Table:
     """Fetch the routing table from the leader of the first shard. Raises NoSuchGroup or NoQuorum."""
     client = client_of(GroupActors(shard_name(name, 0)))
     try:
-        return stored(client.query(encode_call(TABLE, (), {}), timeout_s).result(), founded)
+        return stored(client.query(encode_call(ROUTING_TABLE, (), {}), timeout_s).result(), founded)
     finally:
         client.end_session_and_close()
 

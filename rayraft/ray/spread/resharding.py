@@ -12,7 +12,7 @@ from typing import Any
 from rayraft.client.client import Client
 from rayraft.errors import NoQuorum, RayraftError
 from rayraft.machine.calls import encode_call
-from rayraft.machine.moving import TABLE
+from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.ray.founding import describe, open_founding
 from rayraft.ray.names import list_groups, shard_name
 from rayraft.ray.operate.actors import create_nodes, gather, side_by_side
@@ -49,7 +49,7 @@ def reshard(name: str, founded: int, groups: int, on_progress: OnProgress) -> No
         return clients[step.group].command(call, timeout_s, waits=True).result(timeout_s)
 
     try:
-        table = stored(carry_out(Order(0, TABLE, (-1, b""))), founded)
+        table = stored(carry_out(Order(0, ROUTING_TABLE, (-1, b""))), founded)
         # Every shard must be running and every node must support the requests, or the replicas would diverge.
         for number in range(len(table.joined)):
             GroupActors(shard_name(name, number)).reports()  # raises WrongVersion

@@ -80,7 +80,9 @@ def changes_are_lost(patch: pytest.MonkeyPatch) -> str:
 
 def causes_are_lost(patch: pytest.MonkeyPatch) -> str:
     patch.setattr(
-        calls, "pack_error", lambda error, dumps=outcomes.pickled, _=None: outcomes._pack_one(error, dumps, 1 << 20)
+        calls,
+        "pack_error",
+        lambda error, dumps=outcomes.pickle_value, _=None: outcomes._pack_one(error, dumps, 1 << 20),
     )
     return "describe("
 

@@ -82,7 +82,7 @@ def test_a_class_is_found_by_its_former_name(program: Program) -> None:
     machine = founded(first)
     assert run(machine, "add", first.Item("lamp")) == 1
     second = program("stock_new")
-    assert machine.left_behind(pack_class(second.Stock)) == ["stock_old.Item"]
+    assert machine.orphaned_classes(pack_class(second.Stock)) == ["stock_old.Item"]
     assert not former.is_here("stock_old.Item")
     with pytest.raises(Unreadable, match=r'renamed_from\("stock_old.Item"\)'):
         loads_result(sent)
@@ -90,7 +90,7 @@ def test_a_class_is_found_by_its_former_name(program: Program) -> None:
     packed = pack_class(second.Stock)
     assert former.is_here("stock_old.Item")
     assert loads_result(sent) == second.Item("lamp")
-    assert machine.left_behind(packed) == []
+    assert machine.orphaned_classes(packed) == []
     run(machine, UPGRADE, 0, packed)
     assert run(machine, "add", second.Item("lamp")) == 2
     assert ask(machine, "all") == {second.Item("lamp"): 2}

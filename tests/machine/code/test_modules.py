@@ -209,8 +209,8 @@ def test_an_upgrade_takes_over_values_of_the_edited_modules(project: Project) ->
     use_files()
     project.edit("bank/ledger.py", "name.upper()", "name.title()")
     packed = pack_class(project.ledger())
-    founded._founding.names.overlay.install()  # type: ignore[attr-defined]
-    founded.rehearse(founded.pickled_state(), packed)
+    founded._initial_class.names.overlay.install()  # type: ignore[attr-defined]
+    founded.dry_run_upgrade(founded.pickled_state(), packed)
     assert run(founded, UPGRADE, 0, packed) == 1
     assert founded._object.items[0].shout() == "Tea"
 

@@ -18,7 +18,7 @@ from rayraft.machine.code.fingerprint import code_of, edited
 from rayraft.machine.code.modules import use_files
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import UPGRADE
-from rayraft.machine.requests import Status, encode_opening, encode_request
+from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
 from rayraft.ray.founding import CLASS_FILE, FOUNDING_FILE
 from rayraft.ray.node import Node
@@ -74,7 +74,7 @@ class Alone:
 
     def run(self, method: str, *args: Any) -> Any:
         if not self.session:
-            self.session = int.from_bytes(self._send(lambda nonce: encode_opening(nonce, 0))[1:], "little")
+            self.session = int.from_bytes(self._send(lambda nonce: encode_open_session(nonce, 0))[1:], "little")
         self.number += 1
         request = encode_request(self.session, self.number, self.number - 1, [encode_call(method, args, {})])
         return unwrap(decode_results(self._send(lambda _: request)[1:])[0])

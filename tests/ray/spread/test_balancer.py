@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine.table import Table
+from rayraft.machine.routing_table import Table
 from rayraft.ray.placement import Place
 from rayraft.ray.spread import balancer
 from rayraft.ray.spread.balancer import EVEN_SECONDS, INTERRUPTED_SECONDS, Balancer

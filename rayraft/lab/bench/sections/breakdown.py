@@ -18,7 +18,7 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.results import Results, Row
 from rayraft.lab.bench.run import run_with_action
 from rayraft.lab.bench.stats import clock
-from rayraft.machine.steps import OF_FOLLOWER
+from rayraft.machine.steps import FOLLOWER_SPANS
 
 # The quantile range of traces that is averaged for each percentile, since a single trace is too noisy.
 QUANTILE_RANGES: Final = {"p50": (0.4, 0.6), "p99": (0.98, 1.0)}
@@ -46,7 +46,7 @@ def span_breakdowns(traces: Sequence[Trace]) -> dict[str, SpanBreakdown]:
         followers = [trace.follower for trace in selected if trace.follower is not None]
         breakdowns[percentile] = SpanBreakdown(
             {span: fmean(trace.steps[span] for trace in selected) for span in STEPS},
-            {span: fmean(getattr(one, span) for one in followers) for span in OF_FOLLOWER} if followers else {},
+            {span: fmean(getattr(one, span) for one in followers) for span in FOLLOWER_SPANS} if followers else {},
         )
     return breakdowns
 
@@ -92,7 +92,7 @@ def breakdown_results(
                 cells[f"share of {percentile}"] = fraction(cut.steps[span] / cut.total)
             rows.append(Row(f"  {span}", cells))
         rows.append(Row("  total", {at: seconds(f"{name}.{at}", cut.total) for at, cut in cuts.items()}))
-        for span in OF_FOLLOWER if all(cut.follower for cut in cuts.values()) else ():
+        for span in FOLLOWER_SPANS if all(cut.follower for cut in cuts.values()) else ():
             times = {percentile: seconds("", cut.follower[span]) for percentile, cut in cuts.items()}
             rows.append(Row(f"  follower, in parallel: {span}", times))
     if etcd is not None:

@@ -32,7 +32,7 @@ from rayraft.lab.bench.stats import clock
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.moment import MOMENT
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import pack
 
@@ -234,7 +234,7 @@ async def _measure_queue(coord: Handle, seconds: float) -> float:
 
 def _measure_snapshots() -> tuple[tuple[float, float], tuple[float, float]]:
     """Return the save and load times for a coordinator with many locks and for a store with as many keys."""
-    before, MOMENT.time = MOMENT.time, 0
+    before, APPLY_CONTEXT.time = APPLY_CONTEXT.time, 0
     try:
         locks, store = ObjectMachine(Coordinator), ObjectMachine(KeyValue)
         for number in range(SNAPSHOT_ITEMS):
@@ -243,7 +243,7 @@ def _measure_snapshots() -> tuple[tuple[float, float], tuple[float, float]]:
             store.apply(pack([encode_call("put", (f"lock/{number}", ticket), {})]))
         return _time_save_and_load(locks, Coordinator), _time_save_and_load(store, KeyValue)
     finally:
-        MOMENT.time = before
+        APPLY_CONTEXT.time = before
 
 
 def _time_save_and_load(machine: ObjectMachine, cls: type) -> tuple[float, float]:

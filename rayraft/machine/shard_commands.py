@@ -16,36 +16,36 @@ import cloudpickle
 from rayraft.errors import BadCall
 from rayraft.machine.code.border import loads
 from rayraft.machine.code.former import Name
-from rayraft.machine.parting import check_parts, extract_keys, insert_keys, keys_of, present
+from rayraft.machine.parting import check_reshardable, existing_keys, extract_keys, insert_keys, keys_of
+from rayraft.machine.routing_table import decode_table
 from rayraft.machine.services import Services
-from rayraft.machine.shards import Index, Shard
-from rayraft.machine.table import decode_table
+from rayraft.machine.shards import Shard, SlotIndex
 
-SHARD: Final = "__rayraft_shard__"  # assigns a shard number to a group
-TABLE: Final = "__rayraft_table__"  # as a command, replaces the routing table; as a query, returns it
-SORT: Final = "__rayraft_sort__"  # indexes a shard's keys in preparation for moves
-LEAVE: Final = "__rayraft_leave__"  # exports keys from the source shard
-FORGET: Final = "__rayraft_forget__"  # discards a shard's data for completed moves
-JOIN: Final = "__rayraft_join__"  # imports keys into the target shard
+ASSIGN_SHARD: Final = "__rayraft_shard__"  # assigns a shard number to a group
+ROUTING_TABLE: Final = "__rayraft_table__"  # as a command, replaces the routing table; as a query, returns it
+INDEX_KEYS: Final = "__rayraft_sort__"  # indexes a shard's keys in preparation for moves
+EXPORT_SLOTS: Final = "__rayraft_leave__"  # exports keys from the source shard
+FINISH_MOVES: Final = "__rayraft_forget__"  # discards a shard's data for completed moves
+IMPORT_SLOTS: Final = "__rayraft_join__"  # imports keys into the target shard
 
 
 def commands(services: Services, obj: Any, names: Mapping[Name, type]) -> dict[str, Callable[..., Any]]:
     """Return the shard commands bound to an object. ``names`` holds the classes shipped with its class."""
     return {
-        SHARD: partial(found, services),
-        TABLE: partial(swap_table, services),
-        SORT: partial(sort, services, obj),
-        LEAVE: partial(export_slots, services, obj),
-        FORGET: partial(forget, services),
-        JOIN: partial(import_slots, services, obj, names),
+        ASSIGN_SHARD: partial(assign_shard, services),
+        ROUTING_TABLE: partial(swap_table, services),
+        INDEX_KEYS: partial(index_keys, services, obj),
+        EXPORT_SLOTS: partial(export_slots, services, obj),
+        FINISH_MOVES: partial(finish_moves, services),
+        IMPORT_SLOTS: partial(import_slots, services, obj, names),
     }
 
 
-def found(services: Services, number: int, of: int, empty: bool = False) -> dict[str, int]:
+def assign_shard(services: Services, number: int, of: int, empty: bool = False) -> dict[str, int]:
     """Make this group shard ``number`` unless it already has a number. Return its assignment."""
     shard = services.shard
-    shard.found(number, of, empty=empty)
-    return {"number": shard.number, "of": shard.of, "last": shard.last}
+    shard.assign(number, of, empty=empty)
+    return {"number": shard.number, "of": shard.initial_shard_count, "last": shard.last_move}
 
 
 def swap_table(services: Services, version: int, table: bytes) -> bytes:
@@ -56,17 +56,17 @@ def swap_table(services: Services, version: int, table: bytes) -> bytes:
     return shard.table
 
 
-def sort(services: Services, obj: Any, count: int) -> bool:
+def index_keys(services: Services, obj: Any, count: int) -> bool:
     """Index up to ``count`` more keys by slot, for upcoming moves. Return whether any keys remain."""
     shard = services.shard
     if shard.index is None:
-        check_parts(type(obj))
-        shard.know_slots()
-        shard.index = Index(keys_of(obj))
-    return shard.index.sort(count)
+        check_reshardable(type(obj))
+        shard.track_ownership()
+        shard.index = SlotIndex(keys_of(obj))
+    return shard.index.index_batch(count)
 
 
-def forget(services: Services, move: int) -> None:
+def finish_moves(services: Services, move: int) -> None:
     """Discard the data kept for completed moves, up to and including number ``move``."""
     shard = services.shard
     shard.index = None
@@ -81,34 +81,34 @@ def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> b
     move gets the same one.
     """
     shard = services.shard
-    if not shard.begin(move):
+    if not shard.begin_move(move):
         if shard.exported is None or shard.exported.move != move:
             raise BadCall(f"move {move} has already completed")
         return shard.exported.part
     if services.timers.waiting and not hasattr(obj, "__rayraft_leave__"):
         reason = "has ordered calls with rayraft.after, which cannot go with its keys: wait until they were made"
-        return _refuse(shard, move, f"a {type(obj).__name__} {reason}")
+        return _reject_move(shard, move, f"a {type(obj).__name__} {reason}")
     if shard.index is None:
-        shard.index = Index(keys_of(obj))
-    keys = present(obj, shard.index.pop_slots(slots))
+        shard.index = SlotIndex(keys_of(obj))
+    keys = existing_keys(obj, shard.index.pop_slots(slots))
     part = extract_keys(obj, keys)
     try:
         packed: bytes = cloudpickle.dumps((keys, part, services.fences))
     except Exception as error:
         insert_keys(obj, part)
         shard.index = None
-        return _refuse(shard, move, f"what a {type(obj).__name__} has of some keys cannot be pickled: {error}")
-    shard.give(move, slots, packed)
+        return _reject_move(shard, move, f"what a {type(obj).__name__} has of some keys cannot be pickled: {error}")
+    shard.release(move, slots, packed)
     return packed
 
 
-def _refuse(shard: Shard, move: int, reason: str) -> bytes:
+def _reject_move(shard: Shard, move: int, reason: str) -> bytes:
     answer = reason.encode()
-    shard.give(move, (), answer)
+    shard.release(move, (), answer)
     return answer
 
 
-def is_part(answer: bytes) -> bool:
+def is_exported_data(answer: bytes) -> bool:
     """Return whether `export_slots` returned data rather than an error message."""
     return answer.startswith(pickle.PROTO)
 
@@ -118,10 +118,10 @@ def import_slots(
 ) -> None:
     """Add the data from `export_slots` to the object."""
     shard = services.shard
-    if shard.begin(move):
+    if shard.begin_move(move):
         keys, part, fences = loads(packed, names)
         insert_keys(obj, part)
-        services.join_fences(fences)
+        services.merge_fences(fences)
         shard.acquire(move, slots)
         if shard.index is not None:
-            shard.index.join(keys)
+            shard.index.enqueue(keys)

@@ -23,26 +23,26 @@ import cloudpickle
 from rayraft.machine.memo import CompactMemo
 
 Result = TypeVar("Result")
-ROOM = 1000  # frames that a command may add to the current stack; Python's default limit
-STACKS = (1 << 30, 1 << 28, 1 << 26)  # thread stack sizes to try, in bytes; only used pages take memory
-PER_CALL = 2048  # maximum stack bytes per call
+RECURSION_HEADROOM = 1000  # frames that a command may add to the current stack; Python's default limit
+STACK_SIZES = (1 << 30, 1 << 28, 1 << 26)  # thread stack sizes to try, in bytes; only used pages take memory
+STACK_BYTES_PER_CALL = 2048  # maximum stack bytes per call
 # Since Python 3.12, calls between Python functions use no C stack, but the C pickler stops at a nesting depth of about
 # 1,000 to 10,000 regardless of the stack size.
-ON_THE_HEAP = sys.version_info >= (3, 12)
-DEEPEST = 50_000_000  # the limit when frames use no C stack; memory runs out first
+FRAMES_ON_HEAP = sys.version_info >= (3, 12)
+MAX_RECURSION_DEPTH = 50_000_000  # the limit when frames use no C stack; memory runs out first
 PROTOCOL = cloudpickle.DEFAULT_PROTOCOL
 _PLAIN = {bool, bytes, dict, float, int, list, set, str, tuple, type(None)}
-_NO_DATA = (type, FunctionType, BuiltinFunctionType, ModuleType)
-_one_at_a_time = threading.Lock()
-_here = threading.local()
+_CODE_TYPES = (type, FunctionType, BuiltinFunctionType, ModuleType)
+_deep_stack_lock = threading.Lock()
+_thread_state = threading.local()
 
 
-def _renew_lock() -> None:
-    global _one_at_a_time
-    _one_at_a_time = threading.Lock()  # the holder may be a thread that does not exist in the forked child
+def _reset_lock_after_fork() -> None:
+    global _deep_stack_lock
+    _deep_stack_lock = threading.Lock()  # the holder may be a thread that does not exist in the forked child
 
 
-os.register_at_fork(after_in_child=_renew_lock)
+os.register_at_fork(after_in_child=_reset_lock_after_fork)
 
 
 def is_too_deep(error: BaseException) -> bool:
@@ -50,7 +50,7 @@ def is_too_deep(error: BaseException) -> bool:
     return isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError)
 
 
-def with_room(work: Callable[[], Result]) -> Result:
+def with_deep_stack(work: Callable[[], Result]) -> Result:
     """Return ``work()``. If it exceeds the recursion limit, retry it in a thread with a large stack.
 
     During the retry this thread blocks, and the raised recursion limit applies to all threads.
@@ -58,14 +58,14 @@ def with_room(work: Callable[[], Result]) -> Result:
     try:
         return work()
     except Exception as error:
-        if not is_too_deep(error) or has_room():
+        if not is_too_deep(error) or has_deep_stack():
             raise
-    with _one_at_a_time:
+    with _deep_stack_lock:
         limit = sys.getrecursionlimit()
         try:
-            for size in STACKS:
-                sys.setrecursionlimit(DEEPEST if ON_THE_HEAP else size // PER_CALL)
-                with ThreadPoolExecutor(1, "rayraft-deep", setattr, (_here, "has_room", True)) as thread:
+            for size in STACK_SIZES:
+                sys.setrecursionlimit(MAX_RECURSION_DEPTH if FRAMES_ON_HEAP else size // STACK_BYTES_PER_CALL)
+                with ThreadPoolExecutor(1, "rayraft-deep", setattr, (_thread_state, "has_room", True)) as thread:
                     before = threading.stack_size(size)
                     try:
                         done = thread.submit(work)
@@ -79,35 +79,37 @@ def with_room(work: Callable[[], Result]) -> Result:
     raise RecursionError("not enough memory for a thread stack that can traverse such deeply nested objects")
 
 
-def has_room() -> bool:
+def has_deep_stack() -> bool:
     """Return whether the current thread is the one with the large stack."""
-    return getattr(_here, "has_room", False)
+    return getattr(_thread_state, "has_room", False)
 
 
 @contextmanager
 def compact_memo() -> Iterator[None]:
     """Let `dump` in this thread trade time for memory. The result is an ordinary pickle."""
-    _here.compact = True
+    _thread_state.compact = True
     try:
         yield
     finally:
-        _here.compact = False
+        _thread_state.compact = False
 
 
 def dump(value: Any, stream: BinaryIO) -> None:
     """Pickle ``value`` like cloudpickle. If that fails with `is_too_deep`, retry in `with_deep_stack`."""
-    compact = getattr(_here, "compact", False)
-    pickler: Any = (_DeepPickler if compact or (ON_THE_HEAP and has_room()) else cloudpickle.Pickler)(stream, PROTOCOL)
+    compact = getattr(_thread_state, "compact", False)
+    pickler: Any = (_DeepPickler if compact or (FRAMES_ON_HEAP and has_deep_stack()) else cloudpickle.Pickler)(
+        stream, PROTOCOL
+    )
     if compact:
         pickler.memo = CompactMemo()
     pickler.dump(value)
 
 
 def dumps(value: Any) -> bytes:
-    return saved(lambda stream: dump(value, stream))
+    return save_to_bytes(lambda stream: dump(value, stream))
 
 
-def saved(save: Callable[[BinaryIO], None]) -> bytes:
+def save_to_bytes(save: Callable[[BinaryIO], None]) -> bytes:
     """Return the bytes that ``save`` writes, using a large stack if needed."""
 
     def work() -> bytes:
@@ -115,7 +117,7 @@ def saved(save: Callable[[BinaryIO], None]) -> bytes:
         save(stream)
         return stream.getvalue()
 
-    return with_room(work)
+    return with_deep_stack(work)
 
 
 class _DeepPickler(pickle._Pickler):
@@ -137,18 +139,18 @@ class _DeepPickler(pickle._Pickler):
         return NotImplemented if type(obj) in _PLAIN else self._reduce(obj)
 
 
-def depth_of(value: Any) -> int:
+def nesting_depth(value: Any) -> int:
     """Return the nesting depth of ``value``: the distance to the farthest object reachable from it."""
     seen, level, depth = {id(value)}, [value], 0
     while level:
         depth += any(type(each) is not dict for each in level)  # an object and its __dict__ count as one level
-        found = {id(each): each for each in gc.get_referents(*level) if not isinstance(each, _NO_DATA)}
-        level = [each for each in found.values() if id(each) not in seen]
-        seen.update(found)
+        referents = {id(each): each for each in gc.get_referents(*level) if not isinstance(each, _CODE_TYPES)}
+        level = [each for each in referents.values() if id(each) not in seen]
+        seen.update(referents)
     return depth
 
 
-def make_room() -> None:
+def set_recursion_headroom() -> None:
     """Set the recursion limit to `RECURSION_HEADROOM` frames beyond the caller's current depth.
 
     Python has one limit per process and counts from the bottom of each thread's stack. One node could therefore raise
@@ -158,6 +160,6 @@ def make_room() -> None:
     try:
         sys.setrecursionlimit(1)
     except RecursionError as error:  # only this message counts C calls, which leave no frame
-        limit = int(str(error).partition("recursion depth ")[2].partition(":")[0]) + ROOM
+        limit = int(str(error).partition("recursion depth ")[2].partition(":")[0]) + RECURSION_HEADROOM
     if limit != sys.getrecursionlimit():  # setting it visits every thread, and a node has many
         sys.setrecursionlimit(limit)

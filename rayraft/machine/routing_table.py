@@ -52,10 +52,10 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
 
     def owner_of_slots(self) -> list[int]:
         """Return the shard of each slot, or `MOVING`."""
-        found = array("H", self.owners).tolist()
+        owners = array("H", self.owners).tolist()
         for slot in self.move.slots if self.move is not None else ():
-            found[slot] = MOVING
-        return found
+            owners[slot] = MOVING
+        return owners
 
     def to_move(self) -> int:
         """Return the number of slots that still have to move."""
@@ -63,9 +63,9 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
 
     def next_move(self, most: int) -> Move | None:
         """Return the next move of up to ``max_slots`` slots, or None if the shards are balanced."""
-        owners, over = array("H", self.owners), self._surplus()
-        source, target = max(over, key=over.__getitem__), min(over, key=over.__getitem__)
-        count = min(over[source], -over[target], most)
+        owners, surplus = array("H", self.owners), self._surplus()
+        source, target = max(surplus, key=surplus.__getitem__), min(surplus, key=surplus.__getitem__)
+        count = min(surplus[source], -surplus[target], most)
         if count <= 0:
             return None
         slots = islice((slot for slot in range(SLOTS - 1, -1, -1) if owners[slot] == source), count)

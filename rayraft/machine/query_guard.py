@@ -18,26 +18,32 @@ from typing import Any, NamedTuple
 import cloudpickle
 import msgspec
 
-from rayraft.machine.arguments import PLAIN
-from rayraft.machine.calls import Call, decode_calls, open_call
+from rayraft.machine.arguments import PLAIN_TYPES
+from rayraft.machine.calls import Call, decode_calls, load_call
 from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.digest import digest_of
-from rayraft.machine.interrupter import Interrupter, Overtime
+from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.state import attributes_in, cached_names, keeps_its_state_itself, mere_caches, object_state
+from rayraft.machine.state import (
+    attributes_in,
+    cached_property_names,
+    has_custom_state,
+    object_state,
+    query_only_caches,
+)
 
 log = logging.getLogger("rayraft")
 Method = Callable[..., Any]
 
-SIZED = frozenset({dict, list, set, bytearray, defaultdict, OrderedDict, Counter, deque})
-SMALL = 64 << 10  # pickled bytes that can be copied before and after a query in well under 1 ms
-FEW = 1_000  # the most items that such a state holds in all its containers
-MORE = 16  # multiplies `SMALL_STATE_BYTES` for a query that is known to mutate the object
-FIRST_CALLS = 3  # initial calls of each query that get a full check
-CHECK_EVERY = 1_000  # packets between further full checks of each query
-WATCHED_CALLS = 100  # calls of each query that get a full check after a divergence
-MAX_NAMES = 3  # attributes listed in a message
-REMEMBERED = 16  # query packets to remember, each of at most `SMALL_STATE_BYTES`
+CONTAINER_TYPES = frozenset({dict, list, set, bytearray, defaultdict, OrderedDict, Counter, deque})
+SMALL_STATE_BYTES = 64 << 10  # pickled bytes that can be copied before and after a query in well under 1 ms
+SMALL_STATE_ITEMS = 1_000  # the most items that such a state holds in all its containers
+MUTATING_QUERY_FACTOR = 16  # multiplies `SMALL_STATE_BYTES` for a query that is known to mutate the object
+INITIAL_CHECKS = 3  # initial calls of each query that get a full check
+CHECK_INTERVAL_PACKETS = 1_000  # packets between further full checks of each query
+CHECKS_AFTER_DIVERGENCE = 100  # calls of each query that get a full check after a divergence
+MAX_REPORTED_ATTRIBUTES = 3  # attributes listed in a message
+MAX_RECENT_PACKETS = 16  # query packets to remember, each of at most `SMALL_STATE_BYTES`
 
 
 class Outline(NamedTuple):
@@ -54,7 +60,7 @@ class Outline(NamedTuple):
         names = [name for name, value in held.items() if attributes.get(name, self) is not value or id(value) in grown]
         return names + [name for name in attributes if name not in held]
 
-    def put_back(self, attributes: dict[str, Any]) -> None:
+    def restore(self, attributes: dict[str, Any]) -> None:
         """Restore the attributes and drop the newest items of grown containers. Other changes inside them remain."""
         attributes.clear()
         attributes.update(self.attributes)
@@ -67,7 +73,7 @@ class Outline(NamedTuple):
 
 
 def outline(attributes: dict[str, Any]) -> Outline:
-    containers = [value for value in attributes.values() if type(value) in SIZED]
+    containers = [value for value in attributes.values() if type(value) in CONTAINER_TYPES]
     return Outline(attributes.copy(), containers, [*map(len, containers)])
 
 
@@ -88,7 +94,7 @@ class QueryGuard:
         self, loaded: LoadedClass, methods: dict[str, Method], replace: Callable[[Any], None], interrupter: Interrupter
     ) -> None:
         """``methods`` maps names to queries. ``replace`` builds an object from a state and calls `bind`."""
-        self.named: dict[str, str] = {}  # query -> the attributes that it mutated
+        self.mutating_queries: dict[str, str] = {}  # query -> the attributes that it mutated
         self._methods = methods
         self._replace = replace
         self._call = interrupter.call
@@ -97,63 +103,67 @@ class QueryGuard:
         self._attributes: dict[str, Any] = {}
         self._outline: Outline | None = None  # current, unless a query has mutated the object
         # Attributes outside the state: caches, and anything that `__getstate__` omits, such as connections.
-        self._transient = {*mere_caches(loaded.cls)}
-        self._shared_caches = cached_names(loaded.cls) - self._transient  # cached properties that commands read
-        self._to_hide: Set[str] = set()  # the shared caches that no command has filled
-        self._hidden: dict[str, Any] = {}  # their values, filled by queries since the last command
+        self._transient = {*query_only_caches(loaded.cls)}
+        self._shared_caches = (
+            cached_property_names(loaded.cls) - self._transient
+        )  # cached properties that commands read
+        self._unfilled_caches: Set[str] = set()  # the shared caches that no command has filled
+        self._hidden_caches: dict[str, Any] = {}  # their values, filled by queries since the last command
         # The number of remaining full checks per query.
-        self._checks = {name: FIRST_CALLS for name, mark in marked_methods(loaded.cls).items() if not mark.is_command}
+        self._remaining_checks = {
+            name: INITIAL_CHECKS for name, mark in marked_methods(loaded.cls).items() if not mark.is_command
+        }
         self._packets = 0
-        self._recent: deque[bytes] = deque(maxlen=REMEMBERED)
+        self._recent_packets: deque[bytes] = deque(maxlen=MAX_RECENT_PACKETS)
 
     def bind(self, obj: Any) -> None:
         """Run subsequent queries on ``obj``."""
         self._object, self._attributes = obj, getattr(obj, "__dict__", {})
-        self.forget()
-        self._set_checks(self._checks)
+        self.invalidate()
+        self._set_checks(self._remaining_checks)
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Discard the outline and hidden caches, because commands are about to run."""
         self._outline = None
-        if self._hidden:
-            self._hidden.clear()
+        if self._hidden_caches:
+            self._hidden_caches.clear()
 
-    def _note_outline(self) -> Outline:
-        self._to_hide = self._shared_caches - self._attributes.keys()
+    def _capture_outline(self) -> Outline:
+        self._unfilled_caches = self._shared_caches - self._attributes.keys()
         self._outline = outline(self._attributes)
         return self._outline
 
     def _set_checks(self, checks: dict[str, int]) -> None:
         """Route the given number of upcoming calls of each query through `_run_checked`."""
-        self._checks = checks
+        self._remaining_checks = checks
         for name, count in checks.items():
-            check = count > 0 or name in self.named
+            check = count > 0 or name in self.mutating_queries
             method = getattr(self._object, name)
-            self._methods[name] = partial(self._checked, name) if check else partial(self._call, method)
+            self._methods[name] = partial(self._run_checked, name) if check else partial(self._call, method)
 
     def check_next(self, calls: int) -> None:
         """Give the next ``calls`` calls of each query a full check."""
-        self._set_checks({name: max(calls, count) for name, count in self._checks.items()})
+        self._set_checks({name: max(calls, count) for name, count in self._remaining_checks.items()})
 
-    def answer(self, run: Callable[[bytes], list[Any]], packet: bytes) -> list[Any]:
+    def run_queries(self, run: Callable[[bytes], list[Any]], packet: bytes) -> list[Any]:
         """Return ``run(packet)`` for a packet of queries. ``run`` must dispatch through ``methods``."""
         self._packets += 1
-        if self._packets % CHECK_EVERY == 0:
+        if self._packets % CHECK_INTERVAL_PACKETS == 0:
             self.check_next(1)
-        attributes, before = self._attributes, self._outline or self._note_outline()
-        if self._hidden:
-            attributes.update(self._hidden)
+        attributes, before = self._attributes, self._outline or self._capture_outline()
+        if self._hidden_caches:
+            attributes.update(self._hidden_caches)
         try:
             results = run(packet)
-        except Overtime:
-            before.put_back(attributes)  # a cache may be partly filled
-            self.forget()
+        except QueryTimeLimitExceeded:
+            before.restore(attributes)  # a cache may be partly filled
+            self.invalidate()
             raise
         finally:
-            if self._to_hide:
-                self._hide()
-        if len(packet) <= SMALL:
-            self._recent.append(packet)
+            if self._unfilled_caches:
+                self._hide_caches()
+        if len(packet) <= SMALL_STATE_BYTES:
+            self._recent_packets.append(packet)
         held, containers, sizes = before
         try:
             if attributes == held and [*map(len, containers)] == sizes:
@@ -165,22 +175,22 @@ class QueryGuard:
         self._outline = None
         if not self._changed(before):
             return results
-        before.put_back(attributes)
-        checks = self._checks
+        before.restore(attributes)
+        checks = self._remaining_checks
         self._set_checks(dict.fromkeys(checks, len(packet)))  # an upper bound on the number of calls
         try:
             return run(packet)
         finally:
             self._set_checks(checks)
 
-    def _hide(self) -> None:
-        for name in self._to_hide & self._attributes.keys():
-            self._hidden[name] = self._attributes.pop(name)
+    def _hide_caches(self) -> None:
+        for name in self._unfilled_caches & self._attributes.keys():
+            self._hidden_caches[name] = self._attributes.pop(name)
 
     def _changed(self, before: Outline) -> list[str]:
         """Return the changed attributes (`Outline.changed`) that are part of the state."""
         changed = [name for name in before.changed(self._attributes) if name not in self._transient]
-        if changed and keeps_its_state_itself(type(self._object)):
+        if changed and has_custom_state(type(self._object)):
             state = object_state(self._object)
             saved = state if isinstance(state, dict) else {}
             self._transient.update(n for n in changed if n not in saved and self._attributes.get(n, self) is not state)
@@ -188,32 +198,35 @@ class QueryGuard:
 
     # --- checking one call --------------------------------------------------------------------------------------------
 
-    def _checked(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    def _run_checked(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Run a query and undo its changes."""
-        self._hide()
+        self._hide_caches()
         before = outline(self._attributes)
-        copy = self._copy(before, SMALL if name not in self.named else MORE * SMALL)
+        copy = self._pickle_state(
+            before,
+            SMALL_STATE_BYTES if name not in self.mutating_queries else MUTATING_QUERY_FACTOR * SMALL_STATE_BYTES,
+        )
         try:
             result = self._call(getattr(self._object, name), *args, **kwargs)
-            if copy is None and type(result) not in PLAIN and self._changed(before):
+            if copy is None and type(result) not in PLAIN_TYPES and self._changed(before):
                 # The result may alias state that is about to be restored.
                 return cloudpickle.loads(cloudpickle.dumps(result))
             return result
-        except Overtime:
-            before.put_back(self._attributes)
+        except QueryTimeLimitExceeded:
+            before.restore(self._attributes)
             raise
         finally:
-            self._hide()
+            self._hide_caches()
             if changed := self._undo(before, copy):
-                self._blame(name, changed)
-            if self._checks[name]:
-                self._set_checks({**self._checks, name: self._checks[name] - 1})
+                self._flag_query(name, changed)
+            if self._remaining_checks[name]:
+                self._set_checks({**self._remaining_checks, name: self._remaining_checks[name] - 1})
 
-    def _copy(self, before: Outline, limit: int) -> bytes | None:
+    def _pickle_state(self, before: Outline, limit: int) -> bytes | None:
         """Return the pickled state, or None if it exceeds ``limit`` bytes."""
-        if sum(before.sizes) > FEW * limit // SMALL:
+        if sum(before.sizes) > SMALL_STATE_ITEMS * limit // SMALL_STATE_BYTES:
             return None
-        stream = _Limited(limit)
+        stream = _SizeLimitedBuffer(limit)
         try:
             cloudpickle.dump(object_state(self._object), stream)
         except Exception:  # too large or unpicklable
@@ -225,24 +238,24 @@ class QueryGuard:
         changed = self._changed(before)
         if copy is None:
             if changed:
-                before.put_back(self._attributes)
-        elif changed or self._copy(before, 2 * len(copy) + SMALL) != copy:
+                before.restore(self._attributes)
+        elif changed or self._pickle_state(before, 2 * len(copy) + SMALL_STATE_BYTES) != copy:
             old = cloudpickle.loads(copy)
-            changed = _differing(_digests(old), _digests(object_state(self._object)))
+            changed = _changed_keys(_digests(old), _digests(object_state(self._object)))
             if changed:
                 self._replace(old)
         return changed
 
-    def _blame(self, query: str, changed: list[str]) -> None:
+    def _flag_query(self, query: str, changed: list[str]) -> None:
         """Warn once that ``query`` mutates the object, and check all its future calls."""
-        if query not in self.named:
-            self.named[query] = ", ".join(changed[:MAX_NAMES])
-            self._set_checks(self._checks)
+        if query not in self.mutating_queries:
+            self.mutating_queries[query] = ", ".join(changed[:MAX_REPORTED_ATTRIBUTES])
+            self._set_checks(self._remaining_checks)
             log.warning("%s", self._warning_about(query))
 
     def _warning_about(self, query: str) -> str:
         return (
-            f"the query {query} of {type(self._object).__name__} changes the object ({self.named[query]}). A query "
+            f"the query {query} of {type(self._object).__name__} changes the object ({self.mutating_queries[query]}). A query "
             "runs on only one node, so its changes must be undone, which slows every call. Mark it with "
             "@rayraft.command, or make it read-only: defaultdict[key] adds a missing key, but defaultdict.get(key) "
             "does not"
@@ -250,51 +263,51 @@ class QueryGuard:
 
     # --- after a divergence -------------------------------------------------------------------------------------------
 
-    def find_culprits(self) -> bytes:
+    def find_mutating_queries(self) -> bytes:
         """Return the recent queries that mutate the object, encoded for `flag_queries`.
 
         Call this in a forked child, after the state has been repaired, because a large object is not restored
         afterward.
         """
-        copy = self._copy(outline(self._attributes), MORE * SMALL)
+        copy = self._pickle_state(outline(self._attributes), MUTATING_QUERY_FACTOR * SMALL_STATE_BYTES)
         try:
-            return msgspec.msgpack.encode(self.changed_by(self._recent))
+            return msgspec.msgpack.encode(self.mutations_by_query(self._recent_packets))
         finally:
             if copy is not None:
                 self._replace(cloudpickle.loads(copy))
 
-    def distrust(self, culprits: bytes) -> str:
+    def flag_queries(self, encoded: bytes) -> str:
         """Check all future calls of the queries from `find_mutating_queries`. Return their warning, if any."""
-        queries = msgspec.msgpack.decode(culprits, type=dict[str, list[str]])
+        queries = msgspec.msgpack.decode(encoded, type=dict[str, list[str]])
         for query, changed in queries.items():
-            self._blame(query, changed)
+            self._flag_query(query, changed)
         return "; ".join(map(self._warning_about, queries))
 
-    def changed_by(self, packets: Iterable[bytes]) -> dict[str, list[str]]:
+    def mutations_by_query(self, packets: Iterable[bytes]) -> dict[str, list[str]]:
         """Run queries and return the attributes that each one mutates. The changes are not undone."""
-        found: dict[str, list[str]] = {}
-        self._note_outline()
+        mutations: dict[str, list[str]] = {}
+        self._capture_outline()
         state = _digests(object_state(self._object))
         for name, calls in self._calls_in(packets).items():
             for call in calls:
                 with suppress(BaseException):  # a user's method may raise anything
                     getattr(self._object, name)(*call.args, **call.kwargs)
-            self._hide()
+            self._hide_caches()
             now = _digests(object_state(self._object))
-            if changed := _differing(state, now):
-                found[name], state = changed[:MAX_NAMES], now
-        return found
+            if changed := _changed_keys(state, now):
+                mutations[name], state = changed[:MAX_REPORTED_ATTRIBUTES], now
+        return mutations
 
     def _calls_in(self, packets: Iterable[bytes]) -> dict[str, list[Call]]:
-        found: dict[str, list[Call]] = {name: [] for name in self._checks}
+        calls: dict[str, list[Call]] = {name: [] for name in self._remaining_checks}
         for item in (item for packet in packets for item in decode_calls(packet)):
             with suppress(Exception):  # malformed, or not a query of this class
-                call = open_call(item, self._names)
-                found[call.method].append(call)
-        return found
+                call = load_call(item, self._names)
+                calls[call.method].append(call)
+        return calls
 
 
-class _Limited(io.BytesIO):
+class _SizeLimitedBuffer(io.BytesIO):
     def __init__(self, limit: int) -> None:
         super().__init__()
         self._limit = limit
@@ -312,5 +325,5 @@ def _digests(state: Any) -> dict[str, bytes]:
     return {str(name): digest_of(value) for name, value in parts.items()}
 
 
-def _differing(before: dict[str, bytes], after: dict[str, bytes]) -> list[str]:
+def _changed_keys(before: dict[str, bytes], after: dict[str, bytes]) -> list[str]:
     return [name for name in {**before, **after} if before.get(name) != after.get(name)]
