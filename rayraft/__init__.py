@@ -58,7 +58,7 @@ from rayraft.errors import (
     WrongVersion,
 )
 from rayraft.lab.bench.benchmark import benchmark
-from rayraft.machine.code.former import formerly, renamed_from
+from rayraft.machine.code.former_names import formerly, renamed_from
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.determinism import check_determinism
 from rayraft.machine.keyvalue import KeyValue

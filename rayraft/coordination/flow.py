@@ -44,7 +44,7 @@ from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.replay.worker import ContinueAsNew, join_run, supports_lifecycle, work
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost
 from rayraft.machine.arguments import pickle_value
-from rayraft.machine.code.border import loads_result
+from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.coordination.flows import DEATHS
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import (

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from rayraft.client.handle import Handle
 from rayraft.errors import BadCall, CommandFailed, Unreadable
 from rayraft.machine.arguments import pickle_value
-from rayraft.machine.code.border import loads_result
+from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.storage.files import make_directory, write_file
 

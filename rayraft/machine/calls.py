@@ -19,8 +19,8 @@ import msgspec
 from rayraft import errors
 from rayraft.errors import BadCall, CommandFailed, RayraftError
 from rayraft.machine.arguments import PLAIN_TYPES, PROTOCOL, is_flat, pickle_value, seal, serialization_error
-from rayraft.machine.code.border import loads_call, loads_result
-from rayraft.machine.code.former import Name
+from rayraft.machine.code.former_names import Name
+from rayraft.machine.code.unpickling import loads_call, loads_result
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.yielding import stream_of
 

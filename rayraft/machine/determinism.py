@@ -25,9 +25,9 @@ import msgspec
 
 from rayraft.errors import BadCall, CommandFailed, StateDiverged
 from rayraft.machine.calls import Call, decode_call, encode_call
-from rayraft.machine.code.class_state import ClassState, explain
+from rayraft.machine.code.by_value import dumps_visiting
+from rayraft.machine.code.class_state import ClassState, class_state_message
 from rayraft.machine.code.classes import unpack_class
-from rayraft.machine.code.travelling import dumps_visiting
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE, ObjectMachine
@@ -223,7 +223,7 @@ def check_determinism(
                 class_state.replace({})
             if (answers, fresh.digest()) != outcome:
                 originals = {name: value for name, value in class_state.originals.items() if name in changed}
-                raise StateDiverged(explain(machine, originals))
+                raise StateDiverged(class_state_message(machine, originals))
     finally:  # leave the caller's process unchanged
         sys.setrecursionlimit(limit)
         class_state.replace({})

@@ -1,3 +1,3 @@
 """Re-exports that keep stored pickles loadable (`rayraft.versions.pickled_as`)."""
 
-from rayraft.machine.code.former import formerly as formerly
+from rayraft.machine.code.former_names import formerly as formerly

@@ -29,19 +29,19 @@ from rayraft.machine.calls import (
     freeze,
     load_call,
 )
-from rayraft.machine.code.border import OwnNames, classes_in, load
 from rayraft.machine.code.class_state import ClassState, WithClassState
 from rayraft.machine.code.classes import (
     LoadedClass,
     Upgraded,
-    lacks,
     load_class,
-    sources_with,
+    not_loadable_error,
+    shipped_sources,
     unpack_class,
 )
 from rayraft.machine.code.migration import migrate
 from rayraft.machine.code.modules import unpack_sources
-from rayraft.machine.code.unpicklable import why_not_saved
+from rayraft.machine.code.unpicklable import explain_pickle_error
+from rayraft.machine.code.unpickling import ShippedClasses, classes_in, load
 from rayraft.machine.digest import digest_of
 from rayraft.machine.interrupter import Interrupter, QueryTimeLimitExceeded
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
@@ -81,9 +81,9 @@ class ObjectMachine:
         cls: type,
         args: Sequence[Any] = (),
         kwargs: dict[str, Any] | None = None,
-        names: OwnNames | None = None,
+        names: ShippedClasses | None = None,
     ) -> None:
-        self._initial_class = LoadedClass(cls, OwnNames() if names is None else names)
+        self._initial_class = LoadedClass(cls, ShippedClasses() if names is None else names)
         self._class_states: dict[type, ClassState] = {}
         self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
         self._commands: dict[str, Callable[..., Any]] = {}
@@ -212,7 +212,9 @@ class ObjectMachine:
         except Exception as error:
             if APPLY_CONTEXT.services is None or not APPLY_CONTEXT.leader_unpickled:
                 raise
-            raise lacks(f"the arguments of a command for {self.cls.__name__} cannot be unpickled", error) from error
+            raise not_loadable_error(
+                f"the arguments of a command for {self.cls.__name__} cannot be unpickled", error
+            ) from error
 
     def reject_unloadable_calls(self, packet: bytes) -> bytes:
         """Return the packet to log, with a rejection in place of each call that this node cannot unpickle."""
@@ -339,7 +341,7 @@ class ObjectMachine:
         """Return the classes of stored objects whose modules were shipped with the old class but not with
         ``packed``.
         """
-        old, new = sources_with(self.cls), unpack_sources(unpack_class(packed).sources)
+        old, new = shipped_sources(self.cls), unpack_sources(unpack_class(packed).sources)
         names, stored = self._load(packed).names, classes_in(self.pickled_state())
         return sorted(".".join(name) for name in stored if name[0] in old.keys() - new.keys() and not names.get(name))
 
@@ -362,7 +364,7 @@ class ObjectMachine:
         except Exception as error:
             if is_too_deep(error) and not has_deep_stack():  # the caller retries in `with_deep_stack`
                 raise
-            raise TypeError(why_not_saved(self._object, error)) from error
+            raise TypeError(explain_pickle_error(self._object, error)) from error
 
     def check_picklable(self) -> None:
         """Raise BadConfiguration if the state cannot be pickled, because no snapshot could ever be saved."""
@@ -370,7 +372,7 @@ class ObjectMachine:
             with open(os.devnull, "wb") as sink:
                 with_deep_stack(lambda: dump(object_state(self._object), sink))
         except Exception as error:
-            raise BadConfiguration(why_not_saved(self._object, error)) from error
+            raise BadConfiguration(explain_pickle_error(self._object, error)) from error
 
     def discard_state(self) -> None:
         """Drop the object, so that the old and new states are never both in memory. `restore` must follow."""
@@ -384,7 +386,7 @@ class ObjectMachine:
                 self._use_class(self._load(upgraded.packed) if upgraded.version else self._initial_class, upgraded)
             self._restore(load(stream, self._loaded.names) if upgraded.version else first)
         except (ImportError, AttributeError, MemoryError) as error:
-            raise lacks(f"the stored state of {self.cls.__name__} cannot be unpickled", error) from error
+            raise not_loadable_error(f"the stored state of {self.cls.__name__} cannot be unpickled", error) from error
 
     def _restore(self, saved: Any) -> None:
         saved = self.services.unwrap(saved)

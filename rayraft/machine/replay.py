@@ -14,7 +14,7 @@ import time
 from typing import Any
 
 from rayraft.machine.calls import encode_results
-from rayraft.machine.code.classes import load_founding
+from rayraft.machine.code.classes import load_initial_class
 from rayraft.machine.determinism import ReplayedState, ReplayWork, describe_command
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
@@ -54,7 +54,7 @@ class SteppingMachine(ObjectMachine):
 
 
 def replay(work: ReplayWork, *, reseed: bool) -> list[ReplayedState]:
-    founding = load_founding(work.founding)
+    founding = load_initial_class(work.founding)
     if reseed:
         random.seed()  # override any seed that the user's module has set
     stepping = SteppingMachine(founding, *work.span)

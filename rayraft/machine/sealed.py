@@ -15,7 +15,7 @@ from typing import Any
 import cloudpickle
 
 from rayraft.errors import ClassNotLoadable
-from rayraft.machine.code.former import Name
+from rayraft.machine.code.former_names import Name
 from rayraft.machine.digest import digest_of
 
 # Standard library types, which every node has. They compare and add exactly as they do on the client.

@@ -14,8 +14,8 @@ from typing import Any, Final
 import cloudpickle
 
 from rayraft.errors import BadCall
-from rayraft.machine.code.border import loads
-from rayraft.machine.code.former import Name
+from rayraft.machine.code.former_names import Name
+from rayraft.machine.code.unpickling import loads
 from rayraft.machine.parting import check_reshardable, existing_keys, extract_keys, insert_keys, keys_of
 from rayraft.machine.routing_table import decode_table
 from rayraft.machine.services import Services

@@ -9,7 +9,7 @@ import msgspec
 
 from rayraft.errors import BadCall
 from rayraft.machine.calls import FENCED_CALL, decode_item, load_call
-from rayraft.machine.code.former import Name
+from rayraft.machine.code.former_names import Name
 from rayraft.machine.feed import Poll
 from rayraft.machine.routes import SLOTS, Route, shard_of_slot, slot_of, tag_of, values_at_slots
 

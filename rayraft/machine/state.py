@@ -11,7 +11,7 @@ from types import FunctionType
 from typing import Any
 
 from rayraft.errors import BadConfiguration
-from rayraft.machine.code.functions import codes_in, functions_for, used_globals
+from rayraft.machine.code.functions import functions_for, nested_code_objects, used_globals
 from rayraft.machine.marks import marked_methods
 
 
@@ -106,7 +106,7 @@ def _read_by_commands(cls: type) -> set[str]:
 
 def _read_by(function: FunctionType, cls: type) -> Iterator[str]:
     """Yield the attributes that a function reads. Setting or deleting an attribute does not count."""
-    for code in codes_in(function.__code__):
+    for code in nested_code_objects(function.__code__):
         for instruction in dis.get_instructions(code):
             if instruction.opname.startswith(("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER")):
                 yield str(instruction.argval)

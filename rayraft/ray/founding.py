@@ -16,21 +16,21 @@ from typing import Any
 import cloudpickle
 
 from rayraft.errors import BadConfiguration, ClassNotLoadable, DiskFailed, RayraftError, StorageError, UpgradeFailed
-from rayraft.machine.code.border import OwnNames
 from rayraft.machine.code.classes import (
-    PYTHON,
+    PYTHON_VERSION,
     LoadedClass,
     Upgraded,
     attach_sources,
-    load_founding,
-    needs_python,
-    pack_bytes,
-    sources_attached,
+    load_initial_class,
+    pack_initial_class,
+    python_mismatch_message,
+    read_attached_sources,
     unpack_class,
-    with_attached,
+    with_attached_sources,
 )
-from rayraft.machine.code.fingerprint import code_digest, is_same_text
-from rayraft.machine.code.modules import MAIN, first_keyvalue, unpack_sources
+from rayraft.machine.code.fingerprint import code_digest, is_same_definition
+from rayraft.machine.code.modules import MAIN, legacy_keyvalue_sources, unpack_sources
+from rayraft.machine.code.unpickling import ShippedClasses
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import ObjectMachine
 from rayraft.storage.files import sync_directory, write_file
@@ -68,10 +68,10 @@ class NodeMachine(ObjectMachine):
             loaded.names.overlay.install()
 
 
-def open_founding(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
-    """Call `load_founding`, and raise ClassNotLoadable if it fails."""
+def open_founding(founding: bytes) -> tuple[type, Any, Any, ShippedClasses]:
+    """Call `load_initial_class`, and raise ClassNotLoadable if it fails."""
     try:
-        return load_founding(founding)
+        return load_initial_class(founding)
     except Exception as error:
         raise ClassNotLoadable(
             f"the group's class or its arguments cannot be loaded on machine {os.uname().nodename} "
@@ -109,14 +109,14 @@ def store_founding(directory: str, founding: bytes) -> bytes:
     founding = with_sources(founding)
     path = Path(directory) / CLASS_FILE
     try:
-        write_file(path, pack_bytes(founding))
+        write_file(path, pack_initial_class(founding))
     except OSError as error:
         raise DiskFailed(f"cannot write {path}: {error}") from error
     return founding
 
 
 def with_sources(founding: bytes) -> bytes:
-    if sources_attached(founding) is not None:
+    if read_attached_sources(founding) is not None:
         return founding
     cls, args, kwargs = cloudpickle.loads(founding)
     return attach_sources(founding, cls, args, kwargs)
@@ -153,8 +153,10 @@ def founding_machine(directory: str) -> bytes | None:
         except (OSError, UpgradeFailed) as error:
             raise StorageError(f"{path} cannot be read: {error}") from error
         founding = found.pickle
-        if sources_attached(founding) is None:  # stored by an old version, without module sources
-            return with_attached(founding, first_keyvalue()) if found.python == PYTHON else None
+        if read_attached_sources(founding) is None:  # stored by an old version, without module sources
+            return (
+                with_attached_sources(founding, legacy_keyvalue_sources()) if found.python == PYTHON_VERSION else None
+            )
         return founding
     return None
 
@@ -166,14 +168,16 @@ def stand_in(stored: bytes, given: bytes) -> tuple[bytes, str]:
     source, or if there is no source to compare, as in a notebook.
     """
     cls, *_ = cloudpickle.loads(given)
-    old, new = sources_attached(stored), sources_attached(with_sources(given))
+    old, new = read_attached_sources(stored), read_attached_sources(with_sources(given))
     assert old is not None
     assert new is not None
     sources, script = unpack_sources(old.sources), unpack_sources(new.sources).get(MAIN)
     reason = (
-        "" if is_same_text(cls.__name__, sources.pop(MAIN, None), script) else needs_python(cls.__name__, old.python)
+        ""
+        if is_same_definition(cls.__name__, sources.pop(MAIN, None), script)
+        else python_mismatch_message(cls.__name__, old.python)
     )
-    return with_attached(given, sources | ({MAIN: script} if script is not None else {})), reason
+    return with_attached_sources(given, sources | ({MAIN: script} if script is not None else {})), reason
 
 
 def guess_founding(given: bytes, identity: Identity) -> tuple[bytes, bool]:
@@ -183,11 +187,11 @@ def guess_founding(given: bytes, identity: Identity) -> tuple[bytes, bool]:
     is known to be the initial class.
     """
     given = with_sources(given)
-    attached = sources_attached(given)
+    attached = read_attached_sources(given)
     assert attached is not None
-    given = with_attached(given, unpack_sources(attached.sources) | first_keyvalue())
+    given = with_attached_sources(given, unpack_sources(attached.sources) | legacy_keyvalue_sources())
     founding = identity.founding
-    if founding is None or founding.python != PYTHON or not founding.code:
+    if founding is None or founding.python != PYTHON_VERSION or not founding.code:
         return given, False
     cls, *_ = open_founding(given)
     return given, (cls.__name__, code_digest(cls)) == (founding.name, founding.code)
@@ -203,7 +207,7 @@ def describe(cls: type) -> FoundingClass:
         commands=tuple(name for name, mark in marks if mark.is_command),
         queries=tuple(name for name, mark in marks if not mark.is_command),
         code=code_digest(cls),
-        python=PYTHON,
+        python=PYTHON_VERSION,
     )
 
 

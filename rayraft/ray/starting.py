@@ -14,7 +14,7 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.class_state import class_state_warning
-from rayraft.machine.code.lint import faults_warning
+from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.shard_commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.ray.cluster import Origin, end_supervisor
 from rayraft.ray.flows import resume_workers
@@ -111,7 +111,7 @@ def start(
 
 def bring_up(options: StartOptions, shards: int | None) -> Handle:
     """Implement `start` for validated options."""
-    for warning in (class_state_warning(options.cls), faults_warning(options.cls)):
+    for warning in (class_state_warning(options.cls), determinism_warning(options.cls)):
         if warning:
             warn_once(warning, warning)
     ensure_ray()

@@ -10,10 +10,10 @@ from weakref import WeakSet
 import cloudpickle
 
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
-from rayraft.machine.code.border import OwnNames, loads
+from rayraft.machine.code.by_value import dumps_visiting
 from rayraft.machine.code.class_state import ClassState, class_state_warning
-from rayraft.machine.code.lint import faults_warning
-from rayraft.machine.code.travelling import dumps_visiting
+from rayraft.machine.code.lint import determinism_warning
+from rayraft.machine.code.unpickling import ShippedClasses, loads
 from rayraft.machine.determinism import Evidence, first_difference
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
@@ -33,7 +33,7 @@ class Blueprint:
         self.is_builtin = cls.__module__.startswith("rayraft.")
         self._founding = pickled_founding(cls, args, kwargs)
         self._class_state = ClassState(cls, empty=self.is_builtin)
-        self._names = OwnNames()
+        self._names = ShippedClasses()
         dumps_visiting((cls, args, kwargs), self._note_class)
 
     def _note_class(self, value: Any) -> None:
@@ -49,7 +49,7 @@ class Blueprint:
         """Log the warnings that `rayraft.start` would log for the class. This parses source, so it runs only once."""
         if not self.is_builtin and self.cls not in _linted:
             _linted.add(self.cls)
-            for warning in filter(None, (class_state_warning(self.cls), faults_warning(self.cls))):
+            for warning in filter(None, (class_state_warning(self.cls), determinism_warning(self.cls))):
                 warn_once(warning, warning)
 
     def build(self) -> ReplicatedMachine:

@@ -12,7 +12,7 @@ import rayraft
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.code.modules import use_files
+from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.coordination.pools import Pool
 from rayraft.machine.coordination.registry import KINDS
 from rayraft.machine.coordination.runs import Run
@@ -31,7 +31,7 @@ def machine(tmp_path: Path) -> Iterator[ObjectMachine]:
     found: Any = group.elect().machine.machine
     yield found
     group.close()
-    use_files()
+    uninstall_overlay()
     classes.load_first.cache_clear()
 
 

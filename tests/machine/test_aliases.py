@@ -11,7 +11,7 @@ import pytest
 
 import rayraft
 from rayraft.machine.code.fingerprint import code_of
-from rayraft.machine.code.lint import faults_warning
+from rayraft.machine.code.lint import determinism_warning
 
 SOURCE = """
 import time
@@ -47,7 +47,7 @@ def test_an_alias_is_exported_and_pickles_as_the_original(alias: str, module: st
 def test_the_lint_and_the_fingerprint_treat_an_alias_as_the_original(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rayraft.machine.code.former.here", {})
+    monkeypatch.setattr("rayraft.machine.code.former_names.classes_by_former_name", {})
     results = []
     for on_exit, renamed in [("after_end", "formerly"), ("on_process_exit", "renamed_from")]:
         path = tmp_path / on_exit / "desks.py"
@@ -59,7 +59,7 @@ def test_the_lint_and_the_fingerprint_treat_an_alias_as_the_original(
         module = importlib.util.module_from_spec(spec)
         monkeypatch.setitem(sys.modules, "desks", module)
         spec.loader.exec_module(module)
-        results.append((faults_warning(module.Desk), code_of(module.Desk, ["desks"], {})))
+        results.append((determinism_warning(module.Desk), code_of(module.Desk, ["desks"], {})))
     assert results[0] == results[1]
     [fault] = results[1][0].splitlines()[1:]
     assert "time.time()" in fault

@@ -13,7 +13,7 @@ import pytest
 from rayraft.errors import BadCall, Unreadable
 from rayraft.machine import arguments
 from rayraft.machine.calls import decode_results, encode_call, unwrap
-from rayraft.machine.code.border import load
+from rayraft.machine.code.unpickling import load
 from rayraft.machine.foreign import Foreign, ForeignClass
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import pack

@@ -11,7 +11,7 @@ from typing import Any
 import cloudpickle
 import pytest
 
-from rayraft.machine.code.classes import load_founding
+from rayraft.machine.code.classes import load_initial_class
 from rayraft.machine.objects import ObjectMachine
 from tests.machine.support import ask, run, saved
 
@@ -105,7 +105,7 @@ def script() -> Script:
 
 
 def founded_by(driver: Any, *args: Any) -> ObjectMachine:
-    return ObjectMachine(*load_founding(cloudpickle.dumps((driver.Book, args, {}))))
+    return ObjectMachine(*load_initial_class(cloudpickle.dumps((driver.Book, args, {}))))
 
 
 def restored_by(driver: Any, data: bytes) -> ObjectMachine:
@@ -180,7 +180,7 @@ def become(driver: Any, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_what_comes_back_is_of_the_caller_s_own_classes(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     """This also holds in a second run of the script, and after a cell of a notebook was run again."""
     first = script()
-    machine = ObjectMachine(*load_founding(cloudpickle.dumps((first.Clerk, (), {}))))
+    machine = ObjectMachine(*load_initial_class(cloudpickle.dumps((first.Clerk, (), {}))))
     for _ in range(2):
         driver = script()
         become(driver, monkeypatch)
@@ -197,7 +197,9 @@ def test_a_class_of_the_same_name_that_is_another_one_is_left_alone(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = script()
-    machine = ObjectMachine(*load_founding(cloudpickle.dumps((first.Clerk, (first.Entry(first.Kind.DEPOSIT, 1),), {}))))
+    machine = ObjectMachine(
+        *load_initial_class(cloudpickle.dumps((first.Clerk, (first.Entry(first.Kind.DEPOSIT, 1),), {})))
+    )
 
     class Entry:
         """Is not related to the replicated class."""

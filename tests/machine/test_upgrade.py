@@ -16,8 +16,8 @@ from rayraft.errors import BadCall, ClassNotLoadable, UpgradeFailed
 from rayraft.machine import objects
 from rayraft.machine.calls import Raised, decode_results, encode_call, unwrap
 from rayraft.machine.code import classes
-from rayraft.machine.code.border import loads_result
 from rayraft.machine.code.classes import PackedClass, load_class, pack_class, unpack_class
+from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.marks import command, query
 from rayraft.machine.objects import UPGRADE, ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
@@ -398,7 +398,7 @@ def test_results_and_errors_are_of_the_classes_that_the_caller_has_imported(shop
 def test_the_class_of_another_python_stands_for_the_one_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = full()
     upgrade(machine, Wallet)
-    monkeypatch.setattr(classes, "PYTHON", (3, 99))
+    monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
     with pytest.raises(ClassNotLoadable, match="sent by Python"):
         twin(machine, founding=Purse)
     again = twin(machine, founding=Wallet)  # what `start` gets with the new Python

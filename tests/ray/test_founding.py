@@ -15,7 +15,7 @@ import pytest
 
 from rayraft.errors import BadConfiguration, ClassNotLoadable, StorageError
 from rayraft.machine.code import classes
-from rayraft.machine.code.classes import pack_class, runs_here
+from rayraft.machine.code.classes import is_python_compatible, pack_class
 from rayraft.machine.code.modules import Source
 from rayraft.machine.objects import UPGRADE, ObjectMachine
 from rayraft.ray.founding import (
@@ -156,12 +156,12 @@ def test_another_python_runs_a_script_s_class_where_its_text_is_the_same(
 ) -> None:
     """A module needs only its source, but a class of a script is sent as bytecode."""
     kept, given = script(SCRIPT, monkeypatch), script(SCRIPT.replace(old, new), monkeypatch)
-    assert runs_here(kept)
-    monkeypatch.setattr(classes, "PYTHON", (3, 99))
-    assert not runs_here(kept)
-    assert runs_here(with_sources(cloudpickle.dumps((Purse, (), {}))))
+    assert is_python_compatible(kept)
+    monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
+    assert not is_python_compatible(kept)
+    assert is_python_compatible(with_sources(cloudpickle.dumps((Purse, (), {}))))
     machine, reason = stand_in(kept, given)
-    assert runs_here(machine)
+    assert is_python_compatible(machine)
     founded = make_founding(machine)
     if runs:
         assert reason == ""

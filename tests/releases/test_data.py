@@ -11,9 +11,9 @@ import pytest
 
 from rayraft.machine.calls import decode_results, encode_call, unwrap
 from rayraft.machine.code import classes
-from rayraft.machine.code.classes import PYTHON
+from rayraft.machine.code.classes import PYTHON_VERSION
 from rayraft.machine.code.fingerprint import code_digest
-from rayraft.machine.code.modules import use_files
+from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.requests import Status, encode_request
 from rayraft.machine.sessions import SessionTableSnapshot
 from rayraft.ray.process.hosting.tombstones import has_tombstone
@@ -33,7 +33,7 @@ backups = pytest.mark.parametrize("sample", samples(backups=True))
 def one_group_in_a_process() -> Iterator[None]:
     """As in a node's process, the modules that were stored with one group must not be there for the next."""
     yield
-    use_files()
+    uninstall_overlay()
     classes.load_first.cache_clear()
 
 
@@ -91,7 +91,7 @@ def test_a_group_knows_its_class_and_its_machines(
             methods = dict.fromkeys(founding.commands, True) | dict.fromkeys(founding.queries, False)
             assert founding.name == cls.__name__
             assert sample.found["methods"].items() <= methods.items()  # KeyValue has got more of them
-            if founding.python == PYTHON:
+            if founding.python == PYTHON_VERSION:
                 assert founding.code == code_digest(cls), "every stored group would be told that its code was edited"
 
 

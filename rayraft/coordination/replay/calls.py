@@ -36,7 +36,7 @@ from rayraft.coordination.replay.results import RecordedResult, StepResult, entr
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, CommandFailed, FlowStopped, NonRetryableError
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.code.border import OWN_LOADS
+from rayraft.machine.code.unpickling import LOADS_OVERRIDE
 from rayraft.machine.coordination.retries import LONGEST_REST, backoff
 
 if TYPE_CHECKING:
@@ -372,7 +372,7 @@ async def _resolve_dependencies(call: RemoteCall) -> RemoteCall | Outcome:
 
 def call_unrecorded(step: StepFunction[Any, Any], this: ThisStep, args: Any, kwargs: Any) -> StepResult:
     """Start a remote step outside a workflow function, without retries and without recording its result."""
-    own = OWN_LOADS.get()
+    own = LOADS_OVERRIDE.get()
     classes: Classes = getattr(own, "__self__", None) or Classes()
     call, result = RemoteCall.capture(step, args, kwargs, classes), StepResult(this.call)
 

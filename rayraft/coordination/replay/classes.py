@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 from cloudpickle import cloudpickle
 
 from rayraft.machine.arguments import PLAIN_TYPES, PROTOCOL, ValuePickler
-from rayraft.machine.code.border import OWN_LOADS, BorderUnpickler, ResultUnpickler, loads_with
+from rayraft.machine.code.unpickling import LOADS_OVERRIDE, ClassMappingUnpickler, ResultUnpickler, loads_with
 
 Name: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
 ANONYMOUS: Final = -1  # the ordinal of a class that is not part of the code, and must not be mistaken for one that is
@@ -101,11 +101,11 @@ class Classes:
     @contextmanager
     def active(self) -> Generator[None]:
         """Use these classes for every value that this context reads from any group."""
-        before = OWN_LOADS.set(self.loads)
+        before = LOADS_OVERRIDE.set(self.loads)
         try:
             yield
         finally:
-            OWN_LOADS.reset(before)
+            LOADS_OVERRIDE.reset(before)
 
 
 class ClassPickler(ValuePickler):
@@ -153,14 +153,16 @@ class _ValueUnpickler(ResultUnpickler):
             return lambda *full: self._classes.find(*full) or known_class(*full)
         return self._classes.find(module, name) or super().find_class(module, name)
 
-    def _make(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
+    def _find_or_create(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
         extra = args[-1] or {"qualname": name[1], "ordinal": 0}
         if extra["ordinal"] == ANONYMOUS:
-            return self._unknown(name, make, *args)
-        return self._classes.find(name[0], extra["qualname"], extra["ordinal"]) or super()._make(name, make, *args)
+            return self._create_class(name, make, *args)
+        return self._classes.find(name[0], extra["qualname"], extra["ordinal"]) or super()._find_or_create(
+            name, make, *args
+        )
 
 
-class _CodeUnpickler(BorderUnpickler):
+class _CodeUnpickler(ClassMappingUnpickler):
     """Creates classes outside cloudpickle's tracker, so executions in a process share no classes or globals."""
 
     def __init__(self, classes: Classes, data: bytes, externals: Callable[[int], Any]) -> None:
@@ -179,11 +181,11 @@ class _CodeUnpickler(BorderUnpickler):
         self._classes.modules[id(module)] = module
         return module
 
-    def _make(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
+    def _find_or_create(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
         *shape, tracker_id, extra = args
         if tracker_id in self._known:
             return self._known[tracker_id]
-        made = self.made[name[0], tracker_id] = make(*shape, None, None)
+        made = self.created[name[0], tracker_id] = make(*shape, None, None)
         if extra:
             made.__qualname__ = extra["qualname"]
         if not extra or extra["ordinal"] != ANONYMOUS:

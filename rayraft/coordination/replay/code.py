@@ -13,8 +13,16 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from rayraft.coordination.replay.classes import Classes, ClassPickler
-from rayraft.machine.code.modules import MAIN, Overlay, from_import, is_own, pack_sources, sources_of, unpack_sources
-from rayraft.machine.code.travelling import by_value
+from rayraft.machine.code.by_value import by_value
+from rayraft.machine.code.modules import (
+    MAIN,
+    Overlay,
+    from_import,
+    is_user_module,
+    pack_sources,
+    sources_of,
+    unpack_sources,
+)
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 CODELESS: Final = b"-"  # placeholder for a function that only its own process can run
@@ -135,7 +143,7 @@ def _modules_for(imports: frozenset[str]) -> Modules:
         return hosted
     if (known := _modules_cache.get(imports)) is not None and _file_versions(known[1]) == known[2]:
         return known[0]
-    sources = sources_of(sorted(name for name in imports if name and name != MAIN and is_own(name)))
+    sources = sources_of(sorted(name for name in imports if name and name != MAIN and is_user_module(name)))
     sources = {name: source for name, source in sources.items() if name.partition(".")[0] != "rayraft"}
     packed, files = pack_sources(sources), [source.file for source in sources.values()]
     modules = Modules(hashlib.sha256(packed).hexdigest()[:_DIGEST_LENGTH], packed) if sources else Modules()
@@ -167,5 +175,8 @@ def _user_modules() -> list[str]:
 def _is_shipped(name: str) -> bool:
     module = sys.modules.get(name)
     return (
-        type(module) is ModuleType and module.__name__ == name != MAIN and "__file__" in vars(module) and is_own(name)
+        type(module) is ModuleType
+        and module.__name__ == name != MAIN
+        and "__file__" in vars(module)
+        and is_user_module(name)
     )

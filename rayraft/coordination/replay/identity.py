@@ -22,7 +22,7 @@ from rayraft.client.waiting import task_or_thread
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.code.modules import MAIN, is_own
+from rayraft.machine.code.modules import MAIN, is_user_module
 from rayraft.machine.digest import digest_of
 from rayraft.machine.state import cached_property_names
 
@@ -196,7 +196,7 @@ def is_library(cls: type) -> bool:
 
 @cache
 def _is_user_module(module: str) -> bool:
-    return is_own(module)
+    return is_user_module(module)
 
 
 def has_own_attributes(cls: type) -> bool:

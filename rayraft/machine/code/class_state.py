@@ -14,19 +14,19 @@ from typing import Any, NamedTuple, TypeAlias
 
 import cloudpickle
 
+from rayraft.machine.code.by_value import dumps_visiting
 from rayraft.machine.code.functions import source_of
-from rayraft.machine.code.travelling import dumps_visiting
 from rayraft.machine.digest import digest_of
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.query_guard import CONTAINER_TYPES
 from rayraft.versions import pickled_as
 
 Key: TypeAlias = tuple[str, str]  # (defining class, attribute name)
-_LARGE = 1 << 20  # a copy of the original value is kept in memory up to this pickled size
-_SHORT = 60
-_KINDS = (dict, list, set, deque, OrderedDict)
+_MAX_COPY_BYTES = 1 << 20  # a copy of the original value is kept in memory up to this pickled size
+_MAX_REPR_CHARS = 60
+_MUTABLE_TYPES = (dict, list, set, deque, OrderedDict)
 # The mutating methods of containers: those that immutable containers lack.
-_CHANGES = {name for kind in _KINDS for name in dir(kind) if not name.startswith("__")} - {
+_MUTATING_METHODS = {name for kind in _MUTABLE_TYPES for name in dir(kind) if not name.startswith("__")} - {
     *dir(tuple), *dir(frozenset), *dir(MappingProxyType), "fromkeys", "maxlen"
 }  # fmt: skip
 
@@ -51,10 +51,10 @@ class ClassState:
         """``empty`` means that the class is known to have no data attributes."""
         self._cls = cls
         self._originals: dict[Key, Original] = {}
-        for key, value in () if empty else _data_of(cls):
+        for key, value in () if empty else _data_attributes(cls):
             try:
                 pickled = cloudpickle.dumps(value)
-                self._originals[key] = Original(digest_of(value), pickled if len(pickled) <= _LARGE else b"")
+                self._originals[key] = Original(digest_of(value), pickled if len(pickled) <= _MAX_COPY_BYTES else b"")
             except Exception:  # a lock or a connection cannot be saved
                 continue
 
@@ -64,7 +64,7 @@ class ClassState:
             return {}
         return {
             key: value
-            for key, value in _data_of(self._cls)
+            for key, value in _data_attributes(self._cls)
             if key in self._originals and self._can_be_saved(value) and digest_of(value) != self._originals[key].digest
         }
 
@@ -103,7 +103,7 @@ class ClassState:
                     setattr(base, name, cloudpickle.loads(self._originals[key].pickled))
 
 
-def _data_of(cls: type) -> Iterator[tuple[Key, Any]]:
+def _data_attributes(cls: type) -> Iterator[tuple[Key, Any]]:
     for base in cls.__mro__:
         for name, value in vars(base).items():
             code = isinstance(value, (type, ModuleType)) or hasattr(type(value), "__get__")
@@ -117,23 +117,23 @@ def _data_of(cls: type) -> Iterator[tuple[Key, Any]]:
 def class_state_warning(cls: type) -> str:
     """Return a warning about class-level containers that commands mutate. Empty if none, or without source."""
     changed = _changed_by_methods(cls)
-    return explain(cls, changed) if changed else ""
+    return class_state_message(cls, changed) if changed else ""
 
 
-def explain(cls: type, changed: Mapping[str, Any]) -> str:
+def class_state_message(cls: type, changed: Mapping[str, Any]) -> str:
     """Return a message that explains the problem with these attributes and shows the code to fix it."""
-    lines = "".join(f"\n        self.{name} = {_written(value)}" for name, value in changed.items())
+    lines = "".join(f"\n        self.{name} = {_format_value(value)}" for name, value in changed.items())
     return (
         f"{cls.__name__} keeps state in a class attribute ({', '.join(changed)}), not an instance attribute. Nodes "
         f"do not check such state for divergence. Create it in __init__ instead:\n    def __init__(self):{lines}"
     )
 
 
-def _written(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, defaultdict):
         return f"defaultdict({getattr(value.default_factory, '__name__', '...')})"
     text = repr(value)
-    return text if len(text) <= _SHORT else f"{type(value).__name__}(...)"
+    return text if len(text) <= _MAX_REPR_CHARS else f"{type(value).__name__}(...)"
 
 
 def _changed_by_methods(cls: type) -> dict[str, Any]:
@@ -141,7 +141,9 @@ def _changed_by_methods(cls: type) -> dict[str, Any]:
 
     Only definite mutations count, because most class attributes are constants.
     """
-    containers = {name: value for (_, name), value in reversed([*_data_of(cls)]) if type(value) in CONTAINER_TYPES}
+    containers = {
+        name: value for (_, name), value in reversed([*_data_attributes(cls)]) if type(value) in CONTAINER_TYPES
+    }
     queries = {name for name, mark in marked_methods(cls).items() if not mark.is_command}
     members = [item for base in cls.__mro__ for item in vars(base).items()] if containers else []
     functions = [member for name, member in members if isinstance(member, FunctionType) and name not in queries]
@@ -151,7 +153,9 @@ def _changed_by_methods(cls: type) -> dict[str, Any]:
         container: ast.AST | None = None
         if isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load):
             container = node.value
-        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in _CHANGES:
+        elif (
+            isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in _MUTATING_METHODS
+        ):
             container = node.func.value
         elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and isinstance(node.value, ast.Name):
             own.add(node.attr)

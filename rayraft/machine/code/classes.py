@@ -27,27 +27,27 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from rayraft.errors import ClassNotLoadable, UpgradeFailed
-from rayraft.machine.code.border import BorderUnpickler, OwnNames, full_name
-from rayraft.machine.code.fingerprint import is_as_written, is_same_text
+from rayraft.machine.code.by_value import by_value, dumps_visiting
+from rayraft.machine.code.fingerprint import is_same_definition, matches_source
 from rayraft.machine.code.modules import (
     MAIN,
     Sources,
-    first_keyvalue,
+    legacy_keyvalue_sources,
     main_source,
     overlay_of,
     pack_sources,
     sources_of,
     unpack_sources,
 )
-from rayraft.machine.code.travelling import by_value, dumps_visiting
-from rayraft.machine.code.unpicklable import stays_behind
+from rayraft.machine.code.unpicklable import unpicklable_member
+from rayraft.machine.code.unpickling import ClassMappingUnpickler, ShippedClasses, full_name
 from rayraft.machine.marks import marked_methods
 from rayraft.versions import pickled_as
 
-PYTHON = (sys.version_info.major, sys.version_info.minor)  # bytecode is specific to a Python version
-_CODE = b"CodeType"  # appears in every pickle that contains bytecode
-_END = struct.Struct(">I8s")  # follows the sources attached to an initial class: their length and `_MAGIC`
-_MARK = b"rayraft\x01"
+PYTHON_VERSION = (sys.version_info.major, sys.version_info.minor)  # bytecode is specific to a Python version
+_BYTECODE_MARKER = b"CodeType"  # appears in every pickle that contains bytecode
+_TRAILER = struct.Struct(">I8s")  # follows the sources attached to an initial class: their length and `_MAGIC`
+_MAGIC = b"rayraft\x01"
 
 
 class PackedClass(msgspec.Struct, frozen=True, array_like=True):
@@ -93,7 +93,7 @@ class LoadedClass:
     """A class, and the classes that were shipped with it, by name."""
 
     cls: type
-    names: OwnNames = field(default_factory=OwnNames)
+    names: ShippedClasses = field(default_factory=ShippedClasses)
     values: bytes = b""
 
     def installed(self) -> AbstractContextManager[None]:
@@ -107,7 +107,7 @@ _sources: WeakKeyDictionary[type, Sources] = WeakKeyDictionary()  # the sources 
 # --- packing ----------------------------------------------------------------------------------------------------------
 
 
-def _pickled(cls: type, content: Any) -> tuple[bytes, Iterable[str], Sources]:
+def _pickle_with_sources(cls: type, content: Any) -> tuple[bytes, Iterable[str], Sources]:
     """Return the pickle of ``content``, the modules that it refers to, and the sources that it needs.
 
     The sources cover the user's own modules and what they import.
@@ -136,8 +136,8 @@ def pack_class(cls: type) -> bytes:
     named = whole = b""
     sources: Sources = {}
     try:
-        named, modules, sources = _pickled(cls, cls)
-        if not _is_all_there(modules, sources):
+        named, modules, sources = _pickle_with_sources(cls, cls)
+        if not _sources_match_modules(modules, sources):
             named = b""
     except Exception as error:
         errors.append(error)
@@ -150,12 +150,12 @@ def pack_class(cls: type) -> bytes:
         errors.append(error)
     if not named and not whole:
         raise UpgradeFailed(
-            f"the class {full_name(cls)} cannot be sent to the nodes: {stays_behind(cls) or 'a value that it uses'} "
+            f"the class {full_name(cls)} cannot be sent to the nodes: {unpicklable_member(cls) or 'a value that it uses'} "
             f"cannot be serialized ({errors[-1]}). Create that value inside the method that needs it"
         ) from errors[-1]
     if whole == named:  # the class is defined in a script
         whole = b""
-    return PackedClass(full_name(cls), PYTHON, whole, 0, named, pack_sources(sources)).encode()
+    return PackedClass(full_name(cls), PYTHON_VERSION, whole, 0, named, pack_sources(sources)).encode()
 
 
 def with_values(packed: bytes, values: bytes) -> bytes:
@@ -163,12 +163,12 @@ def with_values(packed: bytes, values: bytes) -> bytes:
     return msgspec.structs.replace(unpack_class(packed), values=values).encode()
 
 
-def pack_bytes(founding: bytes) -> bytes:
+def pack_initial_class(founding: bytes) -> bytes:
     """Pack an initial class for storage in a file. `unpack_class` returns it as ``pickle``."""
-    return PackedClass("", PYTHON, founding).encode()
+    return PackedClass("", PYTHON_VERSION, founding).encode()
 
 
-def _is_all_there(modules: Iterable[str], sources: Sources) -> bool:
+def _sources_match_modules(modules: Iterable[str], sources: Sources) -> bool:
     """Return whether ``sources`` matches the loaded modules, which may predate their files or have no file."""
     for name in modules:
         module, source = sys.modules.get(name), sources.get(name)
@@ -176,7 +176,7 @@ def _is_all_there(modules: Iterable[str], sources: Sources) -> bool:
             continue
         if source is None and getattr(module, "__spec__", None) is None:
             return False
-        if source is not None and source.text is not None and not is_as_written(module, source.text):
+        if source is not None and source.text is not None and not matches_source(module, source.text):
             return False
     return True
 
@@ -184,12 +184,12 @@ def _is_all_there(modules: Iterable[str], sources: Sources) -> bool:
 def unpack_class(packed: bytes) -> PackedClass:
     """Decode a packed class. Raise UpgradeFailed if it is corrupt, since every node has the same bytes."""
     try:
-        found = msgspec.msgpack.decode(packed, type=PackedClass)
+        unpacked = msgspec.msgpack.decode(packed, type=PackedClass)
     except msgspec.DecodeError as error:
         raise UpgradeFailed(f"the serialized class cannot be decoded: {error}") from error
-    if found.checksum() != found.crc:
+    if unpacked.checksum() != unpacked.crc:
         raise UpgradeFailed("the serialized class is damaged: it fails its checksum")
-    return found
+    return unpacked
 
 
 def load_class(packed: bytes, stand_in: type) -> LoadedClass:
@@ -197,15 +197,15 @@ def load_class(packed: bytes, stand_in: type) -> LoadedClass:
 
     Raise ClassNotLoadable if this node cannot load it. Other nodes may succeed, so this node must not continue.
     """
-    found = unpack_class(packed)
-    pickles = [data for data in (found.named, found.pickle) if data]
-    fitting = tuple(data for data in pickles if found.python == PYTHON or _CODE not in data)
+    unpacked = unpack_class(packed)
+    pickles = [data for data in (unpacked.named, unpacked.pickle) if data]
+    fitting = tuple(data for data in pickles if unpacked.python == PYTHON_VERSION or _BYTECODE_MARKER not in data)
     if fitting:
-        return replace(load_first(found.name, fitting, found.sources), values=found.values)
-    scripts = unpack_sources(found.sources).get(MAIN), sources_with(stand_in).get(MAIN)
-    if found.name != full_name(stand_in) or not is_same_text(stand_in.__name__, *scripts):
-        raise ClassNotLoadable(needs_python(found.name, found.python))
-    return LoadedClass(stand_in, values=found.values)
+        return replace(load_first(unpacked.name, fitting, unpacked.sources), values=unpacked.values)
+    scripts = unpack_sources(unpacked.sources).get(MAIN), shipped_sources(stand_in).get(MAIN)
+    if unpacked.name != full_name(stand_in) or not is_same_definition(stand_in.__name__, *scripts):
+        raise ClassNotLoadable(python_mismatch_message(unpacked.name, unpacked.python))
+    return LoadedClass(stand_in, values=unpacked.values)
 
 
 @lru_cache(maxsize=4)  # some modules cannot be executed twice
@@ -214,13 +214,13 @@ def load_first(name: str, pickles: tuple[bytes, ...], sources: bytes) -> LoadedC
     errors: list[Exception] = []
     for data in pickles:
         try:
-            return _load(data, unpack_sources(sources) or first_keyvalue())
+            return _load(data, unpack_sources(sources) or legacy_keyvalue_sources())
         except Exception as error:
             errors.append(error)
-    raise lacks(f"the class {name} cannot be loaded", errors[0]) from errors[0]
+    raise not_loadable_error(f"the class {name} cannot be loaded", errors[0]) from errors[0]
 
 
-def lacks(what: str, error: BaseException) -> ClassNotLoadable:
+def not_loadable_error(what: str, error: BaseException) -> ClassNotLoadable:
     """Return the error for an operation that fails on this node but may succeed on others."""
     return ClassNotLoadable(
         f"{what} on this node ({type(error).__name__}: {error}). Install the same packages as on the other nodes, or "
@@ -228,8 +228,8 @@ def lacks(what: str, error: BaseException) -> ClassNotLoadable:
     )
 
 
-def needs_python(name: str, python: tuple[int, int]) -> str:
-    needed, here = (".".join(map(str, each)) for each in (python, PYTHON))
+def python_mismatch_message(name: str, python: tuple[int, int]) -> str:
+    needed, here = (".".join(map(str, each)) for each in (python, PYTHON_VERSION))
     return (
         f"the class {name} was sent by Python {needed}, but this is Python {here}. A class from a script or notebook "
         f"is stored as bytecode, which no other version can run. Start the group with Python {needed}, or pass the "
@@ -239,14 +239,14 @@ def needs_python(name: str, python: tuple[int, int]) -> str:
 
 def _load(data: bytes, sources: Sources) -> LoadedClass:
     overlay = overlay_of(sources)
-    unpickler = BorderUnpickler(io.BytesIO(data))
+    unpickler = ClassMappingUnpickler(io.BytesIO(data))
     with overlay.installed():
         cls = unpickler.load()
     _sources[cls] = sources
-    return LoadedClass(cls, OwnNames(unpickler.made, overlay))
+    return LoadedClass(cls, ShippedClasses(unpickler.created, overlay))
 
 
-def sources_with(cls: type) -> Sources:
+def shipped_sources(cls: type) -> Sources:
     """Return the sources that were shipped with a class loaded in this process."""
     return _sources.get(cls, {})
 
@@ -254,21 +254,21 @@ def sources_with(cls: type) -> Sources:
 # --- the initial class ------------------------------------------------------------------------------------------------
 
 
-def load_founding(founding: bytes) -> tuple[type, Any, Any, OwnNames]:
+def load_initial_class(founding: bytes) -> tuple[type, Any, Any, ShippedClasses]:
     """Unpickle (class, args, kwargs), and return them along with the shipped classes by name.
 
     Any module sources that follow the pickle replace the files until the process exits or the class is upgraded.
     """
-    attached, unpickler = sources_attached(founding), BorderUnpickler(io.BytesIO(founding))
+    attached, unpickler = read_attached_sources(founding), ClassMappingUnpickler(io.BytesIO(founding))
     if attached is None:
         cls, args, kwargs = unpickler.load()
-        return cls, args, kwargs, OwnNames(unpickler.made)
+        return cls, args, kwargs, ShippedClasses(unpickler.created)
     sources = unpack_sources(attached.sources)
     overlay = overlay_of(sources)
     overlay.install()
     cls, args, kwargs = unpickler.load()
     _sources[cls] = sources
-    return cls, args, kwargs, OwnNames(unpickler.made, overlay)
+    return cls, args, kwargs, ShippedClasses(unpickler.created, overlay)
 
 
 def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
@@ -277,29 +277,29 @@ def attach_sources(founding: bytes, cls: type, args: Sequence[Any], kwargs: Mapp
     The sources follow the pickle, so the result can still be unpickled like ``founding``.
     """
     try:
-        sources = _pickled(cls, (cls, args, kwargs))[2]
+        sources = _pickle_with_sources(cls, (cls, args, kwargs))[2]
     except Exception:  # the class can still be shipped with the source of its own module
         sources = sources_of([cls.__module__])
-    return with_attached(founding, sources)
+    return with_attached_sources(founding, sources)
 
 
-def with_attached(founding: bytes, sources: Sources) -> bytes:
+def with_attached_sources(founding: bytes, sources: Sources) -> bytes:
     """Return ``founding`` with ``sources`` appended, replacing any existing ones."""
-    if (old := sources_attached(founding)) is not None:
-        founding = founding[: -_END.size - len(msgspec.msgpack.encode(old))]
-    attached = msgspec.msgpack.encode(AttachedSources(PYTHON, pack_sources(sources)))
-    return founding + attached + _END.pack(len(attached), _MARK)
+    if (old := read_attached_sources(founding)) is not None:
+        founding = founding[: -_TRAILER.size - len(msgspec.msgpack.encode(old))]
+    attached = msgspec.msgpack.encode(AttachedSources(PYTHON_VERSION, pack_sources(sources)))
+    return founding + attached + _TRAILER.pack(len(attached), _MAGIC)
 
 
-def sources_attached(founding: bytes) -> AttachedSources | None:
+def read_attached_sources(founding: bytes) -> AttachedSources | None:
     """Return the sources that follow the pickle in ``founding``, or None."""
-    if len(founding) < _END.size or not founding.endswith(_MARK):
+    if len(founding) < _TRAILER.size or not founding.endswith(_MAGIC):
         return None
-    length, _ = _END.unpack(founding[-_END.size :])
-    return msgspec.msgpack.decode(founding[-_END.size - length : -_END.size], type=AttachedSources)
+    length, _ = _TRAILER.unpack(founding[-_TRAILER.size :])
+    return msgspec.msgpack.decode(founding[-_TRAILER.size - length : -_TRAILER.size], type=AttachedSources)
 
 
-def runs_here(founding: bytes) -> bool:
+def is_python_compatible(founding: bytes) -> bool:
     """Return whether this Python version can run an initial class. Bytecode is specific to one version."""
-    attached = sources_attached(founding)
-    return attached is None or attached.python == PYTHON or _CODE not in founding
+    attached = read_attached_sources(founding)
+    return attached is None or attached.python == PYTHON_VERSION or _BYTECODE_MARKER not in founding

@@ -10,15 +10,15 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.code.functions import codes_in, functions_of, outer_values, parse, used_globals
+from rayraft.machine.code.functions import closure_values, functions_of, nested_code_objects, parse, used_globals
 from rayraft.machine.code.modules import MAIN, Source, from_import
 from rayraft.machine.digest import digest_of
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.versions import pickled_as
 
-Part: TypeAlias = tuple[str, str]  # (hash of a function or value, hash of the source that defines the value)
-MANY = 10_000  # a larger value is compared by its source, if available
-_MADE_BY_PYTHON = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
+PartHashes: TypeAlias = tuple[str, str]  # (hash of a function or value, hash of the source that defines the value)
+MAX_HASHED_ITEMS = 10_000  # a larger value is compared by its source, if available
+_IMPLICIT_ATTRIBUTES = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
 
 
 def code_digest(cls: type) -> str:
@@ -69,7 +69,7 @@ class Code(NamedTuple):
     """The fingerprint of a class: hashes of its parts by name, and the modules treated as user code."""
 
     modules: frozenset[str]
-    parts: dict[str, Part]
+    parts: dict[str, PartHashes]
 
 
 def code_of(cls: type, modules: Iterable[str], sources: Mapping[str, Source]) -> Code:
@@ -85,12 +85,12 @@ def code_of(cls: type, modules: Iterable[str], sources: Mapping[str, Source]) ->
     return Code(own, walk.parts)
 
 
-def edited(old: Mapping[str, Part], new: Mapping[str, Part]) -> list[str]:
+def edited_parts(old: Mapping[str, PartHashes], new: Mapping[str, PartHashes]) -> list[str]:
     """Return the names of the parts that differ. Values defined by the same source count as equal."""
     return [name for name in sorted({*old, *new}) if not _is_same(old.get(name), new.get(name))]
 
 
-def _is_same(old: Part | None, new: Part | None) -> bool:
+def _is_same(old: PartHashes | None, new: PartHashes | None) -> bool:
     return old is not None and new is not None and any(one == other != "" for one, other in zip(old, new, strict=True))
 
 
@@ -101,11 +101,11 @@ class _ClassWalk:
         self._home = home
         self._modules = modules
         self._sources = sources
-        self._text = cache(lambda module: _Text(sources[module]))
+        self._source_hashes = cache(lambda module: _SourceHashes(sources[module]))
         self._inner: set[int] = set()  # IDs of functions reachable only from other functions, such as decorated ones
-        self.parts: dict[str, Part] = {}
+        self.parts: dict[str, PartHashes] = {}
 
-    def _is_own(self, value: Any) -> bool:
+    def _is_user_code(self, value: Any) -> bool:
         return isinstance(value, (type, FunctionType)) and value.__module__ in self._modules
 
     def _name(self, module: str, name: str) -> str:
@@ -121,86 +121,93 @@ class _ClassWalk:
         name = self._name_of(value)
         if name not in self.parts:
             self.parts[name] = _hash([self._name_of(base) for base in value.__bases__]), ""
-            for base in filter(self._is_own, value.__bases__):
+            for base in filter(self._is_user_code, value.__bases__):
                 self.visit(base)
             for key, member in sorted(vars(value).items()):
-                if key not in _MADE_BY_PYTHON:
+                if key not in _IMPLICIT_ATTRIBUTES:
                     self._add_member(value, key, member)
 
     def _add_member(self, cls: type, key: str, member: Any) -> None:
         name = f"{self._name_of(cls)}.{key}"
         if any(functions_of(member)):
             self._add_functions(name, member)
-        elif self._is_own(member):
+        elif self._is_user_code(member):
             self.visit(member)
         elif not (key.startswith("_") and key.endswith("_")) and key != "_abc_impl" and not hasattr(member, "__get__"):
             value = getattr(member, "_value_", member)  # for an enum member
-            self.parts[name] = self._value(cls.__module__, f"{cls.__qualname__}.{key}", value)
+            self.parts[name] = self._value_hashes(cls.__module__, f"{cls.__qualname__}.{key}", value)
 
     def _add_functions(self, name: str, member: Any) -> None:
         """Add a function's code and everything that it uses."""
         if name not in self.parts:
             self.parts[name] = "", ""  # a placeholder, since it may be recursive
-            self.parts[name] = _hash([part for function in functions_of(member) for part in self._inside(function)]), ""
+            self.parts[name] = (
+                _hash([part for function in functions_of(member) for part in self._function_hashes(function)]),
+                "",
+            )
 
-    def _inside(self, function: FunctionType) -> Iterator[Any]:
+    def _function_hashes(self, function: FunctionType) -> Iterator[Any]:
         yield _hash(_function(function))
-        for value in outer_values(function).values():
-            yield self._note_value(value, function, is_inner=True)
+        for value in closure_values(function).values():
+            yield self._record_value(value, function, is_inner=True)
         module = function.__globals__.get("__name__") or ""
         for name, value in used_globals(function).items():
-            yield name, self._note(module, name, value, function)
+            yield name, self._record_global(module, name, value, function)
         for name in _imported_in(function):
             if name in self._sources:  # hash its source, because the module may not be imported yet
-                self.parts[name] = "", self._text(name).hash
+                self.parts[name] = "", self._source_hashes(name).hash
 
-    def _note(self, module: str, name: str, value: Any, user: FunctionType) -> Any:
+    def _record_global(self, module: str, name: str, value: Any, referrer: FunctionType) -> Any:
         """Record a global of ``module`` that the function ``referrer`` uses. Return its share of that
         function's hash.
         """
         if isinstance(value, (ModuleType, type)) or callable(value):
-            return self._note_value(value, user)
+            return self._record_value(value, referrer)
         if module in self._modules:
-            self.parts[self._name(module, name)] = self._value(module, name, value)
+            self.parts[self._name(module, name)] = self._value_hashes(module, name, value)
         return name
 
-    def _note_value(self, value: Any, user: FunctionType, *, is_inner: bool = False) -> Any:
+    def _record_value(self, value: Any, referrer: FunctionType, *, is_inner: bool = False) -> Any:
         """Record a value that the function ``referrer`` uses. Return its share of that function's hash.
 
         User code becomes a separate part. Third-party code contributes only its name.
         """
         value = without_ray_remote(value)
         if isinstance(value, ModuleType):
-            return self._note_module(value, user)
+            return self._record_module(value, referrer)
         if type(value) in PLAIN_TYPES:
             return _hash(value)
         if not isinstance(value, type) and (functions := list(functions_of(value))):
-            return self._note_functions(value, functions, is_inner)
-        if self._is_own(value):
+            return self._record_functions(value, functions, is_inner)
+        if self._is_user_code(value):
             self.visit(value)
         return self._name_of(value)
 
-    def _note_module(self, module: ModuleType, user: FunctionType) -> Any:
+    def _record_module(self, module: ModuleType, referrer: FunctionType) -> Any:
         if module.__name__ not in self._modules:
             return module.__name__
-        used = sorted({name for code in codes_in(user.__code__) for name in code.co_names} & vars(module).keys())
-        return [self._note(module.__name__, each, vars(module)[each], user) for each in used]
+        used = sorted(
+            {name for code in nested_code_objects(referrer.__code__) for name in code.co_names} & vars(module).keys()
+        )
+        return [self._record_global(module.__name__, each, vars(module)[each], referrer) for each in used]
 
-    def _note_functions(self, value: Any, functions: list[FunctionType], is_inner: bool) -> Any:
+    def _record_functions(self, value: Any, functions: list[FunctionType], is_inner: bool) -> Any:
         """Record ``value``, which wraps ``functions``."""
         name = self._name_of(functions[0])
-        if not self._is_own(functions[0]):
+        if not self._is_user_code(functions[0]):
             return name
         if is_inner or "<" in functions[0].__qualname__:  # without a stable name it cannot be a separate part
             new = [each for each in functions if id(each) not in self._inner]
             self._inner.update(map(id, new))
-            return [part for each in new for part in self._inside(each)]
+            return [part for each in new for part in self._function_hashes(each)]
         self._add_functions(name, value)
         return name
 
-    def _value(self, module: str, name: str, value: Any) -> Part:
-        text = self._text(module).values.get(name, "") if module in self._sources else ""
-        many = text and hasattr(value, "__len__") and not isinstance(value, (str, bytes)) and len(value) > MANY
+    def _value_hashes(self, module: str, name: str, value: Any) -> PartHashes:
+        text = self._source_hashes(module).values.get(name, "") if module in self._sources else ""
+        many = (
+            text and hasattr(value, "__len__") and not isinstance(value, (str, bytes)) and len(value) > MAX_HASHED_ITEMS
+        )
         return ("" if many else _hash(value)), text
 
 
@@ -214,18 +221,22 @@ def _hash(value: Any) -> str:
 def _imported_in(function: FunctionType) -> Iterator[str]:
     """Yield the modules that a function imports when it is called."""
     package = function.__globals__.get("__package__") or ""
-    steps = [step for code in codes_in(function.__code__) for step in dis.get_instructions(code)]
-    steps = [step for step in steps if step.opname != "EXTENDED_ARG"]  # occurs in functions with hundreds of names
-    for level, names, step in zip(steps, steps[1:], steps[2:], strict=False):
-        if step.opname == "IMPORT_NAME":
-            yield from from_import(package, level.argval, step.argval, names.argval or ())
+    instructions = [
+        instruction for code in nested_code_objects(function.__code__) for instruction in dis.get_instructions(code)
+    ]
+    instructions = [
+        instruction for instruction in instructions if instruction.opname != "EXTENDED_ARG"
+    ]  # occurs in functions with hundreds of names
+    for level, names, instruction in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        if instruction.opname == "IMPORT_NAME":
+            yield from from_import(package, level.argval, instruction.argval, names.argval or ())
 
 
 def _is_doc(statement: ast.stmt) -> bool:
     return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
 
 
-class _Text:
+class _SourceHashes:
     """Hashes of a module's source. ``values`` maps each variable to a hash of the statements that define it."""
 
     def __init__(self, source: Source) -> None:
@@ -243,53 +254,53 @@ class _Text:
         self._visit(tree.body, "")
 
     def _visit(self, body: Iterable[ast.stmt], above: str) -> None:
-        found: dict[str, list[str]] = {}
+        definitions: dict[str, list[str]] = {}
         for statement in body:
             if isinstance(statement, ast.ClassDef):
                 self._visit(statement.body, f"{above}{statement.name}.")
             elif not isinstance(statement, (ast.FunctionDef, ast.AsyncFunctionDef)):
                 names = {node.id for node in ast.walk(statement) if isinstance(node, ast.Name)}
                 used = [self._functions[name] for name in sorted(names & self._functions.keys())]
-                for name in _made_by(statement):
-                    found.setdefault(name, []).extend([ast.dump(statement), *used])
-        self.values |= {above + name: _hash(dumps) for name, dumps in found.items()}
+                for name in _names_defined_by(statement):
+                    definitions.setdefault(name, []).extend([ast.dump(statement), *used])
+        self.values |= {above + name: _hash(dumps) for name, dumps in definitions.items()}
 
     def hash_of(self, name: str) -> str:
         """Return a hash of the statements that define ``name`` and everything that they use in the module."""
-        waiting, found = [name], dict[str, str]()
+        waiting, definitions = [name], dict[str, str]()
         for each in waiting:  # grows during iteration
-            made_by = [statement for statement in self._body if each in _made_by(statement)]
-            if each not in found:
-                found[each] = "".join(map(ast.dump, made_by))
+            made_by = [statement for statement in self._body if each in _names_defined_by(statement)]
+            if each not in definitions:
+                definitions[each] = "".join(map(ast.dump, made_by))
                 nodes = [node for statement in made_by for node in ast.walk(statement)]
                 waiting += [node.id for node in nodes if isinstance(node, ast.Name)]
-        return _hash(sorted(found.items())) if found[name] else ""
+        return _hash(sorted(definitions.items())) if definitions[name] else ""
 
 
-def _made_by(statement: ast.stmt) -> set[str]:
+def _names_defined_by(statement: ast.stmt) -> set[str]:
     if isinstance(statement, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
         return {statement.name}
     return {node.id for node in ast.walk(statement) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
 
 
-def is_same_text(name: str, one: Source | None, other: Source | None) -> bool:
+def is_same_definition(name: str, one: Source | None, other: Source | None) -> bool:
     """Return whether two scripts define a class identically. Without source, as in a notebook, assume they do."""
     if one is None or other is None:
         return True
-    return _Text(one).hash_of(name) == _Text(other).hash_of(name)
+    return _SourceHashes(one).hash_of(name) == _SourceHashes(other).hash_of(name)
 
 
 # --- loaded modules versus their files --------------------------------------------------------------------------------
 
 
-def is_as_written(module: ModuleType, text: str) -> bool:
+def matches_source(module: ModuleType, text: str) -> bool:
     """Return whether a loaded module's functions match ``text``, the current content of its file."""
     file = getattr(module, "__file__", None) or ""
     try:
-        written = {_hash(_code(code)) for code in codes_in(compile(text, file, "exec", dont_inherit=True))}
+        written = {_hash(_code(code)) for code in nested_code_objects(compile(text, file, "exec", dont_inherit=True))}
     except (SyntaxError, ValueError):
         return False
     own = [value for value in vars(module).values() if getattr(value, "__module__", None) == module.__name__]
     members = [member for value in own for member in (vars(value).values() if isinstance(value, type) else [value])]
-    found = [function.__code__ for member in members for function in functions_of(member)]
-    return all(_hash(_code(code)) in written for code in found if code.co_filename == file)
+    loaded = [function.__code__ for member in members for function in functions_of(member)]
+    return all(_hash(_code(code)) in written for code in loaded if code.co_filename == file)

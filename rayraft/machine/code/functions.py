@@ -14,12 +14,12 @@ from typing import Any
 
 import cloudpickle
 
-_one_at_a_time = threading.Lock()
+_parse_lock = threading.Lock()
 
 
 def parse(text: str) -> ast.Module:
     """A thread-safe `ast.parse`. Before Python 3.11.5, concurrent calls raise SystemError."""
-    with _one_at_a_time:
+    with _parse_lock:
         return ast.parse(text)
 
 
@@ -48,12 +48,12 @@ def functions_for(cls: type, name: str) -> Iterator[FunctionType]:
         yield from functions_of(vars(base).get(name))
 
 
-def codes_in(code: CodeType) -> Iterator[CodeType]:
+def nested_code_objects(code: CodeType) -> Iterator[CodeType]:
     """Yield ``code`` and the code objects of its nested functions, classes and comprehensions."""
     yield code
     for item in code.co_consts:
         if isinstance(item, CodeType):
-            yield from codes_in(item)
+            yield from nested_code_objects(item)
 
 
 def used_globals(function: FunctionType) -> dict[str, Any]:
@@ -62,10 +62,10 @@ def used_globals(function: FunctionType) -> dict[str, Any]:
     return {name: known[name] for name in sorted(names) if name in known}
 
 
-def outer_values(function: FunctionType) -> dict[str, Any]:
+def closure_values(function: FunctionType) -> dict[str, Any]:
     """Return a function's closure variables, excluding unbound ones."""
-    found = {}
+    values = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):
-            found[name] = cell.cell_contents
-    return found
+            values[name] = cell.cell_contents
+    return values

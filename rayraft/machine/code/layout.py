@@ -22,14 +22,14 @@ def is_private_field(cls: type, name: str) -> bool:
 
 def attributes_of(obj: Any) -> dict[str, Any]:
     """Return the instance attributes of ``obj``, bypassing ``__getstate__``."""
-    found = dict(getattr(obj, "__dict__", {}))
+    attributes = dict(getattr(obj, "__dict__", {}))
     for name in slots_of(type(obj)):
         with contextlib.suppress(AttributeError):
-            found[name] = object.__getattribute__(obj, name)
-    if found.get(_PYDANTIC_EXTRA) is None:  # a model that starts to allow extra fields needs a dict here
-        found.pop(_PYDANTIC_EXTRA, None)
-    private = found.pop(PYDANTIC_PRIVATE, None) or {}
-    return {**found.get(_PYDANTIC_EXTRA, {}), **found, **private}
+            attributes[name] = object.__getattribute__(obj, name)
+    if attributes.get(_PYDANTIC_EXTRA) is None:  # a model that starts to allow extra fields needs a dict here
+        attributes.pop(_PYDANTIC_EXTRA, None)
+    private = attributes.pop(PYDANTIC_PRIVATE, None) or {}
+    return {**attributes.get(_PYDANTIC_EXTRA, {}), **attributes, **private}
 
 
 def set_attribute(obj: Any, name: str, value: Any) -> None:
@@ -48,7 +48,9 @@ def declared_attributes(cls: type) -> set[str]:
         names.update(getattr(cls, "model_fields", ()), cls.__private_attributes__)
     for base in cls.__mro__:
         if (code := getattr(vars(base).get("__init__"), "__code__", None)) is not None:
-            names.update(step.argval for step in dis.get_instructions(code) if step.opname == "STORE_ATTR")
+            names.update(
+                instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "STORE_ATTR"
+            )
             if "__init__" not in code.co_names:  # it does not call a base constructor
                 break
     return names

@@ -19,8 +19,8 @@ import cloudpickle
 
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.code.border import OwnNames, full_name, loads
-from rayraft.machine.code.classes import LoadedClass, lacks
+from rayraft.machine.code.by_value import dumps_visiting
+from rayraft.machine.code.classes import LoadedClass, not_loadable_error
 from rayraft.machine.code.functions import source_of
 from rayraft.machine.code.layout import (
     PYDANTIC_PRIVATE,
@@ -30,13 +30,13 @@ from rayraft.machine.code.layout import (
     set_attribute,
     slots_of,
 )
-from rayraft.machine.code.travelling import dumps_visiting
+from rayraft.machine.code.unpickling import ShippedClasses, full_name, loads
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.recursion import dumps
 from rayraft.machine.state import object_state, with_state
 from rayraft.versions import pickled_as
 
-MIGRATE = "__rayraft_migrate__"  # a class method that builds the new object from the old one
+MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one
 
 
 @pickled_as("rayraft.machine.attributes")
@@ -46,7 +46,7 @@ class NewAttributes(NamedTuple):
     others: tuple[str, ...]  # names whose values are not plain
 
 
-NONE = NewAttributes({}, b"", ())
+NO_NEW_ATTRIBUTES = NewAttributes({}, b"", ())
 _UNKNOWN = object()  # an attribute's value when the constructor cannot be run
 
 
@@ -59,13 +59,13 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     Raises UpgradeFailed if an attribute would be lost.
     """
     cls = loaded.cls
-    if MIGRATE in vars(cls):
-        return NONE
+    if MIGRATE_HOOK in vars(cls):
+        return NO_NEW_ATTRIBUTES
     with loaded.installed():
-        made, durable = _constructed(loaded, founding, old)
+        made, durable = _constructor_attributes(loaded, founding, old)
     before, same_format = attributes_of(old).keys(), _state_format(cls) == _state_format(type(old))
     if same_format and made.keys() <= before:  # avoids copying a large state
-        return NONE
+        return NO_NEW_ATTRIBUTES
     try:
         state = object_state(old)
         if hasattr(cls, "__setstate__"):  # it may mutate its argument
@@ -74,7 +74,7 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     except MemoryError:
         raise
     except Exception:  # `migrate` fails the same way and reports it
-        return NONE
+        return NO_NEW_ATTRIBUTES
     missing = made.keys() - attributes_of(carried).keys()
     transient = {name for name in missing - durable if not hasattr(carried, name)}
     if same_format:  # the old class also lacks these after every restart
@@ -82,11 +82,11 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     if lost := sorted(transient | (missing & durable & before)):
         raise UpgradeFailed(
             f"the new {cls.__name__} would lack {', '.join(lost)}, which it does not restore from the stored state. "
-            f"Set the missing attributes in __setstate__, or convert the old object in {MIGRATE}(cls, old)"
+            f"Set the missing attributes in __setstate__, or convert the old object in {MIGRATE_HOOK}(cls, old)"
         )
     new = {name: value for name, value in made.items() if name in missing & durable}
     if not new:
-        return NONE
+        return NO_NEW_ATTRIBUTES
     plain = {name: value for name, value in new.items() if value is not _UNKNOWN and _is_plain(value)}
     with loaded.installed():
         shown = {name: repr(value)[:80] for name, value in plain.items()}
@@ -94,7 +94,7 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     return NewAttributes(shown, values, tuple(sorted(new.keys() - plain.keys())))
 
 
-def _constructed(loaded: LoadedClass, founding: bytes, old: Any) -> tuple[dict[str, Any], set[str]]:
+def _constructor_attributes(loaded: LoadedClass, founding: bytes, old: Any) -> tuple[dict[str, Any], set[str]]:
     """Return the attributes of a new instance, and the names of those that survive a snapshot."""
     try:
         _, args, kwargs = loads(founding, loaded.names)
@@ -129,17 +129,17 @@ def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
     try:
         marked_methods(loaded.cls)
         content = loads(state, loaded.names)
-        if MIGRATE in vars(loaded.cls):  # an inherited hook was written for an earlier upgrade
-            new = getattr(loaded.cls, MIGRATE)(with_state(old, content))
+        if MIGRATE_HOOK in vars(loaded.cls):  # an inherited hook was written for an earlier upgrade
+            new = getattr(loaded.cls, MIGRATE_HOOK)(with_state(old, content))
             if type(new) is not loaded.cls:
-                raise TypeError(f"{MIGRATE} must return a {loaded.cls.__name__}, not a {type(new).__name__}")
+                raise TypeError(f"{MIGRATE_HOOK} must return a {loaded.cls.__name__}, not a {type(new).__name__}")
         else:
             new = with_state(loaded.cls, content)
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 set_attribute(new, name, value)
         _check_pickles(object_state(new), loaded.names)  # otherwise no snapshot could ever be saved again
     except (ImportError, MemoryError) as error:  # the problem may be specific to this node
-        raise lacks(f"the state cannot be migrated to {full_name(loaded.cls)}", error) from error
+        raise not_loadable_error(f"the state cannot be migrated to {full_name(loaded.cls)}", error) from error
     except BaseException as error:
         raise UpgradeFailed(
             f"the state cannot be migrated to {full_name(loaded.cls)}, so nothing was changed: "
@@ -148,7 +148,7 @@ def migrate(old: type, state: bytes, loaded: LoadedClass) -> Any:
     return new
 
 
-def _check_pickles(value: Any, names: OwnNames) -> None:
+def _check_pickles(value: Any, names: ShippedClasses) -> None:
     """Raise the error that pickling ``value`` would raise once the classes in ``names`` are installed."""
 
     def by_name(obj: Any) -> tuple[Any, ...] | None:
@@ -158,30 +158,30 @@ def _check_pickles(value: Any, names: OwnNames) -> None:
     dumps_visiting(value, by_name)
 
 
-def hook_for(cls: type, others: Collection[str]) -> str:
+def generate_hook(cls: type, others: Collection[str]) -> str:
     """Return the source of a hook that sets the attributes ``others`` to their values from ``__init__``."""
-    written = _assigned_in(cls)
+    written = _init_assignments(cls)
     body = [
         "new = cls.__new__(cls)",
-        *_copying(cls, others),
-        *(_assigning(cls, name, written.get(name)) for name in others),
+        *_copy_lines(cls, others),
+        *(_assignment_line(cls, name, written.get(name)) for name in others),
         "return new",
     ]
-    lines = ["@classmethod", f"def {MIGRATE}(cls, old):", *(f"    {line}" for line in body)]
+    lines = ["@classmethod", f"def {MIGRATE_HOOK}(cls, old):", *(f"    {line}" for line in body)]
     return textwrap.indent("\n".join(lines), "    ")
 
 
-def _copying(cls: type, others: Collection[str]) -> Iterator[str]:
+def _copy_lines(cls: type, others: Collection[str]) -> Iterator[str]:
     """Yield the lines of a hook that copy the old object's attributes."""
     if hasattr(cls, "__setstate__") and hasattr(cls, "__getstate__"):
         yield "new.__setstate__(old.__getstate__())"
         return
     if cls.__dictoffset__:
         yield "new.__dict__.update(old.__dict__)"
-    yield from (_assigning(cls, name, f"old.{name}") for name in slots_of(cls) if name not in others)
+    yield from (_assignment_line(cls, name, f"old.{name}") for name in slots_of(cls) if name not in others)
 
 
-def _assigning(cls: type, name: str, code: str | None) -> str:
+def _assignment_line(cls: type, name: str, code: str | None) -> str:
     """Return the line of a hook that sets an attribute to ``code``, or to a placeholder."""
     value, comment = code or "...", "" if code else "  # the value for the stored data"
     if is_private_field(cls, name):
@@ -191,14 +191,14 @@ def _assigning(cls: type, name: str, code: str | None) -> str:
     return f'object.__setattr__(new, "{name}", {value}){comment}'
 
 
-def _assigned_in(cls: type) -> dict[str, str]:
+def _init_assignments(cls: type) -> dict[str, str]:
     """Return the source of each value that ``__init__`` assigns to an attribute, with `self` renamed to ``new``.
 
     Values that depend on the constructor's arguments are omitted.
     """
     constructor = inspect.getattr_static(cls, "__init__")
     own, *others = inspect.signature(constructor).parameters
-    found: dict[str, str] = {}
+    assignments: dict[str, str] = {}
     for node in ast.walk(source_of(constructor)):
         if not isinstance(node, (ast.Assign, ast.AnnAssign)) or node.value is None:
             continue
@@ -209,5 +209,5 @@ def _assigned_in(cls: type) -> dict[str, str]:
             name.id = "new" if name.id == own else name.id
         for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
             if isinstance(target, ast.Attribute) and ast.unparse(target.value) == own:
-                found[target.attr] = ast.unparse(node.value)
-    return found
+                assignments[target.attr] = ast.unparse(node.value)
+    return assignments

@@ -34,12 +34,12 @@ MAIN = "__main__"
 # behaves.
 KEYVALUE = "rayraft.machine.keyvalue"
 COORDINATION = "rayraft.machine.coordination"
-OFFERED = {KEYVALUE: "KeyValue", f"{COORDINATION}.coordinator": "Coordinator"}
-MAX_MODULE = 1 << 20  # only a hash is stored for a larger module
-MAX_MODULES = 8 << 20  # beyond this, the modules farthest from the class are loaded from files
-_INSTALLED = {"site-packages", "dist-packages"}
-_STANDARD = {sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")}
-_STARTED = time.time()
+BUILTIN_CLASSES = {KEYVALUE: "KeyValue", f"{COORDINATION}.coordinator": "Coordinator"}
+MAX_MODULE_CHARS = 1 << 20  # only a hash is stored for a larger module
+MAX_TOTAL_CHARS = 8 << 20  # beyond this, the modules farthest from the class are loaded from files
+_SITE_DIRECTORIES = {"site-packages", "dist-packages"}
+_STDLIB_PATHS = {sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")}
+_PROCESS_START_TIME = time.time()
 _LINE = r"(?:[^\n\\;]|\\\n|\\)*"  # a line, including backslash continuations
 _IMPORTS = re.compile(
     rf"(?:^|[:;])[ \t]*(?:from[ \t]+([.\w]+)[ \t]+import[ \t]*(\([^)]*\)|{_LINE})|import[ \t]+({_LINE}))", re.MULTILINE
@@ -75,7 +75,7 @@ def sources_of(modules: Iterable[str], packages: Collection[str] = ()) -> Source
 
     User modules are those in ``packages``, and those outside the standard library and installed packages.
     """
-    found: Sources = {}
+    sources: Sources = {}
     waiting, seen, size = [*dict.fromkeys(modules), KEYVALUE], set(), 0
     for name in waiting:  # grows during iteration, nearest modules first
         if name in seen:
@@ -83,23 +83,23 @@ def sources_of(modules: Iterable[str], packages: Collection[str] = ()) -> Source
         seen.add(name)
         file, package = _file_of(name)
         is_stored = f"{name}.".startswith((f"{KEYVALUE}.", f"{COORDINATION}."))
-        if not is_stored and not _is_own(name, file, packages):
+        if not is_stored and not _is_user_module(name, file, packages):
             continue
-        text = _text_in(file) if file or not package else ""  # a namespace package has no source
+        text = _read_source(file) if file or not package else ""  # a namespace package has no source
         if text is None:
             continue
-        kept = text if len(text) <= MAX_MODULE else None
-        if size + len(kept or "") > MAX_MODULES:
+        stored_text = text if len(text) <= MAX_MODULE_CHARS else None
+        if size + len(stored_text or "") > MAX_TOTAL_CHARS:
             continue
-        size += len(kept or "")
-        found[name] = Source(kept, file, package, _hash(text) if kept is None else "")
+        size += len(stored_text or "")
+        sources[name] = Source(stored_text, file, package, _hash(text) if stored_text is None else "")
         if "." in name:
             waiting.append(name.rpartition(".")[0])
         waiting += _imported_by(text, name, package=package)
-    return found
+    return sources
 
 
-def first_keyvalue() -> Sources:
+def legacy_keyvalue_sources() -> Sources:
     """Return the first version of `rayraft.KeyValue`, which groups without stored source still run."""
     file = Path(__file__).parents[1] / "keyvalue_1.py"
     return {KEYVALUE: Source(file.read_text(), str(file), package=False)}
@@ -108,11 +108,11 @@ def first_keyvalue() -> Sources:
 def main_source() -> Source | None:
     """Return the source of this process's script, or None in a notebook or if it cannot be read."""
     file = getattr(sys.modules.get(MAIN), "__file__", None) or ""
-    text = _text_in(file) if file.endswith(".py") else None
-    return Source(text, file, package=False) if text is not None and len(text) <= MAX_MODULE else None
+    text = _read_source(file) if file.endswith(".py") else None
+    return Source(text, file, package=False) if text is not None and len(text) <= MAX_MODULE_CHARS else None
 
 
-def _text_in(file: str) -> str | None:
+def _read_source(file: str) -> str | None:
     """Return the source in a Python file, or None if it cannot be read."""
     try:
         return decode_source(Path(file).read_bytes())
@@ -148,12 +148,12 @@ def _find(name: str) -> ModuleSpec | None:
         return None
 
 
-def is_own(name: str) -> bool:
+def is_user_module(name: str) -> bool:
     """Return whether a module is user code rather than part of Python or an installed package."""
-    return _is_own(name, _file_of(name)[0], ())
+    return _is_user_module(name, _file_of(name)[0], ())
 
 
-def _is_own(name: str, file: str, packages: Collection[str]) -> bool:
+def _is_user_module(name: str, file: str, packages: Collection[str]) -> bool:
     top = name.partition(".")[0]
     if top == "rayraft" or top in sys.builtin_module_names:
         return False
@@ -161,21 +161,23 @@ def _is_own(name: str, file: str, packages: Collection[str]) -> bool:
         return True
     if not file:
         paths = list(getattr(sys.modules.get(name), "__path__", ()))
-        return bool(paths) and all(_is_own(name, f"{path}/", packages) for path in paths)
-    return _INSTALLED.isdisjoint(Path(file).parts) and not any(file.startswith(f"{path}/") for path in _STANDARD)
+        return bool(paths) and all(_is_user_module(name, f"{path}/", packages) for path in paths)
+    return _SITE_DIRECTORIES.isdisjoint(Path(file).parts) and not any(
+        file.startswith(f"{path}/") for path in _STDLIB_PATHS
+    )
 
 
 def _imported_by(text: str, name: str, *, package: bool) -> list[str]:
     """Return every module that the source may import. Some of the names may not be modules."""
     here = name if package else name.rpartition(".")[0]
-    found: list[str] = []
+    imported: list[str] = []
     for base, names, modules in _IMPORTS.findall(text):  # parsing would take seconds for a large application
         if modules:
-            found += _DOTTED.findall(modules)
+            imported += _DOTTED.findall(modules)
             continue
         module = base.lstrip(".")
-        found += from_import(here, len(base) - len(module), module, _DOTTED.findall(names))
-    return [each for each in found if each]
+        imported += from_import(here, len(base) - len(module), module, _DOTTED.findall(names))
+    return [each for each in imported if each]
 
 
 def from_import(package: str, level: int, module: str, names: Iterable[str]) -> list[str]:
@@ -218,20 +220,20 @@ class Overlay:
         """Install this overlay until another replaces it."""
         if self.is_installed:
             return
-        use_files()
+        uninstall_overlay()
         Overlay.current = self
         self._displaced = self._imported()
         if self._modules is None:
-            same = all(_is_made_of(module, self.sources[name]) for name, module in self._displaced.items())
+            same = all(_was_loaded_from(module, self.sources[name]) for name, module in self._displaced.items())
             self._modules = self._displaced if same else {}
         sys.meta_path.insert(0, self)
-        self._exchange(self._modules)
+        self._swap_modules(self._modules)
 
     def uninstall(self) -> None:
         sys.meta_path.remove(self)
         self._modules = self._imported()
         Overlay.current = None
-        self._exchange(self._displaced)
+        self._swap_modules(self._displaced)
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
@@ -244,19 +246,19 @@ class Overlay:
             if before is not None:
                 before.install()
             else:
-                use_files()
+                uninstall_overlay()
 
     def find(self, module: str, name: str) -> Any:
         """Return the attribute ``name`` of one of the overlay's modules, or None if either does not exist."""
         if module not in self.sources:
             return None
-        found: Any = self._module(module)
-        if found is None:
+        value: Any = self._module(module)
+        if value is None:
             with self.installed():
-                found = importlib.import_module(module)
+                value = importlib.import_module(module)
         for part in name.split("."):
-            found = getattr(found, part, None)
-        return found
+            value = getattr(value, part, None)
+        return value
 
     def members(self) -> Iterator[Any]:
         """Yield the globals of the overlay's imported modules."""
@@ -269,7 +271,7 @@ class Overlay:
     def _imported(self) -> dict[str, ModuleType]:
         return {name: sys.modules[name] for name in self.sources if name in sys.modules}
 
-    def _exchange(self, modules: Mapping[str, ModuleType]) -> None:
+    def _swap_modules(self, modules: Mapping[str, ModuleType]) -> None:
         """Bind the names in ``sources`` to ``modules``, in `sys.modules` and on their parent packages."""
         for name in self.sources:
             sys.modules.pop(name, None)
@@ -279,7 +281,7 @@ class Overlay:
             if above in sys.modules:
                 setattr(sys.modules[above], own, module)
         package = sys.modules.get("rayraft")
-        for name, cls in OFFERED.items():  # user classes may inherit from them
+        for name, cls in BUILTIN_CLASSES.items():  # user classes may inherit from them
             if name in self.sources and hasattr(package, cls):
                 setattr(package, cls, getattr(importlib.import_module(name), cls))
 
@@ -299,12 +301,12 @@ class Overlay:
         return spec_from_file_location(
             name,
             location,
-            loader=Loader(name, location, source),
+            loader=StoredSourceLoader(name, location, source),
             submodule_search_locations=folders if source.package else None,
         )
 
 
-def use_files() -> None:
+def uninstall_overlay() -> None:
     """Uninstall the current overlay, so that imports resolve to the files again."""
     if Overlay.current is not None:
         Overlay.current.uninstall()
@@ -316,7 +318,7 @@ def overlay_of(sources: Mapping[str, Source]) -> Overlay:
     return now if now is not None and now.sources == new.sources else new
 
 
-class Loader(SourceFileLoader):
+class StoredSourceLoader(SourceFileLoader):
     """A module loader that reads the stored source instead of the file."""
 
     def __init__(self, name: str, path: str, source: Source) -> None:
@@ -330,7 +332,7 @@ class Loader(SourceFileLoader):
         if _hash(text) != self.source.hash:
             raise ClassNotLoadable(
                 f"the file {self.path} has changed since the class was sent to the group. The group does not store "
-                f"modules larger than {MAX_MODULE >> 20} MiB, so it needs the original file. Restore the file, and "
+                f"modules larger than {MAX_MODULE_CHARS >> 20} MiB, so it needs the original file. Restore the file, and "
                 "move the code that you want to change into a smaller module"
             )
         return text
@@ -339,11 +341,15 @@ class Loader(SourceFileLoader):
         return compile(self.get_source(fullname), self.path, "exec", dont_inherit=True)
 
 
-def _is_made_of(module: ModuleType, source: Source) -> bool:
+def _was_loaded_from(module: ModuleType, source: Source) -> bool:
     loader = getattr(module, "__loader__", None)
-    if isinstance(loader, Loader):
+    if isinstance(loader, StoredSourceLoader):
         return loader.source == source
     file = getattr(module, "__file__", None)
     if not file:
         return not source.file and hasattr(module, "__path__")
-    return source.text is not None and _text_in(file) == source.text and Path(file).stat().st_mtime < _STARTED
+    return (
+        source.text is not None
+        and _read_source(file) == source.text
+        and Path(file).stat().st_mtime < _PROCESS_START_TIME
+    )

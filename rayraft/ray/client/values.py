@@ -7,7 +7,7 @@ from ray.actor import ActorHandle
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
 from rayraft.machine.arguments import register_foreign_type, reject_argument_type
-from rayraft.machine.code.travelling import REDUCERS
+from rayraft.machine.code.by_value import REDUCERS
 from rayraft.machine.foreign import ForeignClass
 
 _REFERENCE = (

@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 
 from rayraft.errors import NoQuorum, RayraftError, UpgradeFailed
-from rayraft.machine.code.border import full_name
+from rayraft.machine.code.unpickling import full_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.requests import Status
 from rayraft.raft.repairs import Repair

@@ -12,9 +12,9 @@ from typing import Any
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S
 from rayraft.errors import BadConfiguration
+from rayraft.machine.code.by_value import dumps_visiting
 from rayraft.machine.code.classes import attach_sources
-from rayraft.machine.code.travelling import dumps_visiting
-from rayraft.machine.code.unpicklable import pickles, stays_behind
+from rayraft.machine.code.unpicklable import is_picklable, unpicklable_member
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.user_class import plain_class
 from rayraft.ray.cluster import Cluster
@@ -129,8 +129,8 @@ def pickled_founding(cls: type, args: Sequence[Any], kwargs: Mapping[str, Any]) 
         data = dumps_visiting((cls, tuple(args), dict(kwargs)))
     except Exception as error:
         parts = {"args": args, "kwargs": kwargs}
-        at_fault = (name for name in parts if not pickles(parts[name]))
-        what = next(at_fault, "") or stays_behind(cls) or f"{cls.__name__} or something it references"
+        at_fault = (name for name in parts if not is_picklable(parts[name]))
+        what = next(at_fault, "") or unpicklable_member(cls) or f"{cls.__name__} or something it references"
         raise BadConfiguration(
             f"{what} cannot be pickled, so it cannot be sent to the nodes ({error}): create unpicklable objects in "
             "__init__, which runs on the nodes"

@@ -7,13 +7,13 @@ from typing import Any
 
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.calls import encode_call
-from rayraft.machine.code.border import full_name
-from rayraft.machine.code.classes import pack_class, sources_attached, with_values
-from rayraft.machine.code.fingerprint import code_of, edited
-from rayraft.machine.code.former import how_to_find, is_here, is_there
-from rayraft.machine.code.lint import faults_warning
-from rayraft.machine.code.migration import hook_for
+from rayraft.machine.code.classes import pack_class, read_attached_sources, with_values
+from rayraft.machine.code.fingerprint import code_of, edited_parts
+from rayraft.machine.code.former_names import is_class_available, is_importable, moved_class_hint
+from rayraft.machine.code.lint import determinism_warning
+from rayraft.machine.code.migration import generate_hook
 from rayraft.machine.code.modules import unpack_sources
+from rayraft.machine.code.unpickling import full_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE
 from rayraft.raft.types import Configuration, NodeId
@@ -34,21 +34,21 @@ def differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) 
     ``founding`` is the pickled initial class that `start` would send. Returns an empty list if the comparison fails,
     for example because the nodes run an older rayraft.
     """
-    attached = sources_attached(founding)
+    attached = read_attached_sources(founding)
     sources = unpack_sources(attached.sources) if attached is not None else {}
     answer = _ask(cluster, node, "code", list(sources))
     if isinstance(answer, Exception):
         log.debug("could not compare the code of %r with %s: %s", cluster.name, full_name(cls), answer)
         return []
-    parts = edited(answer.parts, code_of(cls, answer.modules, sources).parts)
-    gone = sorted(module for module in answer.modules - sources.keys() if not is_there(module))
+    parts = edited_parts(answer.parts, code_of(cls, answer.modules, sources).parts)
+    gone = sorted(module for module in answer.modules - sources.keys() if not is_importable(module))
     return [part.removeprefix(f"{cls.__name__}.") for part in parts] + [f"the module {module}" for module in gone]
 
 
 def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
     """Implement `Cluster.upgrade`. Return the new class version, which is 1 after the first upgrade."""
     marked_methods(cls)
-    if warning := faults_warning(cls):
+    if warning := determinism_warning(cls):
         warn_once(warning, warning)
     leader = cluster.leader(seconds_left())
     packed = with_new_attributes(cluster, cls, leader)
@@ -96,7 +96,7 @@ def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
         raise UpgradeFailed(
             f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: the stored "
             f"object has no {names}, which the new __init__ sets. Add this to the class, with values that suit the "
-            f"stored data:\n\n{hook_for(cls, [*found.others, *found.plain])}\n"
+            f"stored data:\n\n{generate_hook(cls, [*found.others, *found.plain])}\n"
         )
     if not found.plain:
         return packed
@@ -108,11 +108,11 @@ def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
 def _check_moved(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:
     """Raise UpgradeFailed if the state contains instances of a class that this driver does not define."""
     found = _ask(cluster, node, "left_behind", packed)
-    missing = [] if isinstance(found, Exception) else [name for name in found if not is_here(name)]
+    missing = [] if isinstance(found, Exception) else [name for name in found if not is_class_available(name)]
     if missing:
         raise UpgradeFailed(
             f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: it contains "
-            f"instances of {', '.join(missing)}, which this driver does not define. {how_to_find(missing[0])}, and "
+            f"instances of {', '.join(missing)}, which this driver does not define. {moved_class_hint(missing[0])}, and "
             "call start again"
         )
 

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from rayraft.errors import StorageError
-from rayraft.machine.code.border import full_name
+from rayraft.machine.code.unpickling import full_name
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack
 from rayraft.machine.sessions import SessionTable

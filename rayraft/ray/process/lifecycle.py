@@ -29,7 +29,7 @@ from rayraft.errors import (
     StorageError,
     WrongDirectory,
 )
-from rayraft.machine.code.classes import runs_here
+from rayraft.machine.code.classes import is_python_compatible
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId, SnapshotMeta
@@ -154,7 +154,7 @@ class Lifecycle:
         """Use the class that the log started with, regardless of the class passed to `start`."""
         directory = self._spec.directory
         founding = founding_machine(directory)
-        if founding is not None and not runs_here(founding):
+        if founding is not None and not is_python_compatible(founding):
             founding, self._needs = stand_in(founding, self._spec.machine)
         elif founding is None:
             founding, same = guess_founding(self._spec.machine, identity)

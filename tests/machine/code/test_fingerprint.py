@@ -13,7 +13,7 @@ import cloudpickle
 import pytest
 
 from rayraft.machine.code.classes import load_class, pack_class
-from rayraft.machine.code.fingerprint import code_digest, code_of, edited
+from rayraft.machine.code.fingerprint import code_digest, code_of, edited_parts
 from rayraft.machine.code.modules import Source
 from rayraft.machine.keyvalue import KeyValue
 
@@ -186,13 +186,13 @@ def parts(text: str, name: str = "sums") -> dict[str, Any]:
 )
 def test_an_edit_is_found_wherever_the_class_reaches(before: str, after: str, named: list[str]) -> None:
     assert before in PARTS
-    found = edited(parts(PARTS), parts(PARTS.replace(before, after, 1)))
+    found = edited_parts(parts(PARTS), parts(PARTS.replace(before, after, 1)))
     assert set(found) <= set(named)
     assert found
 
 
 def test_neither_what_has_happened_nor_the_name_of_the_module_is_an_edit() -> None:
-    assert edited(parts(PARTS), parts(PARTS, "__main__")) == []
+    assert edited_parts(parts(PARTS), parts(PARTS, "__main__")) == []
 
 
 NESTED = """
@@ -213,7 +213,7 @@ def test_a_class_that_travelled_is_no_edit(text: str) -> None:
     exec(text, scope)
     sent, source = cloudpickle.loads(cloudpickle.dumps(scope["Sums"])), Source(text, "main.py", package=False)
     for sources in ({}, {"__main__": source}):
-        assert edited(code_of(sent, [], {}).parts, code_of(scope["Sums"], [], sources).parts) == []
+        assert edited_parts(code_of(sent, [], {}).parts, code_of(scope["Sums"], [], sources).parts) == []
 
 
 def test_an_import_is_found_in_a_function_with_hundreds_of_names() -> None:
@@ -221,4 +221,4 @@ def test_an_import_is_found_in_a_function_with_hundreds_of_names() -> None:
     scope: dict[str, Any] = {"__name__": "sums"}
     exec(f"class Sums:\n    def add(self):\n        {names}\n        from rates import rate", scope)
     old, new = (code_of(scope["Sums"], [], {"rates": Source(f"rate = {rate}", "", False)}).parts for rate in (1, 2))
-    assert edited(old, new) == ["rates"]
+    assert edited_parts(old, new) == ["rates"]

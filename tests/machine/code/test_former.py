@@ -14,10 +14,10 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadConfiguration, Unreadable
-from rayraft.machine.code import former
-from rayraft.machine.code.border import loads_result
-from rayraft.machine.code.classes import attach_sources, load_founding, pack_class
-from rayraft.machine.code.modules import use_files
+from rayraft.machine.code import former_names
+from rayraft.machine.code.classes import attach_sources, load_initial_class, pack_class
+from rayraft.machine.code.modules import uninstall_overlay
+from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.objects import UPGRADE, ObjectMachine
 from tests.machine.support import ask, run
 
@@ -54,10 +54,10 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Program
     names = ("stock_old", "stock_new", "stock")
 
     def forget() -> None:
-        use_files()
+        uninstall_overlay()
         for name in names:
             sys.modules.pop(name, None)
-        former.here.clear()
+        former_names.classes_by_former_name.clear()
         importlib.invalidate_caches()
 
     def start(module: str, mark: str = "") -> Any:
@@ -73,7 +73,9 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Program
 
 
 def founded(first: Any) -> ObjectMachine:
-    return ObjectMachine(*load_founding(attach_sources(cloudpickle.dumps((first.Stock, (), {})), first.Stock, (), {})))
+    return ObjectMachine(
+        *load_initial_class(attach_sources(cloudpickle.dumps((first.Stock, (), {})), first.Stock, (), {}))
+    )
 
 
 def test_a_class_is_found_by_its_former_name(program: Program) -> None:
@@ -83,12 +85,12 @@ def test_a_class_is_found_by_its_former_name(program: Program) -> None:
     assert run(machine, "add", first.Item("lamp")) == 1
     second = program("stock_new")
     assert machine.orphaned_classes(pack_class(second.Stock)) == ["stock_old.Item"]
-    assert not former.is_here("stock_old.Item")
+    assert not former_names.is_class_available("stock_old.Item")
     with pytest.raises(Unreadable, match=r'renamed_from\("stock_old.Item"\)'):
         loads_result(sent)
     second = program("stock_new", '@rayraft.formerly("stock_old.Item")')
     packed = pack_class(second.Stock)
-    assert former.is_here("stock_old.Item")
+    assert former_names.is_class_available("stock_old.Item")
     assert loads_result(sent) == second.Item("lamp")
     assert machine.orphaned_classes(packed) == []
     run(machine, UPGRADE, 0, packed)

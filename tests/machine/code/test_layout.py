@@ -12,7 +12,7 @@ import pytest
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.code.classes import load_class, pack_class, with_values
 from rayraft.machine.code.layout import attributes_of
-from rayraft.machine.code.migration import NewAttributes, hook_for, new_attributes
+from rayraft.machine.code.migration import NewAttributes, generate_hook, new_attributes
 from rayraft.machine.marks import command
 from rayraft.machine.objects import UPGRADE, ObjectMachine
 from rayraft.machine.state import object_state, with_state
@@ -187,7 +187,7 @@ def test_a_field_without_a_plain_default_is_named(old: type, new: type, name: st
 )
 def test_the_suggested_hook_works(old: type, new: type, name: str) -> None:
     scope: dict[str, Any] = {}
-    exec("class Hook:\n" + hook_for(new, [name]), scope)
+    exec("class Hook:\n" + generate_hook(new, [name]), scope)
     migrated = scope["Hook"].__rayraft_migrate__.__func__(new, stocked(old)._object)
     assert migrated.items == ["tea"]
     assert name in attributes_of(migrated)

@@ -20,7 +20,7 @@ from uuid import uuid4 as new
 import pytest
 
 import rayraft
-from rayraft.machine.code.lint import MOST, faults_warning
+from rayraft.machine.code.lint import MAX_FINDINGS, determinism_warning
 from rayraft.ray import starting
 from rayraft.ray.operate import notices
 
@@ -177,16 +177,16 @@ COMMANDS = [name for name, member in vars(Reads).items() if hasattr(member, "__r
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_command_that_is_not_deterministic_is_named_with_its_line(command: str) -> None:
-    told = faults_warning(only(command))
+    told = determinism_warning(only(command))
     assert f"Only.{command}, line " in told
     assert "of test_lint.py" in told
 
 
 def test_the_line_and_what_to_write_instead_are_told() -> None:
     line = Reads.by_module.__code__.co_firstlineno + 2
-    assert f"line {line} of test_lint.py: time.time() reads the clock" in faults_warning(only("by_module"))
-    assert "use rayraft.now(), or pass the time as an argument" in faults_warning(only("by_module"))
-    assert faults_warning(Reads).count("\n") == MOST + 1  # and how many more there are
+    assert f"line {line} of test_lint.py: time.time() reads the clock" in determinism_warning(only("by_module"))
+    assert "use rayraft.now(), or pass the time as an argument" in determinism_warning(only("by_module"))
+    assert determinism_warning(Reads).count("\n") == MAX_FINDINGS + 1  # and how many more there are
 
 
 class Good(Base):
@@ -257,14 +257,14 @@ class Good(Base):
 
 
 def test_ordinary_code_gives_no_warning() -> None:
-    assert faults_warning(Good) == ""
-    assert faults_warning(rayraft.KeyValue) == ""
+    assert determinism_warning(Good) == ""
+    assert determinism_warning(rayraft.KeyValue) == ""
 
 
 def test_a_class_without_source_gives_no_warning() -> None:
     names: dict[str, Any] = {}
     exec("import rayraft, time\nclass A:\n  @rayraft.command\n  def a(self): self.b = time.time()", names)
-    assert faults_warning(names["A"]) == ""
+    assert determinism_warning(names["A"]) == ""
 
 
 def test_start_tells_it_before_anything_runs(

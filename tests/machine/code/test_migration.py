@@ -17,7 +17,7 @@ from sortedcontainers import SortedList
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import load_class, pack_class, unpack_class, with_values
-from rayraft.machine.code.migration import NONE, hook_for, new_attributes
+from rayraft.machine.code.migration import NO_NEW_ATTRIBUTES, generate_hook, new_attributes
 from rayraft.machine.marks import command
 from rayraft.machine.objects import UPGRADE, ObjectMachine
 from tests.machine.support import run
@@ -107,7 +107,7 @@ def test_a_node_with_another_python_adds_them_too(monkeypatch: pytest.MonkeyPatc
     stream = io.BytesIO()
     ObjectMachine(Till).save(stream)
     stream.seek(0)
-    monkeypatch.setattr(classes, "PYTHON", (3, 99))
+    monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
     machine = ObjectMachine(Plain)
     machine.restore(stream)
     run(machine, UPGRADE, 0, of_a_script)
@@ -115,7 +115,7 @@ def test_a_node_with_another_python_adds_them_too(monkeypatch: pytest.MonkeyPatc
 
 
 def test_others_are_named_with_the_hook_that_adds_them() -> None:
-    hook = hook_for(Index, ["index", "steps", "total"])  # first: loading it here removes its source
+    hook = generate_hook(Index, ["index", "steps", "total"])  # first: loading it here removes its source
     new = found(Index)
     assert (set(new.plain), new.others) == ({"total"}, ("index", "steps"))
     assert hook.replace("(place, coin)", "place, coin") == (  # as Python 3.10 does
@@ -141,7 +141,7 @@ def test_a_constructor_that_wants_other_arguments_is_read() -> None:
 
 @pytest.mark.parametrize("cls", [Till, Hooked])
 def test_nothing_is_missing(cls: type) -> None:
-    assert found(cls) == NONE
+    assert found(cls) == NO_NEW_ATTRIBUTES
 
 
 def test_attributes_that_setstate_never_restores_are_refused() -> None:

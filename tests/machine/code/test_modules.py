@@ -16,13 +16,13 @@ from rayraft.machine.code import modules
 from rayraft.machine.code.classes import (
     attach_sources,
     load_class,
-    load_founding,
+    load_initial_class,
     pack_class,
-    sources_attached,
-    sources_with,
+    read_attached_sources,
+    shipped_sources,
 )
-from rayraft.machine.code.fingerprint import code_of, edited
-from rayraft.machine.code.modules import KEYVALUE, _imported_by, sources_of, unpack_sources, use_files
+from rayraft.machine.code.fingerprint import code_of, edited_parts
+from rayraft.machine.code.modules import KEYVALUE, _imported_by, sources_of, uninstall_overlay, unpack_sources
 from rayraft.machine.objects import UPGRADE, ObjectMachine
 from tests.machine.support import ask, run
 from tests.machine.test_upgrade import Purse
@@ -145,7 +145,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr(sys, "dont_write_bytecode", True)  # two edits within one second
     yield Project(tmp_path)
-    use_files()
+    uninstall_overlay()
     forget()
 
 
@@ -154,7 +154,7 @@ def founding(cls: type) -> bytes:
 
 
 def test_what_the_user_wrote_is_kept_and_what_was_installed_is_not(project: Project) -> None:
-    kept = sources_attached(founding(project.ledger()))
+    kept = read_attached_sources(founding(project.ledger()))
     assert kept is not None
     own = {"bank", "bank.ledger", "bank.rates", "bank.later", "bank.inner", "bank.inner.deep", "spaces", "spaces.one"}
     assert set(unpack_sources(kept.sources)) == own | {KEYVALUE}
@@ -173,7 +173,7 @@ def test_a_founding_class_is_what_it_was(project: Project) -> None:
     machine = founding(project.ledger())
     change_everything(project)
     forget()
-    founded = ObjectMachine(*load_founding(machine))
+    founded = ObjectMachine(*load_initial_class(machine))
     item = importlib.import_module("bank.ledger").Item("tea")
     assert run(founded, "put", item) == PUT
     assert run(founded, "late") == 7
@@ -185,7 +185,7 @@ def test_a_class_by_its_text_needs_no_file(project: Project) -> None:
     machine = founding(project.ledger())
     (project.path / "bank").rename(project.path / "other")
     forget()
-    founded = ObjectMachine(*load_founding(machine))
+    founded = ObjectMachine(*load_initial_class(machine))
     assert run(founded, "late") == 7
 
 
@@ -204,9 +204,9 @@ def test_an_upgrade_is_loaded_beside_what_is_imported(project: Project) -> None:
 
 def test_an_upgrade_takes_over_values_of_the_edited_modules(project: Project) -> None:
     """The modules use a lock, which cannot be pickled. The module that has it need not be."""
-    founded = ObjectMachine(*load_founding(founding(project.ledger())))
+    founded = ObjectMachine(*load_initial_class(founding(project.ledger())))
     run(founded, "put", importlib.import_module("bank.ledger").Item("tea"))
-    use_files()
+    uninstall_overlay()
     project.edit("bank/ledger.py", "name.upper()", "name.title()")
     packed = pack_class(project.ledger())
     founded._initial_class.names.overlay.install()  # type: ignore[attr-defined]
@@ -216,16 +216,16 @@ def test_an_upgrade_takes_over_values_of_the_edited_modules(project: Project) ->
 
 
 def test_a_module_that_is_too_large_has_to_stay_as_it_was(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(modules, "MAX_MODULE", 200)
+    monkeypatch.setattr(modules, "MAX_MODULE_CHARS", 200)
     machine = founding(project.ledger())
     project.edit("bank/rates.py", "RATE = 1", "RATE = 2")
     forget()
-    assert run(ObjectMachine(*load_founding(machine)), "late") == 7
+    assert run(ObjectMachine(*load_initial_class(machine)), "late") == 7
     project.edit("bank/ledger.py", '"tea": 2', '"tea": 3')
     forget()
-    use_files()
+    uninstall_overlay()
     with pytest.raises(ClassNotLoadable, match=r"ledger\.py has changed since"):
-        load_founding(machine)
+        load_initial_class(machine)
 
 
 @pytest.mark.parametrize(
@@ -249,7 +249,7 @@ def test_imports_are_found_wherever_they_are(text: str, imported: set[str]) -> N
 
 
 def test_what_is_far_from_the_class_is_left_out_first(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(modules, "MAX_MODULES", len(LEDGER) + 100)
+    monkeypatch.setattr(modules, "MAX_TOTAL_CHARS", len(LEDGER) + 100)
     project.ledger()
     assert "bank.ledger" in sources_of(["bank.ledger"])
     assert KEYVALUE not in sources_of(["bank.ledger"])
@@ -261,15 +261,15 @@ def test_what_is_far_from_the_class_is_left_out_first(project: Project, monkeypa
 def compare(project: Project, machine: bytes) -> list[str]:
     """Compare a node that runs ``machine`` with a process that has imported the files."""
     forget()
-    running = ObjectMachine(*load_founding(machine))
+    running = ObjectMachine(*load_initial_class(machine))
     run(running, "put", importlib.import_module("bank.ledger").Item("tea"))
     run(running, "late")
-    there = code_of(running.cls, [], sources_with(running.cls))
-    use_files()
+    there = code_of(running.cls, [], shipped_sources(running.cls))
+    uninstall_overlay()
     new = project.ledger()
-    kept = sources_attached(founding(new))
+    kept = read_attached_sources(founding(new))
     assert kept is not None
-    return edited(there.parts, code_of(new, there.modules, unpack_sources(kept.sources)).parts)
+    return edited_parts(there.parts, code_of(new, there.modules, unpack_sources(kept.sources)).parts)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from typing import Any
 import cloudpickle
 import pytest
 
-from rayraft.machine.code.unpicklable import stays_behind
+from rayraft.machine.code.unpicklable import unpicklable_member
 from rayraft.machine.marks import command, query
 
 GUARD = threading.Lock()
@@ -84,7 +84,7 @@ def test_a_class_with_a_cached_property_goes_to_a_process_that_knows_neither_it_
     ],
 )
 def test_the_member_that_can_not_travel_is_named(by_value: Any, cls: type, member: str) -> None:
-    assert stays_behind(cls) == member
+    assert unpicklable_member(cls) == member
     if member:
         with pytest.raises((TypeError, pickle.PicklingError)):
             cloudpickle.dumps(cls)

@@ -14,8 +14,8 @@ import pytest
 from rayraft.machine.calls import decode_results, encode_call, unwrap
 from rayraft.machine.code import modules
 from rayraft.machine.code.classes import pack_class, with_values
-from rayraft.machine.code.fingerprint import code_of, edited
-from rayraft.machine.code.modules import use_files
+from rayraft.machine.code.fingerprint import code_of, edited_parts
+from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import UPGRADE
 from rayraft.machine.requests import Status, encode_open_session, encode_request
@@ -91,7 +91,7 @@ class Alone:
 
     def upgrade(self, cls: type) -> int:
         overlay = modules.Overlay.current
-        use_files()  # as in the process that orders the upgrade
+        uninstall_overlay()  # as in the process that orders the upgrade
         packed = pack_class(cls)
         if overlay is not None:
             overlay.install()
@@ -101,7 +101,7 @@ class Alone:
 
     def differs_from(self, cls: type) -> list[str]:
         there = self.node.code([])
-        return edited(there.parts, code_of(cls, there.modules, {}).parts)
+        return edited_parts(there.parts, code_of(cls, there.modules, {}).parts)
 
 
 Start = Callable[[type], Alone]
@@ -125,7 +125,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
 
     yield start
     end()
-    use_files()
+    uninstall_overlay()
 
 
 def test_a_log_is_applied_by_the_code_that_it_was_written_with(start: Start) -> None:

@@ -45,13 +45,13 @@ if sys.version_info < (3, 12):
 cloudpickle.Pickler.dispatch_table.update(REDUCERS)
 
 
-_registering = threading.RLock()  # cloudpickle's registry of by-value modules is global
+_registry_lock = threading.RLock()  # cloudpickle's registry of by-value modules is global
 
 
 @contextmanager
 def by_value(modules: Iterable[str]) -> Iterator[None]:
     """Pickle the contents of ``modules`` by value rather than by name within the context."""
-    with _registering:
+    with _registry_lock:
         already = {"__main__", *cloudpickle.list_registry_pickle_by_value()}
         ours = [sys.modules[name] for name in modules if name in sys.modules and name not in already]
         for module in ours:

@@ -20,27 +20,27 @@ import cloudpickle
 
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.machine.code.fingerprint import code_digest
-from rayraft.machine.code.former import Name, former_names, here, how_to_find
+from rayraft.machine.code.former_names import Name, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN, Overlay
 from rayraft.machine.foreign import LEGACY_HANDLE_MARKER, legacy_builtin_type, open_if_possible
 from rayraft.machine.yielding import contains, unpickle
 
-_MADE = b"_make_skeleton_"  # appears in every pickle that contains a class by value
-_CLOSED = ("rayraft.machine.foreign", "Foreign")
-_FOREIGN = _CLOSED[0].encode()
-_PICKLER = "cloudpickle.cloudpickle"
-_MAX_KNOWN = 1000
+_BY_VALUE_MARKER = b"_make_skeleton_"  # appears in every pickle that contains a class by value
+_FOREIGN_CLASS = ("rayraft.machine.foreign", "Foreign")
+_FOREIGN_MARKER = _FOREIGN_CLASS[0].encode()
+_CLOUDPICKLE_MODULE = "cloudpickle.cloudpickle"
+_MAX_LOCAL_CLASSES = 1000
 # Overrides `loads_result` in workflows and steps, which are shipped by value with their own copies of user classes.
-OWN_LOADS: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
-_defined: WeakValueDictionary[str, type] = WeakValueDictionary()  # definition -> its canonical class
-_noted: WeakSet[type] = WeakSet()  # every class that has ever been canonical
+LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
+_canonical_classes: WeakValueDictionary[str, type] = WeakValueDictionary()  # definition -> its canonical class
+_ever_canonical: WeakSet[type] = WeakSet()  # every class that has ever been canonical
 
 
 def full_name(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
-class OwnNames(dict[Name, type]):
+class ShippedClasses(dict[Name, type]):
     """The classes shipped with the group's class, by value or in its stored modules."""
 
     def __init__(self, made: Mapping[Name, type] = {}, overlay: Overlay | None = None) -> None:
@@ -53,25 +53,25 @@ class OwnNames(dict[Name, type]):
         return bool(len(self)) or (self.overlay is not None and not self.overlay.is_installed)
 
     def get(self, name: Name, default: Any = None) -> Any:
-        found = super().get(name)
-        if found is None and self.overlay is not None:
-            found = self.overlay.find(*name)
-        return default if found is None else found
+        cls = super().get(name)
+        if cls is None and self.overlay is not None:
+            cls = self.overlay.find(*name)
+        return default if cls is None else cls
 
 
 def load(stream: BinaryIO, names: Mapping[Name, type]) -> Any:
     """Unpickle, substituting the class in ``names`` for any class with the same module and name."""
-    unpickler = BorderUnpickler(stream, names.get)
-    found = unpickler.load()
-    for made in unpickler.made.values():
-        note_class(made, of_state=True)
-    return found
+    unpickler = ClassMappingUnpickler(stream, names.get)
+    value = unpickler.load()
+    for made in unpickler.created.values():
+        canonicalize_class(made, of_state=True)
+    return value
 
 
 def classes_in(state: bytes) -> set[Name]:
     """Return the names of all classes and functions that a pickled state refers to."""
     asked: set[Name] = set()
-    BorderUnpickler(io.BytesIO(state), asked.add).load()
+    ClassMappingUnpickler(io.BytesIO(state), asked.add).load()
     return asked
 
 
@@ -81,10 +81,12 @@ def loads(data: bytes, names: Mapping[Name, type]) -> Any:
 
 def loads_call(data: bytes, names: Mapping[Name, type]) -> Any:
     """Unpickle a call, using the classes in ``names`` or else those shipped by value in the call."""
-    if _MADE in data or LEGACY_HANDLE_MARKER in data or names:
+    if _BY_VALUE_MARKER in data or LEGACY_HANDLE_MARKER in data or names:
         unpickler = CallUnpickler(io.BytesIO(data), names.get)
         call = unpickler.load()
-        replaced = sum(map(note_class, unpickler.made.values()))  # if any were already known, reload with those
+        replaced = sum(
+            map(canonicalize_class, unpickler.created.values())
+        )  # if any were already known, reload with those
         return CallUnpickler(io.BytesIO(data), names.get).load() if replaced else call
     return pickle.loads(data)
 
@@ -94,13 +96,13 @@ def loads_result(data: bytes) -> Any:
 
     Raise Unreadable if a module or class is missing.
     """
-    own = OWN_LOADS.get()
+    own = LOADS_OVERRIDE.get()
     return loads_with(data, ResultUnpickler) if own is None else own(data)
 
 
 def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plain: bool = True) -> Any:
     """Like `loads_result`, with the unpickler from ``make``. If ``is_plain``, try the fast path first."""
-    if is_plain and not contains(data, _MADE) and not contains(data, _FOREIGN):
+    if is_plain and not contains(data, _BY_VALUE_MARKER) and not contains(data, _FOREIGN_MARKER):
         try:
             return unpickle(data)
         except Exception:  # the slow path resolves former names and reports what is missing
@@ -108,56 +110,61 @@ def loads_with(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plai
     unpickler = make(data)
     try:
         result = unpickler.load()
-        return make(data).load() if unpickler.found_own() else result
+        return make(data).load() if unpickler.match_local_classes() else result
     except RayraftError:
         raise
     except Exception as error:
-        sought = ".".join(unpickler.sought) if isinstance(error, (ImportError, AttributeError)) else ""
+        sought = ".".join(unpickler.last_lookup) if isinstance(error, (ImportError, AttributeError)) else ""
         raise Unreadable(
             f"the group's reply cannot be unpickled in this process ({type(error).__name__}: {error}). The stored "
-            "value is intact. Install or import what is missing here" + (f". {how_to_find(sought)}" if sought else "")
+            "value is intact. Install or import what is missing here"
+            + (f". {moved_class_hint(sought)}" if sought else "")
         ) from error
 
 
-class BorderUnpickler(pickle.Unpickler):
+class ClassMappingUnpickler(pickle.Unpickler):
     """Substitutes the classes that ``find`` returns by name. ``created`` holds the classes that it had to build."""
 
     def __init__(self, stream: BinaryIO, find: Callable[[Name], Any] = lambda name: None) -> None:
         super().__init__(stream)
         self._find = find
-        self.made: dict[Name, type] = {}
+        self.created: dict[Name, type] = {}
 
     def find_class(self, module: str, name: str) -> Any:
-        if module == _PICKLER and name in ("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"):
-            return {"_make_skeleton_class": self._class, "_make_skeleton_enum": self._enum}.get(name, self._fill)
-        if module == _PICKLER and name == "_builtin_type":
+        if module == _CLOUDPICKLE_MODULE and name in ("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"):
+            return {"_make_skeleton_class": self._make_class, "_make_skeleton_enum": self._make_enum}.get(
+                name, self._set_class_state
+            )
+        if module == _CLOUDPICKLE_MODULE and name == "_builtin_type":
             return legacy_builtin_type
         known = self._find((module, name))
         return super().find_class(module, name) if known is None else known
 
-    def _class(self, kind: Any, name: str, bases: Any, attributes: dict[str, Any], *rest: Any) -> Any:
+    def _make_class(self, kind: Any, name: str, bases: Any, attributes: dict[str, Any], *rest: Any) -> Any:
         make = cloudpickle.cloudpickle._make_skeleton_class
-        return self._make((attributes.get("__module__", ""), name), make, kind, name, bases, attributes, *rest)
+        return self._find_or_create(
+            (attributes.get("__module__", ""), name), make, kind, name, bases, attributes, *rest
+        )
 
-    def _enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, *rest: Any) -> Any:
+    def _make_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, *rest: Any) -> Any:
         make = cloudpickle.cloudpickle._make_skeleton_enum
-        return self._make((module, name), make, bases, name, qualname, members, module, *rest)
+        return self._find_or_create((module, name), make, bases, name, qualname, members, module, *rest)
 
-    def _make(self, name: Name, make: Any, *args: Any) -> Any:
+    def _find_or_create(self, name: Name, make: Any, *args: Any) -> Any:
         known = self._find(name)
-        return self._unknown(name, make, *args) if known is None else known
+        return self._create_class(name, make, *args) if known is None else known
 
-    def _unknown(self, name: Name, make: Any, *args: Any) -> Any:
-        made = self.made[name] = make(*args)
+    def _create_class(self, name: Name, make: Any, *args: Any) -> Any:
+        made = self.created[name] = make(*args)
         return made
 
-    def _fill(self, cls: type, state: Any) -> type:
-        if cls in self.made.values():  # a substituted class is already complete
+    def _set_class_state(self, cls: type, state: Any) -> type:
+        if cls in self.created.values():  # a substituted class is already complete
             cloudpickle.cloudpickle._class_setstate(cls, state)
         return cls
 
 
-class CallUnpickler(BorderUnpickler):
+class CallUnpickler(ClassMappingUnpickler):
     """Also loads classes from scripts and notebooks that the group's class does not use.
 
     Each process that runs a script has its own copy of a class, and instances of two copies never compare equal. So a
@@ -165,12 +172,12 @@ class CallUnpickler(BorderUnpickler):
     copy while it has instances. This is deterministic, because equal definitions behave the same.
     """
 
-    def _unknown(self, name: Name, make: Any, *args: Any) -> Any:
+    def _create_class(self, name: Name, make: Any, *args: Any) -> Any:
         known = cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(args[-2])
-        return known if known in _noted else super()._unknown(name, make, *args)
+        return known if known in _ever_canonical else super()._create_class(name, make, *args)
 
 
-def note_class(cls: type, *, of_state: bool = False) -> bool:
+def canonicalize_class(cls: type, *, of_state: bool = False) -> bool:
     """Choose one canonical class among by-value classes with the same definition. Return whether another existed.
 
     The first class wins, unless ``cls`` comes from a restored state, which replaces all existing objects.
@@ -181,29 +188,29 @@ def note_class(cls: type, *, of_state: bool = False) -> bool:
     members = [(name, member._value_) for name, member in getattr(cls, "_member_map_", {}).items()]
     fields = list(vars(cls).get("__annotations__", ()))
     key = repr((full_name(cls), [full_name(base) for base in cls.__bases__], fields, members, code))
-    known = _defined.get(key, cls)
-    _defined[key] = stays = cls if of_state else known
-    _noted.add(stays)
+    known = _canonical_classes.get(key, cls)
+    _canonical_classes[key] = canonical = cls if of_state else known
+    _ever_canonical.add(canonical)
     if known is cls:
         return False
     tracker = cloudpickle.cloudpickle
     with tracker._DYNAMIC_CLASS_TRACKER_LOCK:
         for number, other in list(tracker._DYNAMIC_CLASS_TRACKER_BY_ID.items()):
             if other is cls or other is known:
-                tracker._DYNAMIC_CLASS_TRACKER_BY_ID[number] = stays
+                tracker._DYNAMIC_CLASS_TRACKER_BY_ID[number] = canonical
     return True
 
 
 # --- on the client ----------------------------------------------------------------------------------------------------
 
 
-def _imported(name: Name) -> Any:
+def _imported_class(name: Name) -> Any:
     """Return a class that this process has imported. ``__main__`` is excluded because it differs per process."""
-    found = getattr(sys.modules.get(name[0]), name[1], None) if name[0] != MAIN else None
-    return found if isinstance(found, type) else here.get(name)
+    cls = getattr(sys.modules.get(name[0]), name[1], None) if name[0] != MAIN else None
+    return cls if isinstance(cls, type) else classes_by_former_name.get(name)
 
 
-class ResultUnpickler(BorderUnpickler):
+class ResultUnpickler(ClassMappingUnpickler):
     """Unpickles a result with the client's classes, including those in its script.
 
     A class can be compared with the script's class only after it is fully built, so the first result that contains it
@@ -213,50 +220,53 @@ class ResultUnpickler(BorderUnpickler):
     binds the name to the same class. A notebook cell creates a new class each time it runs.
     """
 
-    _own: dict[str, tuple[Any, type | None]] = {}  # noqa: RUF012
+    _local_classes: dict[str, tuple[Any, type | None]] = {}  # noqa: RUF012
 
     def __init__(self, data: bytes) -> None:
-        super().__init__(io.BytesIO(data), _imported)
+        super().__init__(io.BytesIO(data), _imported_class)
         self._new: dict[str, type] = {}
-        self.sought: Name = ("", "")  # the last class that was looked up
+        self.last_lookup: Name = ("", "")  # the last class that was looked up
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("_pickle", "loads"):  # a sealed value
             return loads_result
-        self.sought = module, name
-        return open_if_possible if (module, name) == _CLOSED else super().find_class(module, name)
+        self.last_lookup = module, name
+        return open_if_possible if (module, name) == _FOREIGN_CLASS else super().find_class(module, name)
 
-    def _unknown(self, name: Name, make: Any, *args: Any) -> Any:
-        mark = args[-2]
-        at_that_time, own = self._own.get(mark, (None, None))
-        is_known = mark in self._own and at_that_time is _in_script(name[1])
+    def _create_class(self, name: Name, make: Any, *args: Any) -> Any:
+        class_id = args[-2]
+        at_that_time, own = self._local_classes.get(class_id, (None, None))
+        is_known = class_id in self._local_classes and at_that_time is _script_global(name[1])
         if is_known and own is not None:
             return own
-        made = super()._unknown(name, make, *args)
+        made = super()._create_class(name, make, *args)
         if name[0] == MAIN and not is_known:
-            self._new[mark] = made
+            self._new[class_id] = made
         return made
 
-    def found_own(self) -> bool:
+    def match_local_classes(self) -> bool:
         """Look for local classes that match the newly built ones, and return whether there are any."""
-        if len(self._own) > _MAX_KNOWN:
-            self._own.clear()
-        found = {mark: (_in_script(made.__name__), next(_alike(made), None)) for mark, made in self._new.items()}
-        self._own.update(found)
-        return any(own is not None for _, own in found.values())
+        if len(self._local_classes) > _MAX_LOCAL_CLASSES:
+            self._local_classes.clear()
+        matches = {
+            class_id: (_script_global(made.__name__), next(_matching_classes(made), None))
+            for class_id, made in self._new.items()
+        }
+        self._local_classes.update(matches)
+        return any(own is not None for _, own in matches.values())
 
 
-def _in_script(name: str) -> Any:
+def _script_global(name: str) -> Any:
     return getattr(sys.modules.get(MAIN), name, None)
 
 
-def _alike(made: type) -> Iterator[type]:
+def _matching_classes(made: type) -> Iterator[type]:
     """Yield this process's classes, from its script or from a task, with the same name and shape as ``made``."""
-    here = [_in_script(made.__name__)]
+    here = [_script_global(made.__name__)]
     with cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
         here += list(cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
-    wanted = _shape(made)
-    return (cls for cls in here if isinstance(cls, type) and cls is not made and _shape(cls) == wanted)
+    shape = _shape(made)
+    return (cls for cls in here if isinstance(cls, type) and cls is not made and _shape(cls) == shape)
 
 
 def _shape(cls: type) -> Any:

@@ -13,8 +13,8 @@ from rayraft.versions import pickled_as
 
 Cls = TypeVar("Cls", bound=type)
 Name: TypeAlias = tuple[str, str]  # module, name
-_MARK = "__rayraft_formerly__"
-here: dict[Name, type] = {}  # classes imported in this process, by former name
+_FORMER_NAMES_ATTRIBUTE = "__rayraft_formerly__"
+classes_by_former_name: dict[Name, type] = {}  # classes imported in this process, by former name
 
 
 @pickled_as("rayraft.machine.former")
@@ -26,8 +26,8 @@ def formerly(*names: str) -> Callable[[Cls], Cls]:
     former = [_split(name) for name in names]
 
     def mark(cls: Cls) -> Cls:
-        setattr(plain := plain_class(cls), _MARK, former)
-        here.update(dict.fromkeys(former, plain))
+        setattr(plain := plain_class(cls), _FORMER_NAMES_ATTRIBUTE, former)
+        classes_by_former_name.update(dict.fromkeys(former, plain))
         return cls
 
     return mark
@@ -45,20 +45,24 @@ def _split(name: str) -> Name:
 
 def former_names(classes: Iterable[Any]) -> dict[Name, type]:
     """Map each former name declared by one of ``classes`` to that class."""
-    return {name: cls for cls in classes if isinstance(cls, type) for name in vars(cls).get(_MARK, ())}
+    return {
+        name: cls for cls in classes if isinstance(cls, type) for name in vars(cls).get(_FORMER_NAMES_ATTRIBUTE, ())
+    }
 
 
-def how_to_find(name: str) -> str:
+def moved_class_hint(name: str) -> str:
     return f'If the class has moved, decorate it with @rayraft.renamed_from("{name}")'
 
 
-def is_here(name: str) -> bool:
+def is_class_available(name: str) -> bool:
     """Return whether a class is available in this process, under its current or a former name."""
     module, _, own = name.rpartition(".")
-    return (module, own) in here or (hasattr(sys.modules[module], own) if module in sys.modules else is_there(module))
+    return (module, own) in classes_by_former_name or (
+        hasattr(sys.modules[module], own) if module in sys.modules else is_importable(module)
+    )
 
 
-def is_there(module: str) -> bool:
+def is_importable(module: str) -> bool:
     """Return whether this process can import a module."""
     try:
         return module in sys.modules or find_spec(module) is not None
