@@ -65,7 +65,7 @@ def entries_of(raft: Raft) -> list[Entry]:
 
 def lead_on(leader: Raft) -> None:
     """Keep a leader from noticing that it has no quorum. Safety must not depend on when it does."""
-    leader._as_leader().quorum_checked = FOREVER
+    leader._as_leader().quorum_checked_at = FOREVER
 
 
 @dataclass
@@ -543,9 +543,9 @@ class Laws:
         leaders = {id: raft for id, raft in self._group.up() if raft.is_leader and self.trust_clocks}
         newest = max((raft.term for raft in leaders.values()), default=0)
         for id, raft in leaders.items():
-            if raft.term < newest and raft.leading is not None and not raft.leading.lease_void:
+            if raft.term < newest and raft.leading is not None and not raft.leading.lease_revoked:
                 end = raft.leading.lease_start() + raft.config.lease_duration
-                held = raft.config.lease_duration and raft.leading.established and self._group.time(id) < end
+                held = raft.config.lease_duration and raft.leading.noop_committed and self._group.time(id) < end
                 assert not held, f"leader {id} holds a lease in term {raft.term}, and term {newest} has a leader"
 
     def _check_committed(self, raft: Raft, commit: int) -> None:

@@ -46,7 +46,7 @@ class Configurations:
             self._values.pop()
         self.newest = self._values[-1]
 
-    def forget_before(self, index: int) -> None:
+    def drop_before(self, index: int) -> None:
         """Drop the configurations that were superseded at or before ``index``."""
         while len(self.indexes) > 1 and self.indexes[1] <= index:
             del self.indexes[0], self._values[0]

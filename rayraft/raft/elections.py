@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from rayraft.raft.hunt import Hunt
+from rayraft.raft.hunt import Failover
 from rayraft.raft.lease import NEVER
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.ready import Role
@@ -39,14 +39,14 @@ class Elections:
         self._raft = raft
         self._rng = rng
         self._votes: dict[NodeId, bool] = {}
-        self._question: RequestVote | None = None  # the most recent vote request sent
-        self._leader_heard = NEVER  # time of the last contact with this term's leader
+        self._vote_request: RequestVote | None = None  # the most recent vote request sent
+        self._last_leader_contact = NEVER  # time of the last contact with this term's leader
         self.just_quiesced = False  # whether the leader has announced quiescence since the last tick
         # A restarted node may have made a promise to a leader, so it waits for one full promise period.
         self._promised_until = raft.now + raft.config.election_timeout if raft.term else NEVER
         self.promise_renewed = False  # whether the leader has made contact since the last `Raft.ready`
-        self._hunt = Hunt(self, raft)
-        self.due = raft.now  # when to campaign, unless a leader makes contact first
+        self._failover = Failover(self, raft)
+        self.campaign_at = raft.now  # when to campaign, unless a leader makes contact first
         self.reset_timer()
 
     # --- campaigning (§5.2, thesis §9.6) ------------------------------------------------------------------------------
@@ -61,9 +61,9 @@ class Elections:
             self.reset_timer()
         elif not self._may_campaign():
             self.reset_timer()
-            raft.follow(NO_NODE)
+            raft.set_leader(NO_NODE)
             if not raft.removed:
-                self._ask_whether_removed()
+                self._check_if_removed()
         else:
             self._become_pre_candidate()
 
@@ -76,42 +76,44 @@ class Elections:
         known = raft.log.configurations.at(raft.log.commit)
         return raft.id in known.all_voters() and raft.id not in known.witnesses and not raft.removed
 
-    def _ask_whether_removed(self) -> None:
+    def _check_if_removed(self) -> None:
         """Request a pre-vote for term 0. It is never granted, but the response may be `Removed`."""
         raft = self._raft
         for node in raft.configuration.all_voters() - {raft.id}:
-            raft.admit(RequestVote(0, raft.id, node, 0, 0, pre_vote=True))
+            raft.send_after_persist(RequestVote(0, raft.id, node, 0, 0, pre_vote=True))
 
     def _become_pre_candidate(self) -> None:
         raft = self._raft
         raft.become_pre_candidate()
-        self._hunt.asked += 1
-        self._ask_for_votes(raft.term + 1, pre_vote=True)
+        self._failover.pre_vote_rounds += 1
+        self._request_votes(raft.term + 1, pre_vote=True)
 
     def _become_candidate(self, *, transfer: bool = False) -> None:
         raft = self._raft
         raft.become_candidate()
-        self._ask_for_votes(raft.term, pre_vote=False, transfer=transfer)
+        self._request_votes(raft.term, pre_vote=False, transfer=transfer)
 
-    def _ask_for_votes(self, term: int, *, pre_vote: bool, transfer: bool = False) -> None:
+    def _request_votes(self, term: int, *, pre_vote: bool, transfer: bool = False) -> None:
         raft = self._raft
         self.reset_timer()
         self._votes = {raft.id: True}
-        if pre_vote and self._hunt.active:
-            self._votes |= {offer.src: True for offer in self._hunt.offered.values() if self._is_eligible(offer)}
-        self._question = RequestVote(
+        if pre_vote and self._failover.active:
+            self._votes |= {
+                offer.src: True for offer in self._failover.offered.values() if self._is_valid_pre_vote(offer)
+            }
+        self._vote_request = RequestVote(
             term, raft.id, NO_NODE, raft.log.last_index(), raft.log.last_term(), pre_vote, transfer
         )
-        for node in raft.configuration.all_voters() - self._votes.keys() - {self._hunt.gone}:
-            raft.admit(msgspec.structs.replace(self._question, dst=node))
+        for node in raft.configuration.all_voters() - self._votes.keys() - {self._failover.excluded_node}:
+            raft.send_after_persist(msgspec.structs.replace(self._vote_request, dst=node))
         self._count_votes()
 
     def on_reachable(self, node: NodeId) -> None:
         """Resend the vote request that ``node`` may have missed while it was unreachable."""
         raft = self._raft
         asking = raft.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and node in raft.configuration.all_voters()
-        if asking and node not in self._votes and self._question is not None:
-            raft.admit(msgspec.structs.replace(self._question, dst=node))
+        if asking and node not in self._votes and self._vote_request is not None:
+            raft.send_after_persist(msgspec.structs.replace(self._vote_request, dst=node))
 
     def _count_votes(self) -> None:
         raft = self._raft
@@ -124,16 +126,16 @@ class Elections:
             raft.become_leaderless_follower()
 
     @property
-    def by_transfer(self) -> bool:
+    def campaigned_by_transfer(self) -> bool:
         """Whether this node's last campaign was triggered by a leadership transfer."""
-        return self._question is not None and self._question.transfer
+        return self._vote_request is not None and self._vote_request.transfer
 
     def _win(self) -> None:
-        self._votes, tails = {}, self._hunt.tails
-        self._hunt.end()
+        self._votes, tails = {}, self._failover.tails
+        self._failover.end()
         self._raft.become_leader(tails)
 
-    def obey_timeout_now(self) -> None:
+    def on_timeout_now(self) -> None:
         """Campaign without a pre-vote, because the leader is transferring leadership (thesis §3.10)."""
         if not self._raft.is_leader and self._may_campaign():
             self._become_candidate(transfer=True)
@@ -142,39 +144,41 @@ class Elections:
         """Draw a new randomized election timeout (§5.2). It is much shorter during a fast failover."""
         raft, timeout = self._raft, self._raft.config.election_timeout
         least, most = timeout, 2 * timeout
-        if raft.now < self._hunt.until:
-            least = self._hunt.patience() * raft.config.crash_stagger
+        if raft.now < self._failover.until:
+            least = self._failover.backoff_slots() * raft.config.crash_stagger
             most = 3 * least
-        self.due = raft.now + (least + (most - least) * self._rng.random())
+        self.campaign_at = raft.now + (least + (most - least) * self._rng.random())
 
-    def campaign_next(self) -> None:
+    def campaign_on_next_tick(self) -> None:
         """Campaign at the next tick, if this node is allowed to."""
         if self._may_campaign():
-            self.due = self._raft.now
+            self.campaign_at = self._raft.now
 
     # --- voting (§5.2, §5.4.1) ----------------------------------------------------------------------------------------
 
     def on_request_vote(self, message: RequestVote) -> None:
         """Grant the vote or pre-vote if it is available and the candidate's log is up to date (§5.4.1)."""
-        raft, hunt = self._raft, self._hunt
-        hunt.note_tail(message)
-        if message.term > raft.term and not message.transfer and self._hears_from_leader():
-            hunt.ignored = message if message.pre_vote else None
+        raft, failover = self._raft, self._failover
+        failover.record_log_tail(message)
+        if message.term > raft.term and not message.transfer and self._has_live_leader():
+            failover.ignored_request = message if message.pre_vote else None
             return  # the term is unchanged too, so a removed or partitioned node causes no disruption
         if message.term > raft.term and not message.pre_vote:
             raft.become_follower(message.term, NO_NODE)
-        free = self._is_free(message)
+        free = self._vote_is_available(message)
         granted = free and raft.log.is_up_to_date(message.last_index, message.last_term)
         if granted and message.pre_vote:
-            granted = hunt.give_way(message)
+            granted = failover.yield_to(message)
         elif granted:
             raft.grant_vote(message.src)
             self.reset_timer()  # only when granting, so a rejected candidate cannot delay a viable one
-        self.answer(message.src, message.term if granted else raft.term, granted=granted, pre_vote=message.pre_vote)
+        self.send_vote_response(
+            message.src, message.term if granted else raft.term, granted=granted, pre_vote=message.pre_vote
+        )
         if free and not granted:
-            hunt.on_refused(message)
+            failover.on_rival_rejected(message)
 
-    def _is_free(self, message: RequestVote) -> bool:
+    def _vote_is_available(self, message: RequestVote) -> bool:
         """Return whether the requested vote is still available. A node has one vote per term (§5.2)."""
         raft = self._raft
         if message.pre_vote:
@@ -184,11 +188,11 @@ class Elections:
             return False
         return raft.vote == message.src or (raft.vote == NO_NODE and raft.leader == NO_NODE)
 
-    def answer(self, candidate: NodeId, term: int, *, granted: bool, pre_vote: bool) -> None:
+    def send_vote_response(self, candidate: NodeId, term: int, *, granted: bool, pre_vote: bool) -> None:
         """Send ``candidate`` a response that grants or rejects its request."""
         raft = self._raft
         last_index, last_term = raft.log.last_index(), raft.log.last_term()
-        raft.admit(VoteResponse(term, raft.id, candidate, granted, pre_vote, last_index, last_term))
+        raft.send_after_persist(VoteResponse(term, raft.id, candidate, granted, pre_vote, last_index, last_term))
 
     def on_vote_response(self, message: VoteResponse) -> None:
         raft = self._raft
@@ -198,57 +202,57 @@ class Elections:
             return
         if message.pre_vote:
             if pre_granted and raft.role is Role.FOLLOWER:
-                self._hunt.offered[message.src] = message
-            expected = raft.role is Role.PRE_CANDIDATE and (not message.granted or self._is_eligible(message))
+                self._failover.offered[message.src] = message
+            expected = raft.role is Role.PRE_CANDIDATE and (not message.granted or self._is_valid_pre_vote(message))
         else:
             expected = raft.role is Role.CANDIDATE and message.term == raft.term
         if expected:
-            self._hunt.note_tail(message)
-            self.count(message.src, granted=message.granted)
+            self._failover.record_log_tail(message)
+            self.record_vote(message.src, granted=message.granted)
 
-    def count(self, voter: NodeId, *, granted: bool) -> None:
+    def record_vote(self, voter: NodeId, *, granted: bool) -> None:
         """Record the response of ``voter``. Only its first response counts."""
         self._votes.setdefault(voter, granted)
         self._count_votes()
 
-    def _is_eligible(self, grant: VoteResponse) -> bool:
+    def _is_valid_pre_vote(self, grant: VoteResponse) -> bool:
         """Return whether a granted pre-vote, solicited or not, is valid for this node's term and log (§5.4.1)."""
         own_tail = (self._raft.log.last_term(), self._raft.log.last_index())
         return grant.term == self._raft.term + 1 and (grant.last_term, grant.last_index) <= own_tail
 
     # --- contact with the leader (thesis §4.2.3, §6.4.1) --------------------------------------------------------------
 
-    def on_leader_heard(self) -> None:
+    def on_leader_contact(self) -> None:
         """Record contact with this term's leader, and renew the promise for another election timeout."""
         raft = self._raft
-        self._leader_heard = raft.now
+        self._last_leader_contact = raft.now
         self._promised_until, self.promise_renewed = raft.now + raft.config.election_timeout, True
-        self._hunt.ignored, self._hunt.offered = None, {}
+        self._failover.ignored_request, self._failover.offered = None, {}
         self.reset_timer()
 
-    def on_time(self, passed: float) -> None:
+    def rebase_quiescence(self, elapsed: float) -> None:
         """Restart the quiescent period from now, because the previous clock reading may be seconds old."""
         self.just_quiesced = False
-        self._leader_heard += passed
-        self.due += passed
+        self._last_leader_contact += elapsed
+        self.campaign_at += elapsed
 
     def quiesce(self, seconds: float) -> None:
         """Expect the leader's next message ``seconds`` later than usual."""
-        self._leader_heard += seconds
-        self.due += seconds
+        self._last_leader_contact += seconds
+        self.campaign_at += seconds
         self.just_quiesced = True
 
     @property
     def quiesced(self) -> bool:
         """Return whether the quiescent period that the leader announced is still running."""
-        return self._raft.leader != NO_NODE and self._leader_heard > self._raft.now
+        return self._raft.leader != NO_NODE and self._last_leader_contact > self._raft.now
 
     def wake(self) -> None:
         """End quiescence and expect heartbeats at the normal interval."""
-        self._leader_heard = self._raft.now
+        self._last_leader_contact = self._raft.now
         self.reset_timer()
 
-    def give_promise(self) -> None:
+    def start_promise(self) -> None:
         """Start the renewed promise now, as the response to the leader is sent.
 
         The clock may have been read well before the leader's message arrived. A promise counted from that reading would
@@ -261,27 +265,27 @@ class Elections:
         raft = self._raft
         return raft.config.max_clock_drift is not None and (self.promise_renewed or raft.now < self._promised_until)
 
-    def _hears_from_leader(self) -> bool:
+    def _has_live_leader(self) -> bool:
         """Return whether a leader made contact within the minimum election timeout, so no election is needed."""
         raft = self._raft
-        heard = raft.leader != NO_NODE and raft.now - self._leader_heard < raft.config.election_timeout
+        heard = raft.leader != NO_NODE and raft.now - self._last_leader_contact < raft.config.election_timeout
         return heard or raft.is_leader or self.is_promised()
 
-    def on_leader_gone(self, leader: NodeId) -> None:
+    def on_leader_down(self, leader: NodeId) -> None:
         """Start a fast failover because ``leader`` appears to have crashed, but honor any promise to it."""
-        self._leader_heard = NEVER
-        self._hunt.begin(leader, self._promised_until if self.is_promised() else self._raft.now)
+        self._last_leader_contact = NEVER
+        self._failover.begin(leader, self._promised_until if self.is_promised() else self._raft.now)
 
     # --- other transitions --------------------------------------------------------------------------------------------
 
     def on_new_term(self) -> None:
-        self._hunt.offered = {}
+        self._failover.offered = {}
 
     def on_following(self, leader: NodeId) -> None:
         """Discard the votes, because this node is now a follower. ``leader`` may be `NO_NODE`."""
         self._votes = {}
         if leader:
-            self._hunt.end()
+            self._failover.end()
 
     def check(self) -> None:
         """Verify invariant 5, the only one that can be checked locally."""

@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from rayraft.raft.elections import Elections
     from rayraft.raft.raft import Raft
 
-ELECTION_PATIENCE = 10  # stagger intervals that an election in progress may take
-MOST_DOUBLINGS = 5
+ELECTION_GRACE_SLOTS = 10  # stagger intervals that an election in progress may take
+MAX_BACKOFF_DOUBLINGS = 5
 
 
-class Hunt:
+class Failover:
     """One node's fast-failover state, active from `Raft.report_down` until a leader is elected or ``until`` passes.
 
     Before it learns of a crash, a node keeps the messages from nodes that learned of it earlier, in ``ignored_request``
@@ -39,12 +39,12 @@ class Hunt:
         self._elections = elections
         self._raft = raft
         self.until = NEVER  # reset when a leader is elected
-        self.crashed = NO_NODE  # the leader that crashed
+        self.crashed_leader = NO_NODE  # the leader that crashed
         self.term = 0  # the term of the crashed leader
-        self.asked = 0  # pre-vote rounds started since the crash
+        self.pre_vote_rounds = 0  # pre-vote rounds started since the crash
         self.tails: dict[NodeId, tuple[int, int]] = {}  # the last index and term that each survivor reported
         # The last pre-vote request that arrived while the leader appeared to be alive.
-        self.ignored: RequestVote | None = None
+        self.ignored_request: RequestVote | None = None
         self.offered: dict[NodeId, VoteResponse] = {}  # unsolicited pre-votes from other nodes
 
     @property
@@ -52,18 +52,18 @@ class Hunt:
         """Return whether the leader is known to have crashed and has no successor yet."""
         return self._raft.now < self.until
 
-    def begin(self, gone: NodeId, start: float) -> None:
+    def begin(self, crashed: NodeId, start: float) -> None:
         """Schedule this node's campaign relative to ``start``, and offer a pre-vote to the first candidate."""
         raft, elections = self._raft, self._elections
-        self.until, self.crashed, self.term = start + raft.config.election_timeout, gone, raft.term
-        self.asked, self.tails = 0, {}
-        rivals = raft.configuration.all_voters() - frozenset(raft.configuration.witnesses) - {gone}
+        self.until, self.crashed_leader, self.term = start + raft.config.election_timeout, crashed, raft.term
+        self.pre_vote_rounds, self.tails = 0, {}
+        rivals = raft.configuration.all_voters() - frozenset(raft.configuration.witnesses) - {crashed}
         rank = sum(voter < raft.id for voter in rivals)
-        elections.due = start + rank * raft.config.crash_stagger
-        if self.ignored is not None:  # another node noticed the crash first
-            elections.on_request_vote(self.ignored)
+        elections.campaign_at = start + rank * raft.config.crash_stagger
+        if self.ignored_request is not None:  # another node noticed the crash first
+            elections.on_request_vote(self.ignored_request)
         elif rank and not elections.is_promised():
-            elections.answer(min(rivals), raft.term + 1, granted=True, pre_vote=True)
+            elections.send_vote_response(min(rivals), raft.term + 1, granted=True, pre_vote=True)
 
     def end(self) -> None:
         """End the failover, because a leader has been elected."""
@@ -71,28 +71,28 @@ class Hunt:
 
     # --- as a candidate -----------------------------------------------------------------------------------------------
 
-    def patience(self) -> int:
+    def backoff_slots(self) -> int:
         """Return the minimum number of stagger intervals to wait before campaigning again.
 
         A newer term means that this node or another is already collecting votes, and yet another term would only
         disrupt a slow election. Otherwise the delay doubles with each failed pre-vote.
         """
         if self._raft.term > self.term:
-            return ELECTION_PATIENCE
-        return 1 << min(max(self.asked - 1, 0), MOST_DOUBLINGS)
+            return ELECTION_GRACE_SLOTS
+        return 1 << min(max(self.pre_vote_rounds - 1, 0), MAX_BACKOFF_DOUBLINGS)
 
     @property
-    def gone(self) -> NodeId:
+    def excluded_node(self) -> NodeId:
         """Return the crashed node to leave out of vote requests, or `NO_NODE`."""
-        return self.crashed if self.active else NO_NODE
+        return self.crashed_leader if self.active else NO_NODE
 
-    def note_tail(self, message: RequestVote | VoteResponse) -> None:
+    def record_log_tail(self, message: RequestVote | VoteResponse) -> None:
         if self.until != NEVER:
             self.tails[message.src] = (message.last_index, message.last_term)
 
     # --- as a voter ---------------------------------------------------------------------------------------------------
 
-    def give_way(self, rival: RequestVote) -> bool:
+    def yield_to(self, rival: RequestVote) -> bool:
         """Return whether to grant ``rival`` a pre-vote. If so, this node abandons its own pre-vote round.
 
         When the logs are equal, the node with the lowest ID goes first.
@@ -107,11 +107,11 @@ class Hunt:
         self._elections.reset_timer()
         return True
 
-    def on_refused(self, rival: RequestVote) -> None:
+    def on_rival_rejected(self, rival: RequestVote) -> None:
         """Continue this node's own campaign, because ``rival`` cannot win or comes later in the order."""
         if not self.active:
             return
         if self._raft.role is Role.FOLLOWER:
-            self._elections.campaign_next()
+            self._elections.campaign_on_next_tick()
         elif self._raft.role is Role.PRE_CANDIDATE and rival.term == self._raft.term + 1:
-            self._elections.count(rival.src, granted=True)  # the rival would grant this node's request
+            self._elections.record_vote(rival.src, granted=True)  # the rival would grant this node's request

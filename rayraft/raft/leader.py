@@ -19,7 +19,7 @@ from rayraft.raft.progress import PROBE, REPLICATE, SNAPSHOT, FollowerProgress, 
 from rayraft.raft.quorum import VoteResult, committed_index, vote_result
 from rayraft.raft.reads import FOREVER, ReadRounds, ReadState, RemoteRead
 from rayraft.raft.ready import TooMuchUncommitted, TransferInProgress
-from rayraft.raft.standbys import NOBODY, Standbys
+from rayraft.raft.standbys import NO_STANDBYS, Standbys
 from rayraft.raft.types import (
     NO_NODE,
     AppendEntries,
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class Transfer:
+class LeadershipTransfer:
     """A leadership transfer to ``target``. Proposals are rejected until ``deadline`` (thesis §3.10)."""
 
     target: NodeId
@@ -71,17 +71,17 @@ class LeaderRole:
         self._departing: dict[NodeId, float] = {}  # removed nodes that still receive messages, and until when
         self.reads = ReadRounds()
         self.heartbeat_due = raft.now + raft.config.heartbeat_interval  # when to broadcast the next heartbeat
-        self.notice_due = FOREVER  # when to announce by heartbeat a commit that no AppendEntries has carried
-        self.busy_at = raft.now  # time of the last activity
-        self._quiesce_asked = FOREVER  # stamp of the last heartbeats, if they requested quiescence
+        self.commit_notice_due = FOREVER  # when to announce by heartbeat a commit that no AppendEntries has carried
+        self.last_active_at = raft.now  # time of the last activity
+        self._quiesce_stamp = FOREVER  # stamp of the last heartbeats, if they requested quiescence
         self.standbys = Standbys(raft)  # followers whose messages are delayed
-        self.quorum_checked = raft.now
+        self.quorum_checked_at = raft.now
         self.noop_index = raft.log.last_index() + 1
         self.uncommitted = Inflights(1 << 62, raft.config.max_uncommitted_bytes)
-        self.transfer: Transfer | None = None
-        self.lease_void = False
-        self._transfer_tried = raft.now
-        self._follow_configuration()
+        self.transfer: LeadershipTransfer | None = None
+        self.lease_revoked = False
+        self._transfer_attempted_at = raft.now
+        self._sync_progress_with_configuration()
         for node, (index, term) in tails.items():
             if node in self.progress and raft.log.matches(index, term):
                 self.progress[node].next = index + 1  # a probe at the end of the leader's log would be rejected
@@ -89,14 +89,14 @@ class LeaderRole:
         self.append([Entry(self.noop_index, raft.term, EntryKind.NOOP)])
 
     @property
-    def established(self) -> bool:
+    def noop_committed(self) -> bool:
         """Return whether the no-op is committed, so the commit index covers all earlier terms (§8)."""
         return self._raft.log.commit >= self.noop_index
 
     @property
     def next_deadline(self) -> float:
         """Return when the next heartbeat, commit notice, standby message or transfer timeout is due."""
-        deadline = min(self.heartbeat_due, self.notice_due, self.standbys.entries_due, self.standbys.reads_due)
+        deadline = min(self.heartbeat_due, self.commit_notice_due, self.standbys.entries_due, self.standbys.reads_due)
         return deadline if self.transfer is None else min(deadline, self.transfer.deadline)
 
     # --- the log ------------------------------------------------------------------------------------------------------
@@ -114,7 +114,7 @@ class LeaderRole:
         return first
 
     def append(self, entries: list[Entry]) -> None:
-        self.busy_at = self._raft.now
+        self.last_active_at = self._raft.now
         self.uncommitted.add(entries[-1].index, self._raft.log.append(entries))
 
     def maybe_commit(self) -> None:
@@ -151,11 +151,11 @@ class LeaderRole:
         lacking = False
         for progress in self.progress.values():
             lacking = lacking or progress.next <= last
-        standbys = NOBODY
+        standbys = NO_STANDBYS
         if (lacking or reads) and self.transfer is None and raft.now < self.standbys.entries_due:
             standbys = self.standbys.nodes or self.standbys.choose(self.progress.values())
-        if reads and self.established and self.reads.begin(commit) is not None:
-            self._ask_quorum(standbys)
+        if reads and self.noop_committed and self.reads.begin(commit) is not None:
+            self._request_read_confirmation(standbys)
         held = unaware = False
         for progress in self.progress.values():
             if progress.node in standbys and progress.next <= last:
@@ -164,10 +164,12 @@ class LeaderRole:
             if progress.match < last and (progress.next <= last or progress.state is PROBE):
                 while not progress.paused and self._send_append(progress):
                     pass
-            unaware = unaware or (progress.commit_sent < commit and self._has_news_for(progress))
+            unaware = unaware or (progress.commit_sent < commit and self._has_commit_update(progress))
         if held is not bool(self.standbys.nodes):
-            self.standbys.hold_entries(standbys if held else NOBODY)
-        self.notice_due = min(self.notice_due, raft.now + raft.config.commit_notice_delay) if unaware else FOREVER
+            self.standbys.delay_entries(standbys if held else NO_STANDBYS)
+        self.commit_notice_due = (
+            min(self.commit_notice_due, raft.now + raft.config.commit_notice_delay) if unaware else FOREVER
+        )
 
     def _send_append(self, progress: FollowerProgress) -> bool:
         """Send the follower one AppendEntries, or a snapshot if needed. Return whether there is more to send."""
@@ -188,11 +190,11 @@ class LeaderRole:
             entries = [without_data(entry) for entry in entries]
         size = size_of(entries)
         end = prev_index + len(entries)
-        commit = log.commit if log.commit < log.repairs.first else log.repairs.commit_for(log.commit, end)
+        commit = log.commit if log.commit < log.repairs.first else log.repairs.safe_commit_index(log.commit, end)
         raft.send(AppendEntries(raft.term, raft.id, progress.node, prev_index, prev_term, commit, tuple(entries)))
-        if self._quiesce_asked != FOREVER:
+        if self._quiesce_stamp != FOREVER:
             self._unquiesce()
-        progress.sent(end, len(entries), size)
+        progress.record_sent(end, len(entries), size)
         progress.commit_sent = max(progress.commit_sent, min(commit, end))
         return progress.next <= last
 
@@ -206,21 +208,21 @@ class LeaderRole:
         progress = self.progress[message.src]
         progress.last_response = max(progress.last_response, self._raft.now)
         if not message.success:
-            current = progress.refuse(message.index, self._next_after_conflict(message))
+            current = progress.on_rejection(message.index, self._next_after_conflict(message))
             if current and progress.state is REPLICATE:
                 progress.become_probe()
             return
-        news = progress.acknowledge(message.index)
+        advanced = progress.acknowledge(message.index)
         progress.inflights.free_to(message.index)
         # Any success ends probing, because the follower's log is known to match up to `match`.
-        if progress.state is PROBE or (progress.state is SNAPSHOT and self._has_enough(progress)):
+        if progress.state is PROBE or (progress.state is SNAPSHOT and self._can_resume_replication(progress)):
             progress.become_replicate()
-        if news:
+        if advanced:
             self.maybe_commit()
             if self.transfer is not None:
-                self._hand_over_if_ready()
+                self._send_timeout_now_if_ready()
 
-    def _has_enough(self, progress: FollowerProgress) -> bool:
+    def _can_resume_replication(self, progress: FollowerProgress) -> bool:
         """Return whether the log can continue from the follower's position, even if it has an older snapshot."""
         return progress.match >= min(progress.snapshot_index, self._raft.log.first_index() - 1)
 
@@ -235,24 +237,24 @@ class LeaderRole:
 
     def tick(self) -> None:
         raft, now = self._raft, self._raft.now
-        if now - self.quorum_checked >= raft.config.election_timeout:
-            self.quorum_checked = now
+        if now - self.quorum_checked_at >= raft.config.election_timeout:
+            self.quorum_checked_at = now
             if not self._quorum_active():  # a partitioned leader rejects clients within a bounded time (thesis §6.2)
                 raft.become_follower(raft.term, NO_NODE)
                 return
         if self.transfer is not None and now >= self.transfer.deadline:
-            self._give_up_transfer()
+            self._abort_transfer()
             if raft.leading is not self:
                 return
         if self._departing:
-            self._forget_departed()
+            self._drop_removed_nodes()
         if now >= min(self.heartbeat_due, self.standbys.reads_due):
             self._broadcast_heartbeat()
-        elif now >= self.notice_due:
+        elif now >= self.commit_notice_due:
             self._notify_commit()
         if raft.log.configurations.newest.preferred:
             # This runs on every tick, because frequent reads send their own heartbeats, so none may fall due here.
-            self._make_room_for_a_preferred_leader()
+            self._transfer_to_preferred_leader()
 
     def _quorum_active(self) -> bool:
         return vote_result(self._raft.configuration, self.active()) is VoteResult.WON
@@ -264,27 +266,27 @@ class LeaderRole:
         active[self._raft.id] = True
         return active
 
-    def _ask_quorum(self, standbys: frozenset[NodeId]) -> None:
+    def _request_read_confirmation(self, standbys: frozenset[NodeId]) -> None:
         """Confirm leadership with a quorum for pending reads. Contact standbys only if the others are slow."""
-        self.busy_at = self._raft.now
+        self.last_active_at = self._raft.now
         if not standbys:
             self._broadcast_heartbeat()
         else:
-            age = self._age()
+            age = self._lease_age()
             for progress in self.progress.values():
                 if progress.node not in standbys:
                     self._send_heartbeat(progress, age)
-            self.standbys.hold_reads()
+            self.standbys.delay_reads()
         self._confirm_reads()
 
     def _broadcast_heartbeat(self) -> None:
         raft = self._raft
         self.heartbeat_due = raft.now + raft.config.heartbeat_interval
         self.standbys.reads_due = FOREVER
-        age, silence = self._age(), raft.config.idle_heartbeat_interval if self._is_idle() else 0.0
+        age, silence = self._lease_age(), raft.config.idle_heartbeat_interval if self._is_idle() else 0.0
         for progress in self.progress.values():
             self._send_heartbeat(progress, age, silence)
-        self._quiesce_asked = raft.stamp() if silence else FOREVER
+        self._quiesce_stamp = raft.stamp() if silence else FOREVER
         if silence:
             self._quiesce_if_agreed(silence)
 
@@ -296,7 +298,7 @@ class LeaderRole:
         after, last = raft.config.idle_after, raft.log.last_index()
         return (
             after is not None
-            and raft.now - self.busy_at >= after
+            and raft.now - self.last_active_at >= after
             and raft.log.commit == last
             and not (self.reads.waiting or self.reads.pending_id or self._departing)
             and self.transfer is None
@@ -305,8 +307,8 @@ class LeaderRole:
 
     def _quiesce_if_agreed(self, silence: float) -> None:
         """Postpone the next heartbeat by ``silence`` seconds if every member has agreed to quiesce."""
-        if self._all_agree():
-            self.heartbeat_due = self._raft.time_of(self._quiesce_asked) + silence
+        if self._all_agreed_to_quiesce():
+            self.heartbeat_due = self._raft.time_of(self._quiesce_stamp) + silence
             for progress in self.progress.values():
                 progress.last_response = max(progress.last_response, self.heartbeat_due)
 
@@ -314,30 +316,30 @@ class LeaderRole:
     def quiesced(self) -> bool:
         return self.heartbeat_due > self._raft.now + self._raft.config.heartbeat_interval
 
-    def _all_agree(self) -> bool:
-        return all(progress.quiesced_since >= self._quiesce_asked for progress in self.progress.values())
+    def _all_agreed_to_quiesce(self) -> bool:
+        return all(progress.quiesced_since >= self._quiesce_stamp for progress in self.progress.values())
 
     def _unquiesce(self) -> None:
         """Resume the normal heartbeat interval, which members expect after any other message."""
-        self._quiesce_asked = FOREVER
+        self._quiesce_stamp = FOREVER
         self.heartbeat_due = min(self.heartbeat_due, self._raft.now + self._raft.config.heartbeat_interval)
 
     def wake(self) -> None:
         """Send a heartbeat now if quiesced, and keep the normal interval for a while."""
-        self.busy_at = self._raft.now
+        self.last_active_at = self._raft.now
         if self.quiesced:
             self.heartbeat_due = self._raft.now
 
     # --- heartbeats and reads -----------------------------------------------------------------------------------------
 
-    def _age(self) -> float:
+    def _lease_age(self) -> float:
         """Return the time since a quorum last confirmed this node's leadership."""
-        return self._raft.now - self.lease_start() if self.established else FOREVER
+        return self._raft.now - self.lease_start() if self.noop_committed else FOREVER
 
     def _send_heartbeat(self, progress: FollowerProgress, age: float, silence: float = 0.0) -> None:
         raft, node, pending = self._raft, progress.node, self.reads.pending_id
         newest = raft.log.commit
-        commit = min(raft.log.repairs.commit_for(newest, progress.match), progress.match)
+        commit = min(raft.log.repairs.safe_commit_index(newest, progress.match), progress.match)
         if not silence:
             self._unquiesce()
         time = 0 if raft.log_time is None or not raft.serves else raft.log_time.read(raft.now)
@@ -348,18 +350,20 @@ class LeaderRole:
         )
         progress.commit_sent = max(progress.commit_sent, commit)
 
-    def _has_news_for(self, progress: FollowerProgress) -> bool:
+    def _has_commit_update(self, progress: FollowerProgress) -> bool:
         """Return whether a heartbeat would advance the commit index last sent to the follower."""
         log = self._raft.log
-        commit = log.commit if log.commit < log.repairs.first else log.repairs.commit_for(log.commit, progress.match)
+        commit = (
+            log.commit if log.commit < log.repairs.first else log.repairs.safe_commit_index(log.commit, progress.match)
+        )
         return progress.commit_sent < min(commit, progress.match)
 
     def _notify_commit(self) -> None:
         """Send heartbeats to announce a commit that no AppendEntries has carried in time."""
-        self.notice_due = FOREVER
-        age = self._age()
+        self.commit_notice_due = FOREVER
+        age = self._lease_age()
         for progress in self.progress.values():
-            if self._has_news_for(progress):
+            if self._has_commit_update(progress):
                 self._send_heartbeat(progress, age)
 
     def on_heartbeat_response(self, message: HeartbeatResponse) -> None:
@@ -367,7 +371,7 @@ class LeaderRole:
         progress.last_response = max(progress.last_response, now)
         progress.stamp = message.stamp
         progress.confirmed_at = max(progress.confirmed_at, self._raft.time_of(message.echo))
-        progress.heartbeat_answered(now, self._raft.config.heartbeat_interval)
+        progress.on_heartbeat_response(now, self._raft.config.heartbeat_interval)
         if progress.state is PROBE and progress.match == self._raft.log.last_index():
             self._send_append(progress)  # the follower is caught up, so only an empty append can end probing
         if message.silence:
@@ -381,11 +385,11 @@ class LeaderRole:
         acked = {node: progress.acked_read for node, progress in self.progress.items()}
         acked[self._raft.id] = self.reads.pending_id
         for state in self.reads.confirm(committed_index(self._raft.configuration, acked)):
-            self._answer_reads(state)
+            self._release_reads(state)
         if not self.reads.pending_id:
             self.standbys.reads_due = FOREVER
 
-    def _answer_reads(self, state: ReadState) -> None:
+    def _release_reads(self, state: ReadState) -> None:
         """Hand confirmed local reads to the caller of `Raft`, and respond to follower reads (thesis §6.4)."""
         own = []
         for token in state.tokens:
@@ -395,7 +399,7 @@ class LeaderRole:
             else:
                 own.append(token)
         if own:
-            self._raft.answer_reads(ReadState(state.index, own))
+            self._raft.add_confirmed_reads(ReadState(state.index, own))
 
     def _bring_up_to_date(self, node: NodeId) -> None:
         """Send ``node`` its missing committed entries and the commit index, which its reads are waiting for."""
@@ -404,8 +408,8 @@ class LeaderRole:
             return  # the node was removed after it sent the request
         while not progress.paused and progress.next <= commit and self._send_append(progress):
             pass
-        if self._has_news_for(progress):
-            self._send_heartbeat(progress, self._age())
+        if self._has_commit_update(progress):
+            self._send_heartbeat(progress, self._lease_age())
 
     def lease_start(self) -> float:
         """Return the latest time on this node's clock at which a quorum still followed it (thesis §6.4.1)."""
@@ -415,14 +419,14 @@ class LeaderRole:
     def holds_lease(self, now: float) -> bool:
         """Return whether a read may be served at ``now`` without a quorum. See `RaftConfig.max_clock_drift`."""
         duration = self._raft.config.lease_duration
-        return duration > 0 and self.established and not self.lease_void and now < self.lease_start() + duration
+        return duration > 0 and self.noop_committed and not self.lease_revoked and now < self.lease_start() + duration
 
     # --- membership (§6, thesis §4) -----------------------------------------------------------------------------------
 
     def propose_configuration(self, configuration: Configuration, *, careful: bool) -> int:
         """Propose ``configuration`` and return its index. See `Raft.propose_changes`."""
         log = self._raft.log
-        if not self.established:
+        if not self.noop_committed:
             raise ChangePending("the leader has not committed an entry in its term yet. Try again shortly")
         if log.configurations.newest_index > log.commit:
             raise ChangePending(
@@ -439,7 +443,7 @@ class LeaderRole:
         """Append ``configuration``, which takes effect immediately (§6), and return its index."""
         index = self._raft.log.last_index() + 1
         self.append([Entry(index, self._raft.term, EntryKind.CONFIGURATION, encode_configuration(configuration))])
-        self._follow_configuration()
+        self._sync_progress_with_configuration()
         self._confirm_reads()  # the new quorum may already have confirmed some reads
         return index
 
@@ -461,9 +465,9 @@ class LeaderRole:
                     f"node {node} is {lag} entries behind. Add it as a learner and wait until it has caught up"
                 )
 
-    def _follow_configuration(self) -> None:
+    def _sync_progress_with_configuration(self) -> None:
         """Track every other member, and keep removed nodes for a while so that they learn of their removal."""
-        self.standbys.hurry()
+        self.standbys.flush()
         raft = self._raft
         members = set(raft.configuration.members()) - {raft.id}
         # A new member first receives the entry that adds it. A new leader first sends its no-op.
@@ -487,16 +491,16 @@ class LeaderRole:
             return  # a new entry would delay the target, so the leader after the transfer finishes this
         if raft.configuration.is_joint and raft.configuration.auto_leave:
             self._append_configuration(leave_joint(raft.configuration))
-        elif self._dismissed:
+        elif self._removal_committed:
             self._resign()
 
     @property
-    def _dismissed(self) -> bool:
+    def _removal_committed(self) -> bool:
         """Return whether this node's removal from the voters is committed, so it must step down."""
         log, configuration = self._raft.log, self._raft.configuration
         return log.configurations.newest_index <= log.commit and self._raft.id not in configuration.all_voters()
 
-    def _forget_departed(self) -> None:
+    def _drop_removed_nodes(self) -> None:
         for node in [node for node, until in self._departing.items() if until <= self._raft.now]:
             del self._departing[node], self.progress[node]
 
@@ -511,8 +515,8 @@ class LeaderRole:
             raise TransferInProgress(self.transfer.target)
         if not self.may_lead(target):
             raise ChangeRefused(f"node {target} cannot lead. Choose a voter that is not a witness")
-        self.transfer = Transfer(target, raft.now + raft.config.election_timeout)
-        self._hand_over_if_ready()
+        self.transfer = LeadershipTransfer(target, raft.now + raft.config.election_timeout)
+        self._send_timeout_now_if_ready()
 
     def successor(self, avoid: Collection[NodeId] = ()) -> NodeId:
         """Return the responsive follower with the most complete log, which can take over soonest, or 0."""
@@ -524,36 +528,36 @@ class LeaderRole:
         configuration = self._raft.configuration
         return node in configuration.voters and node in self.progress and node not in configuration.witnesses
 
-    def _hand_over_if_ready(self) -> None:
+    def _send_timeout_now_if_ready(self) -> None:
         """Send TimeoutNow to the transfer target once it has the whole log."""
         transfer = self.transfer
         if transfer is None or transfer.target not in self.progress:
             return
         if self.progress[transfer.target].match < self._raft.log.last_index():
             return
-        self.lease_void = True
+        self.lease_revoked = True
         self._raft.send(TimeoutNow(self._raft.term, self._raft.id, transfer.target))
 
-    def _give_up_transfer(self) -> None:
+    def _abort_transfer(self) -> None:
         """Abort a transfer that timed out. Keep leading, unless this node has been removed."""
         self.transfer = None
         log = self._raft.log
-        if self._dismissed:
+        if self._removal_committed:
             self._raft.become_follower(self._raft.term, NO_NODE)
-        elif self.established and log.configurations.newest_index <= log.commit:
+        elif self.noop_committed and log.configurations.newest_index <= log.commit:
             self._on_configuration_committed()
 
     def _resign(self) -> None:
         """Transfer leadership, because this node's removal is committed (thesis §4.2.2)."""
         raft = self._raft
-        self.transfer = Transfer(self.successor(), raft.now + raft.config.election_timeout)
-        self._hand_over_if_ready()
+        self.transfer = LeadershipTransfer(self.successor(), raft.now + raft.config.election_timeout)
+        self._send_timeout_now_if_ready()
 
-    def _make_room_for_a_preferred_leader(self) -> None:
+    def _transfer_to_preferred_leader(self) -> None:
         """Transfer leadership to a preferred node that is healthy and nearly caught up. This is rate-limited."""
         raft = self._raft
-        preferred, patience = raft.configuration.preferred, 5 * raft.config.election_timeout
-        if self.transfer is not None or raft.now - self._transfer_tried < patience:
+        preferred, retry_interval = raft.configuration.preferred, 5 * raft.config.election_timeout
+        if self.transfer is not None or raft.now - self._transfer_attempted_at < retry_interval:
             return
         recently = raft.now - 3 * raft.config.heartbeat_interval
         for node in preferred:
@@ -565,7 +569,7 @@ class LeaderRole:
             lag = raft.log.commit - progress.match  # under load, a slow follower is always a few entries behind
             close = progress.state is REPLICATE and lag <= raft.config.max_promotion_lag
             if close and progress.last_response >= recently:
-                self._transfer_tried = raft.now
+                self._transfer_attempted_at = raft.now
                 self.transfer_to(node)
                 return
 
@@ -580,7 +584,7 @@ class LeaderRole:
             assert progress.match <= raft.log.last_index(), "1: no match index exceeds the leader's last index"
         pending = [i for i in raft.log.configurations.indexes if i > raft.log.commit and i > self.noop_index]
         assert len(pending) <= 1, "4: one change at a time"
-        agreed = self._quiesce_asked < FOREVER and self._all_agree()
+        agreed = self._quiesce_stamp < FOREVER and self._all_agreed_to_quiesce()
         assert agreed or not self.quiesced, "6: quiescence requires every member's agreement"
 
     def drop_reads(self) -> list[Any]:

@@ -37,23 +37,23 @@ class Freshness:
     1. ``_fresh_as_of`` never decreases while the follower runs, because applied entries stay applied.
     """
 
-    __slots__ = ("_moment", "_pending_index", "_pending_moment")
+    __slots__ = ("_fresh_as_of", "_pending_index", "_pending_time")
 
     def __init__(self) -> None:
-        self._moment = NEVER
+        self._fresh_as_of = NEVER
         self._pending_index = 0
-        self._pending_moment = NEVER
+        self._pending_time = NEVER
 
-    def heard(self, commit: int, moment: float, applied: int) -> None:
+    def record_commit(self, commit: int, moment: float, applied: int) -> None:
         """Record that nothing above ``commit`` was committed at time ``moment`` on this node's clock."""
         self.as_of(applied)
         if commit <= applied:
-            self._moment = max(self._moment, moment)
+            self._fresh_as_of = max(self._fresh_as_of, moment)
         elif self._pending_index <= applied:  # otherwise keep the earlier bound, which is closer to being applied
-            self._pending_index, self._pending_moment = commit, moment
+            self._pending_index, self._pending_time = commit, moment
 
     def as_of(self, applied: int) -> float:
         """Return the local time up to which the state contains every acknowledged write, or -inf if unknown."""
         if self._pending_index <= applied:
-            self._moment = max(self._moment, self._pending_moment)
-        return self._moment
+            self._fresh_as_of = max(self._fresh_as_of, self._pending_time)
+        return self._fresh_as_of

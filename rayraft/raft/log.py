@@ -8,7 +8,7 @@ from typing import Protocol
 
 from rayraft.raft.configurations import Configurations
 from rayraft.raft.repairs import Repairs
-from rayraft.raft.types import RECORD_BYTES, Entry, EntryKind, HardState, SnapshotMeta, size_of
+from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, HardState, SnapshotMeta, size_of
 
 _COMMAND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
 
@@ -114,12 +114,12 @@ class RaftLog:
         if low < self._offset:
             return self._store.entries(low, min(high, self._offset), max_bytes)
         start = end = low - self._offset
-        room = max_bytes
+        remaining = max_bytes
         tail = self._tail
         limit = high - self._offset
         while end < limit:
-            room -= len(tail[end].data) + RECORD_BYTES
-            if room < 0 and end > start:
+            remaining -= len(tail[end].data) + ENTRY_OVERHEAD_BYTES
+            if remaining < 0 and end > start:
                 break
             end += 1
         return tail[start:end]
@@ -129,7 +129,7 @@ class RaftLog:
         index = self._last_below_term(term + 1, min(upto, self.last))
         return index if self.term(index) == term else None
 
-    def conflict(self, prev_index: int) -> tuple[int, int]:
+    def conflict_hint(self, prev_index: int) -> tuple[int, int]:
         """Return the hint for a rejection at ``prev_index``: the conflicting term and its first index."""
         if prev_index > self.last_index():
             return 0, self.last_index() + 1
@@ -152,7 +152,7 @@ class RaftLog:
         """Append entries after `last_index` and return their size. A leader only ever appends (§5.3)."""
         self._tail.extend(entries)
         self.last += len(entries)
-        size = RECORD_BYTES * len(entries)
+        size = ENTRY_OVERHEAD_BYTES * len(entries)
         for entry in entries:
             size += len(entry.data)
             if entry.kind is not _COMMAND:
@@ -205,7 +205,7 @@ class RaftLog:
         self.commit = index
         return True
 
-    def offer(self) -> list[Entry]:
+    def take_unwritten(self) -> list[Entry]:
         """Return the entries not yet handed out for writing, and record that they have been."""
         fresh = self._tail[self.offered + 1 - self._offset :]
         self.offered = self.last
@@ -221,7 +221,7 @@ class RaftLog:
             raise AssertionError(f"applied {index} is outside [{self.applied}, {self.commit}]")
         self.applied = index
         if len(self.configurations.indexes) > 1:
-            self.configurations.forget_before(index)
+            self.configurations.drop_before(index)
         if self._tail_bytes > self._cache_bytes:
             self._trim()
 

@@ -54,9 +54,9 @@ class MembershipChange(msgspec.Struct, frozen=True, array_like=True):
 # --- transitions ------------------------------------------------------------------------------------------------------
 
 
-def simple(configuration: Configuration, changes: Iterable[MembershipChange]) -> Configuration:
+def simple_change(configuration: Configuration, changes: Iterable[MembershipChange]) -> Configuration:
     """Return the configuration after ``changes`` to at most one voter and any learners (thesis §4.2.1)."""
-    _require_settled(configuration)
+    _require_not_joint(configuration)
     draft = _Draft(configuration)
     draft.apply(changes)
     after = draft.finish()
@@ -74,7 +74,7 @@ def enter_joint(
 
     With ``auto_leave``, the leader proposes the final configuration as soon as this one is committed.
     """
-    _require_settled(configuration)
+    _require_not_joint(configuration)
     if not configuration.voters:
         raise ChangeRefused("there are no voters yet. Add the first one with a simple change")
     draft = _Draft(configuration)
@@ -96,7 +96,7 @@ def leave_joint(configuration: Configuration) -> Configuration:
     return draft.finish()
 
 
-def prefer(configuration: Configuration, nodes: Sequence[NodeId]) -> Configuration:
+def with_preferred_leaders(configuration: Configuration, nodes: Sequence[NodeId]) -> Configuration:
     """Return the configuration with ``nodes`` as the preferred leaders, most preferred first."""
     for node in nodes:
         if not configuration.has_member(node):
@@ -113,7 +113,7 @@ def needs_joint(configuration: Configuration, changes: Iterable[MembershipChange
     return len(set(configuration.voters) ^ draft.voters) > 1
 
 
-def check_fresh(configuration: Configuration, changes: Iterable[MembershipChange]) -> None:
+def check_ids_not_reused(configuration: Configuration, changes: Iterable[MembershipChange]) -> None:
     """Raise ChangeRefused if a node ID would be reused. Votes cast under that ID may be on a lost disk."""
     members = set(configuration.members())
     highest = max([configuration.highest_id, *members])
@@ -135,7 +135,7 @@ class _Draft:
         self.learners, self.learners_next = set(before.learners), set(before.learners_next)
         self.auto_leave = before.auto_leave
         self.witnesses = set(before.witnesses)  # includes witnesses that these changes remove
-        self.with_data = set(before.members()) - self.witnesses  # the other members, also including removed ones
+        self.full_nodes = set(before.members()) - self.witnesses  # the other members, also including removed ones
         self.preferred = list(before.preferred)
         self.highest_id = max([before.highest_id, *before.members()])
 
@@ -149,7 +149,7 @@ class _Draft:
             if change.kind is ChangeKind.REMOVE:
                 self.preferred = [other for other in self.preferred if other != node]
                 continue
-            self._note_kind(node, witness=change.kind is ChangeKind.ADD_WITNESS)
+            self._record_kind(node, witness=change.kind is ChangeKind.ADD_WITNESS)
             if change.kind is not ChangeKind.ADD_LEARNER:
                 self.voters.add(node)
             elif node in self.outgoing:
@@ -157,13 +157,13 @@ class _Draft:
             else:
                 self.learners.add(node)
 
-    def _note_kind(self, node: NodeId, *, witness: bool) -> None:
-        if node in (self.with_data if witness else self.witnesses):
+    def _record_kind(self, node: NodeId, *, witness: bool) -> None:
+        if node in (self.full_nodes if witness else self.witnesses):
             raise ChangeRefused(
                 f"node {node} is {'not a witness' if witness else 'a witness'}, and that cannot change. "
                 "Remove it and add a node with a new ID"
             )
-        (self.witnesses if witness else self.with_data).add(node)
+        (self.witnesses if witness else self.full_nodes).add(node)
         self.highest_id = max(self.highest_id, node)
 
     def finish(self) -> Configuration:
@@ -173,7 +173,7 @@ class _Draft:
             raise ChangeRefused(
                 "only witnesses would vote, and a witness never leads. Keep or add a voter that stores data"
             )
-        if witnesses_decide(self.voters, self.witnesses):
+        if witnesses_are_majority(self.voters, self.witnesses):
             raise ChangeRefused(
                 "witnesses alone would be a majority and could commit entries that no node stores. Add a voter that "
                 "stores data first"
@@ -190,14 +190,14 @@ class _Draft:
         )
 
 
-def _require_settled(configuration: Configuration) -> None:
+def _require_not_joint(configuration: Configuration) -> None:
     if configuration.is_joint and configuration.auto_leave:
         raise ChangePending("the group is in a joint configuration, which ends automatically. Try again shortly")
     if configuration.is_joint:
         raise ChangeRefused("the group is in a joint configuration. Leave it first")
 
 
-def witnesses_decide(voters: Set[NodeId], witnesses: Set[NodeId]) -> bool:
+def witnesses_are_majority(voters: Set[NodeId], witnesses: Set[NodeId]) -> bool:
     """Return whether witnesses make up a majority of ``voters``."""
     return 2 * len(voters & witnesses) > len(voters)
 
@@ -234,8 +234,8 @@ def check(configuration: Configuration) -> None:
     assert witnesses <= voters | outgoing, "5: witnesses vote"
     assert not voters or voters - witnesses, "5: some voter can lead"
     assert not outgoing or outgoing - witnesses, "5: some voter in the outgoing half can lead"
-    assert not witnesses_decide(voters, witnesses), "5: every majority holds the data"
-    assert not witnesses_decide(outgoing, witnesses), "5: every majority of the outgoing half holds the data"
+    assert not witnesses_are_majority(voters, witnesses), "5: every majority holds the data"
+    assert not witnesses_are_majority(outgoing, witnesses), "5: every majority of the outgoing half holds the data"
     members = set(c.members())
     assert not c.highest_id or c.highest_id >= max(members, default=NO_NODE), "6: no member above highest_id"
     assert len(set(c.preferred)) == len(c.preferred), "7: preferred nodes are unique"

@@ -26,40 +26,40 @@ class Inflights:
     2. Last indexes increase, so acknowledging an index frees every message up to it, and a lost response leaks nothing.
     """
 
-    __slots__ = ("_bytes", "_max_bytes", "_max_messages", "_open", "full")
+    __slots__ = ("_bytes", "_max_bytes", "_max_messages", "_messages", "full")
 
     def __init__(self, max_messages: int, max_bytes: int) -> None:
         self._max_messages = max_messages
         self._max_bytes = max_bytes
-        self._open: deque[tuple[int, int]] = deque()
+        self._messages: deque[tuple[int, int]] = deque()
         self._bytes = 0
         self.full = False  # whether the window is full
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._messages)
 
     def add(self, last_index: int, size: int) -> None:
-        self._open.append((last_index, size))
+        self._messages.append((last_index, size))
         self._bytes += size
-        self.full = len(self._open) >= self._max_messages or self._bytes >= self._max_bytes
+        self.full = len(self._messages) >= self._max_messages or self._bytes >= self._max_bytes
 
     def free_to(self, index: int) -> None:
         """Free every message up to the acknowledged ``index``."""
-        opened = self._open
-        while opened and opened[0][0] <= index:
-            self._bytes -= opened.popleft()[1]
-        self.full = len(opened) >= self._max_messages or self._bytes >= self._max_bytes
+        messages = self._messages
+        while messages and messages[0][0] <= index:
+            self._bytes -= messages.popleft()[1]
+        self.full = len(messages) >= self._max_messages or self._bytes >= self._max_bytes
 
     def clear(self) -> None:
-        self._open.clear()
+        self._messages.clear()
         self._bytes = 0
         self.full = False
 
     def check(self) -> None:
-        indexes = [index for index, _ in self._open]
+        indexes = [index for index, _ in self._messages]
         assert indexes == sorted(indexes), "2: ascending"
-        assert self._bytes == sum(size for _, size in self._open), "1: bytes are counted"
-        assert len(self._open) <= self._max_messages, "1: the message count is bounded"
+        assert self._bytes == sum(size for _, size in self._messages), "1: bytes are counted"
+        assert len(self._messages) <= self._max_messages, "1: the message count is bounded"
 
 
 @dataclass(slots=True, eq=False)
@@ -119,7 +119,7 @@ class FollowerProgress:
         self.snapshot_index = 0
         self.inflights.clear()
 
-    def sent(self, last_index: int, count: int, size: int) -> None:
+    def record_sent(self, last_index: int, count: int, size: int) -> None:
         """Record that ``count`` entries up to ``last_index`` were sent."""
         if self.state is PROBE:
             self.probe_sent = True
@@ -135,7 +135,7 @@ class FollowerProgress:
         self.match = index
         return True
 
-    def heartbeat_answered(self, now: float, patience: float) -> None:
+    def on_heartbeat_response(self, now: float, timeout: float) -> None:
         """Stop waiting for a lost probe, or for entries with no acknowledgment for ``timeout`` seconds.
 
         The follower is alive, so those messages must have been lost. A single response is not enough evidence, because
@@ -146,10 +146,10 @@ class FollowerProgress:
             self.stalled_at = -1
         elif self.stalled_at != self.match:
             self.stalled_at, self.stalled_since = self.match, now
-        elif now - self.stalled_since >= patience:
+        elif now - self.stalled_since >= timeout:
             self.become_probe()
 
-    def refuse(self, rejected: int, next_index: int) -> bool:
+    def on_rejection(self, rejected: int, next_index: int) -> bool:
         """Record that the follower rejected the entries after ``rejected``. Return False if that is stale."""
         if self.state is REPLICATE:
             if rejected <= self.match:

@@ -17,11 +17,11 @@ from rayraft.raft.lease import NEVER, Freshness
 from rayraft.raft.log import LogReader, RaftLog
 from rayraft.raft.membership import (
     MembershipChange,
-    check_fresh,
+    check_ids_not_reused,
     enter_joint,
     needs_joint,
-    prefer,
-    simple,
+    simple_change,
+    with_preferred_leaders,
 )
 from rayraft.raft.progress import FollowerProgress, ProgressState
 from rayraft.raft.quorum import UNBOUNDED
@@ -52,8 +52,8 @@ from rayraft.raft.types import (
 )
 
 _COMMAND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
-_OF_LEADERS = (AppendEntries, Heartbeat, InstallSnapshot)
-_ANSWERS = (VoteResponse, AppendResponse, HeartbeatResponse, InstallSnapshotResponse)
+_LEADER_MESSAGES = (AppendEntries, Heartbeat, InstallSnapshot)
+_RESPONSES = (VoteResponse, AppendResponse, HeartbeatResponse, InstallSnapshotResponse)
 
 
 class Raft:
@@ -80,17 +80,17 @@ class Raft:
         self.leader: NodeId = NO_NODE
         self.leading: LeaderRole | None = None
         self.now = now
-        self._told_removed = False
+        self._notified_of_removal = False
         self._started = floor_to_stamp(now)
         # The random base keeps a stamp from an earlier process from being mistaken for one from this process.
         self._stamp_base = rng.randrange(1, 1 << 30) - math.floor(now)
-        self._forwarded = ForwardedReads(rng.getrandbits(48))
+        self._forwarded_reads = ForwardedReads(rng.getrandbits(48))
         self._freshness = Freshness()
         self._written = hard_state
         self._messages: list[AnyMessage] = []
         self._messages_after: list[AnyMessage] = []
         self._reads: list[ReadState] = []
-        self._refused_reads: list[Any] = []
+        self._rejected_reads: list[Any] = []
         self._snapshot: SnapshotMeta | None = None
         self._applying = self.log.applied  # the last committed index handed to the caller
         self.apply_limit = UNBOUNDED  # set by the caller to hold back the entries above this index
@@ -118,7 +118,7 @@ class Raft:
     def removed(self) -> bool:
         """Return whether this node has been removed from the group, which is permanent."""
         applied = self.log.applied if self._snapshot is None else self._snapshot.index  # a snapshot is installed first
-        return self._told_removed or self.log.configurations.has_removed(self.id, applied)
+        return self._notified_of_removal or self.log.configurations.has_removed(self.id, applied)
 
     @property
     def serves(self) -> bool:
@@ -136,7 +136,7 @@ class Raft:
         return self.leading.progress if self.leading else {}
 
     @property
-    def answering(self) -> tuple[NodeId, ...]:
+    def responsive_peers(self) -> tuple[NodeId, ...]:
         """Return the peers that responded within the last election timeout. It is empty except on the leader."""
         active = self.leading.active() if self.leading else {}
         return tuple(node for node in sorted(active) if active[node] and node != self.id)
@@ -144,7 +144,7 @@ class Raft:
     @property
     def fresh_as_of(self) -> float:
         """Return the local time up to which every acknowledged write is applied here, or -inf if unknown."""
-        if self.leading is not None and self.leading.established and self.log.applied >= self.log.commit:
+        if self.leading is not None and self.leading.noop_committed and self.log.applied >= self.log.commit:
             return self.leading.lease_start()
         return self._freshness.as_of(self.log.applied)
 
@@ -153,17 +153,17 @@ class Raft:
         """Return when `tick` is next due, unless a message arrives first."""
         if self.leading is not None:
             return self.leading.next_deadline
-        return min(self.elections.due, self._forwarded.repeat_at)
+        return min(self.elections.campaign_at, self._forwarded_reads.resend_at)
 
     def tick(self, now: float) -> None:
         """Advance the clock, which drives a leader's heartbeats and quorum check, or else the election timer."""
         if now > self.now:
             if self.elections.just_quiesced:
-                self.elections.on_time(now - self.now)
+                self.elections.rebase_quiescence(now - self.now)
             self.now = now
         if self.leading is not None:
             self.leading.tick()
-        elif self.now >= self.elections.due:
+        elif self.now >= self.elections.campaign_at:
             self.elections.campaign()
 
     @property
@@ -214,9 +214,9 @@ class Raft:
         NotLeader, ChangeRefused or TransferInProgress.
         """
         leader, current = self._as_leader(), self.configuration
-        check_fresh(current, changes)
+        check_ids_not_reused(current, changes)
         is_joint = needs_joint(current, changes)
-        after = enter_joint(current, changes, auto_leave=True) if is_joint else simple(current, changes)
+        after = enter_joint(current, changes, auto_leave=True) if is_joint else simple_change(current, changes)
         return leader.propose_configuration(after, careful=careful)
 
     def propose_preferred(self, nodes: Sequence[NodeId]) -> int:
@@ -224,7 +224,7 @@ class Raft:
 
         Leadership moves to a preferred node whenever it is healthy. Raise the same exceptions as `propose_changes`.
         """
-        return self._as_leader().propose_configuration(prefer(self.configuration, nodes), careful=False)
+        return self._as_leader().propose_configuration(with_preferred_leaders(self.configuration, nodes), careful=False)
 
     def transfer_leadership(self, target: NodeId) -> None:
         """Transfer leadership to ``target`` (thesis §3.10).
@@ -261,18 +261,18 @@ class Raft:
         The lease is checked against the last `tick`, whose time must not precede the arrival of the read.
         """
         leader = self._as_leader()
-        leader.busy_at = self.now
+        leader.last_active_at = self.now
         if leader.holds_lease(self.now):
             self._reads.append(ReadState(self.log.commit, [token]))
         else:
             leader.reads.add(token)
 
-    def may_read(self, now: float) -> bool:
+    def can_serve_lease_read(self, now: float) -> bool:
         """Return whether a lease read that arrived by ``now``, on the clock of `tick`, can be served immediately."""
         leading = self.leading
         if leading is None or self.log.applied < self.log.commit or not leading.holds_lease(now):
             return False
-        leading.busy_at = now
+        leading.last_active_at = now
         return True
 
     def follower_read(self, token: Any) -> None:
@@ -285,9 +285,9 @@ class Raft:
         elif self.leader == NO_NODE:
             raise NotLeader(NO_NODE)
         else:
-            self._forwarded.add(token)
+            self._forwarded_reads.add(token)
 
-    def answer_reads(self, state: ReadState) -> None:
+    def add_confirmed_reads(self, state: ReadState) -> None:
         """Queue reads that `LeaderRole` has confirmed."""
         self._reads.append(state)
 
@@ -303,8 +303,8 @@ class Raft:
         if self.leading is not None:
             self.report_unreachable(node)
         elif node == self.leader:
-            self.follow(NO_NODE)
-            self.elections.on_leader_gone(node)
+            self.set_leader(NO_NODE)
+            self.elections.on_leader_down(node)
 
     def report_reachable(self, node: NodeId) -> None:
         """Report that ``node`` has become reachable."""
@@ -315,17 +315,17 @@ class Raft:
         progress = self.progress.get(node)
         if self.leading is not None and progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
-            self.leading.standbys.hurry()
+            self.leading.standbys.flush()
 
     def snapshot_chunk_received(self, message: InstallSnapshot, held: int) -> None:
         """Acknowledge ``held`` bytes of the leader's snapshot. A chunk also counts as contact with the leader."""
         if message.term < self.term:
-            self._on_stale(message)
+            self._on_stale_term(message)
             return
         if message.term > self.term:
             self.become_follower(message.term, message.src)
-        self._on_leader_heard(message.src)
-        self.admit(InstallSnapshotResponse(self.term, self.id, message.src, message.snapshot.index, held))
+        self._on_leader_contact(message.src)
+        self.send_after_persist(InstallSnapshotResponse(self.term, self.id, message.src, message.snapshot.index, held))
 
     def report_snapshot(self, node: NodeId, *, delivered: bool) -> None:
         """Report the end of a snapshot transfer. After a failure, the follower is probed at the next heartbeat."""
@@ -341,16 +341,16 @@ class Raft:
     def ready(self) -> Ready | None:
         """Return the pending work, or None. Process it in the order given in `Ready`, then call `advance`."""
         if self.elections.promise_renewed:
-            self.elections.give_promise()
+            self.elections.start_promise()
         if self.leading is not None:
             self.leading.replicate()
-        elif self._forwarded.waiting or self._forwarded.asked:
+        elif self._forwarded_reads.waiting or self._forwarded_reads.in_flight:
             self._forward_reads()
         written, snapshot, log = self._written, self._snapshot, self.log
-        entries = log.offer() if log.offered < log.last else []
+        entries = log.take_unwritten() if log.offered < log.last else []
         committed = self._next_committed() if self._applying < log.commit else []
         messages, messages_after = self._messages, self._messages_after
-        reads, refused_reads = self._reads, self._refused_reads
+        reads, refused_reads = self._reads, self._rejected_reads
         new_vote = self.term != written.term or self.vote != written.vote
         must_write = new_vote or entries or snapshot is not None
         if not (must_write or committed or messages or messages_after or reads or refused_reads):
@@ -361,7 +361,7 @@ class Raft:
         if new_vote or snapshot is not None:  # no message may reveal a term that is not yet persisted
             messages, messages_after = [], messages + messages_after
         must_sync = new_vote or bool(entries)
-        self._messages, self._messages_after, self._reads, self._refused_reads, self._snapshot = [], [], [], [], None
+        self._messages, self._messages_after, self._reads, self._rejected_reads, self._snapshot = [], [], [], [], None
         return Ready(
             hard_state, entries, must_sync, snapshot, messages, messages_after, committed, reads, refused_reads
         )
@@ -384,27 +384,29 @@ class Raft:
             self._messages
             or self._messages_after
             or self._reads
-            or self._refused_reads
+            or self._rejected_reads
             or self._snapshot is not None
             or log.offered < log.last
-            or (self._applying < log.commit and self._applying < self._applicable())
+            or (self._applying < log.commit and self._applying < self._last_applicable_index())
             or self.term != written.term
             or self.vote != written.vote
         )
 
-    def _applicable(self) -> int:
+    def _last_applicable_index(self) -> int:
         """Return the last index that may be applied: the entry and all its repairs must be committed."""
         log, commit = self.log, self.log.commit
-        return min(commit if commit < log.repairs.first else log.repairs.commit_for(commit, commit), self.apply_limit)
+        return min(
+            commit if commit < log.repairs.first else log.repairs.safe_commit_index(commit, commit), self.apply_limit
+        )
 
     def _next_committed(self) -> list[Entry]:
         """Return the next entries to apply. Stop at a digest point, since `apply_limit` may hold back the rest."""
-        last = self._applicable()
+        last = self._last_applicable_index()
         if self._snapshot is not None or self._applying >= last:
             return []
         entries = self.log.entries(self._applying + 1, self.config.max_apply_bytes, last + 1)
         for count, entry in enumerate(entries, 1):
-            if entry.kind is not _COMMAND and entry.is_mark:
+            if entry.kind is not _COMMAND and entry.is_digest_point:
                 del entries[count:]
                 break
         self._applying = entries[-1].index
@@ -420,29 +422,29 @@ class Raft:
             # The new leader may replace entries that are not yet written, so their acknowledgments must not be sent.
             self._messages_after = [m for m in self._messages_after if not isinstance(m, AppendResponse)]
         self.role, self.leading = Role.FOLLOWER, None
-        self.follow(leader)
+        self.set_leader(leader)
         self.elections.on_following(leader)
         if stepped_down is not None:
             self.elections.reset_timer()
-            self._refused_reads.extend(stepped_down.drop_reads())
-            if stepped_down.established:  # carry the lease over as the staleness bound for stale reads
-                self._freshness.heard(self.log.commit, stepped_down.lease_start(), self.log.applied)
+            self._rejected_reads.extend(stepped_down.drop_reads())
+            if stepped_down.noop_committed:  # carry the lease over as the staleness bound for stale reads
+                self._freshness.record_commit(self.log.commit, stepped_down.lease_start(), self.log.applied)
 
-    def follow(self, leader: NodeId) -> None:
+    def set_leader(self, leader: NodeId) -> None:
         """Set the known leader (`NO_NODE` if none), and reject reads that were forwarded to a different one."""
         if leader != self.leader:
-            self._refused_reads.extend(self._forwarded.drop_all())
+            self._rejected_reads.extend(self._forwarded_reads.drop_all())
         self.leader = leader
 
     def become_pre_candidate(self) -> None:
         """Enter the pre-vote phase, which changes neither the term nor the vote (thesis §9.6)."""
         self.role = Role.PRE_CANDIDATE
-        self.follow(NO_NODE)
+        self.set_leader(NO_NODE)
 
     def become_candidate(self) -> None:
         """Start a new term and vote for this node (§5.2)."""
         self.role = Role.CANDIDATE
-        self.follow(NO_NODE)
+        self.set_leader(NO_NODE)
         self.term, self.vote = self.term + 1, self.id
 
     def become_leaderless_follower(self) -> None:
@@ -456,7 +458,7 @@ class Raft:
     def become_leader(self, tails: Mapping[NodeId, tuple[int, int]]) -> None:
         """Become the leader after winning an election. See `LeaderRole` for ``tails``."""
         self.role = Role.LEADER
-        self.follow(self.id)
+        self.set_leader(self.id)
         self.leading = LeaderRole(self, tails)
 
     # --- messages -----------------------------------------------------------------------------------------------------
@@ -470,10 +472,10 @@ class Raft:
             if self.leading is not None and message.src in self.leading.progress:
                 self.leading.on_append_response(message)
         elif message.term == self.term and type(message) is AppendEntries and message.src == self.leader:
-            self.elections.on_leader_heard()
+            self.elections.on_leader_contact()
             self._on_append(message)
-        elif self._is_of_removed(message):
-            self.admit(Removed(self.term, self.id, message.src))
+        elif self._is_from_removed_node(message):
+            self.send_after_persist(Removed(self.term, self.id, message.src))
         elif isinstance(message, RequestVote):
             self.elections.on_request_vote(message)
             self.wake()
@@ -482,25 +484,25 @@ class Raft:
         elif isinstance(message, Removed):
             self._on_removed()
         elif message.term < self.term:
-            self._on_stale(message)
+            self._on_stale_term(message)
         else:
             self._step_current(message)
 
-    def _is_of_removed(self, message: AnyMessage) -> bool:
+    def _is_from_removed_node(self, message: AnyMessage) -> bool:
         """Return whether a removed node is requesting a vote or responding with a higher term.
 
         It may do neither (thesis §4.2.3). Messages from a leader are accepted, because it may be committing its own
         removal.
         """
-        disturbs = isinstance(message, RequestVote) or (message.term > self.term and isinstance(message, _ANSWERS))
+        disturbs = isinstance(message, RequestVote) or (message.term > self.term and isinstance(message, _RESPONSES))
         return disturbs and self.log.configurations.has_removed(message.src, self.log.commit)
 
     def _step_current(self, message: AnyMessage) -> None:
-        from_leader = isinstance(message, _OF_LEADERS)
+        from_leader = isinstance(message, _LEADER_MESSAGES)
         if message.term > self.term:
             self.become_follower(message.term, message.src if from_leader else NO_NODE)
         if from_leader:
-            self._on_leader_heard(message.src)
+            self._on_leader_contact(message.src)
         if isinstance(message, AppendEntries):
             self._on_append(message)
         elif isinstance(message, Heartbeat):
@@ -508,7 +510,7 @@ class Raft:
         elif isinstance(message, InstallSnapshot):
             self._on_snapshot(message)
         elif isinstance(message, TimeoutNow):
-            self.elections.obey_timeout_now()
+            self.elections.on_timeout_now()
         elif isinstance(message, ReadIndexResponse):
             self._on_read_index_response(message)
         elif self.leading is not None and message.src in self.leading.progress:
@@ -517,24 +519,24 @@ class Raft:
             elif isinstance(message, ReadIndexRequest):
                 self.leading.reads.add(RemoteRead(message.src, message.id))
 
-    def _on_stale(self, message: AnyMessage) -> None:
+    def _on_stale_term(self, message: AnyMessage) -> None:
         """Send the current term to a stale leader, so that it steps down (§5.1).
 
         This response also lets a node rejoin after its term ran ahead during a partition.
         """
-        if isinstance(message, _OF_LEADERS):
-            self.admit(AppendResponse(self.term, self.id, message.src, False, 0))
+        if isinstance(message, _LEADER_MESSAGES):
+            self.send_after_persist(AppendResponse(self.term, self.id, message.src, False, 0))
 
-    def _on_leader_heard(self, leader: NodeId) -> None:
+    def _on_leader_contact(self, leader: NodeId) -> None:
         if self.is_leader:
             raise AssertionError(f"two leaders in term {self.term}: {self.id} and {leader}")
         if self.role is not Role.FOLLOWER or self.leader != leader:
             self.become_follower(self.term, leader)
-        self.elections.on_leader_heard()
+        self.elections.on_leader_contact()
 
     def _on_removed(self) -> None:
         if not self.is_leader:
-            self._told_removed = True
+            self._notified_of_removal = True
             self.become_follower(self.term, NO_NODE)
 
     # --- follower log (§5.3) ------------------------------------------------------------------------------------------
@@ -546,7 +548,9 @@ class Raft:
             prev_index, prev_term, entries = log.commit, log.term(log.commit) or 0, entries[log.commit - prev_index :]
         matched = log.accept(prev_index, prev_term, entries)
         if matched is None:
-            self.admit(AppendResponse(self.term, self.id, message.src, False, prev_index, *log.conflict(prev_index)))
+            self.send_after_persist(
+                AppendResponse(self.term, self.id, message.src, False, prev_index, *log.conflict_hint(prev_index))
+            )
         else:
             self._acknowledge(message.src, matched)
             self._learn_commit(message.commit, matched)
@@ -562,7 +566,7 @@ class Raft:
         self.log.commit_to(message.commit)  # the leader caps this at the follower's match index
         if message.age < FOREVER:
             age = message.age / (1 - (self.config.max_clock_drift or 0.0))  # the leader's clock may run slower
-            self._freshness.heard(message.newest, self.time_of(message.echo) - age, self.log.applied)
+            self._freshness.record_commit(message.newest, self.time_of(message.echo) - age, self.log.applied)
         if message.silence:
             self.elections.quiesce(message.silence)
         if message.time and self.log_time is not None:
@@ -570,7 +574,7 @@ class Raft:
         answer = HeartbeatResponse(
             self.term, self.id, message.src, message.read_id, self.stamp(), message.stamp, message.silence
         )
-        self.admit(answer)
+        self.send_after_persist(answer)
 
     def _on_snapshot(self, message: InstallSnapshot) -> None:
         snapshot = message.snapshot
@@ -589,12 +593,12 @@ class Raft:
     def _forward_reads(self) -> None:
         if self.leader == NO_NODE:
             return
-        id = self._forwarded.request(self.now, self.config.heartbeat_interval)
+        id = self._forwarded_reads.request(self.now, self.config.heartbeat_interval)
         if id is not None:
             self.send(ReadIndexRequest(self.term, self.id, self.leader, id))
 
     def _on_read_index_response(self, message: ReadIndexResponse) -> None:
-        state = self._forwarded.answered(message.id, message.index)
+        state = self._forwarded_reads.on_response(message.id, message.index)
         if state is not None:
             self._reads.append(state)
 
@@ -604,7 +608,7 @@ class Raft:
         """Send ``message`` immediately. It must not depend on anything that is not yet persisted."""
         self._messages.append(message)
 
-    def admit(self, message: AnyMessage) -> None:
+    def send_after_persist(self, message: AnyMessage) -> None:
         """Send ``message`` after the next write, because it depends on a term, vote or entry being persisted."""
         self._messages_after.append(message)
 

@@ -39,12 +39,12 @@ class ReadRounds:
     3. At most ``max_in_flight`` rounds are in flight, so under load many reads share each round.
     """
 
-    __slots__ = ("_last_id", "_max_open", "_open", "waiting")
+    __slots__ = ("_in_flight", "_last_id", "_max_in_flight", "waiting")
 
-    def __init__(self, max_open: int = 2) -> None:
-        self._max_open = max_open
+    def __init__(self, max_in_flight: int = 2) -> None:
+        self._max_in_flight = max_in_flight
         self.waiting: list[Any] = []  # reads that have not joined a round yet
-        self._open: deque[ReadState] = deque()  # the last round has the ID ``_last_id``
+        self._in_flight: deque[ReadState] = deque()  # the last round has the ID ``_last_id``
         self._last_id = 0
 
     def add(self, token: Any) -> None:
@@ -52,34 +52,34 @@ class ReadRounds:
 
     def begin(self, commit: int) -> int | None:
         """Start a round at index ``commit`` for the waiting reads. Return its ID, or None if none can start."""
-        if not self.waiting or len(self._open) >= self._max_open:
+        if not self.waiting or len(self._in_flight) >= self._max_in_flight:
             return None
         self._last_id += 1
-        self._open.append(ReadState(commit, self.waiting))
+        self._in_flight.append(ReadState(commit, self.waiting))
         self.waiting = []
         return self._last_id
 
     @property
     def pending_id(self) -> int:
         """Return the newest unconfirmed round, or 0. Every heartbeat repeats it, so a lost one only delays reads."""
-        return self._last_id if self._open else 0
+        return self._last_id if self._in_flight else 0
 
     def confirm(self, upto: int) -> list[ReadState]:
         """Remove and return the reads of all rounds up to ``upto``, which a quorum has confirmed."""
         confirmed = []
-        while self._open and self._last_id - len(self._open) < upto:
-            confirmed.append(self._open.popleft())
+        while self._in_flight and self._last_id - len(self._in_flight) < upto:
+            confirmed.append(self._in_flight.popleft())
         return confirmed
 
     def drop_all(self) -> list[Any]:
         """Drop all reads after leadership is lost, and return their tokens."""
-        tokens = [token for round_ in self._open for token in round_.tokens] + self.waiting
-        self._open.clear()
+        tokens = [token for round_ in self._in_flight for token in round_.tokens] + self.waiting
+        self._in_flight.clear()
         self.waiting = []
         return tokens
 
     def check(self) -> None:
-        assert len(self._open) <= self._max_open, "3: bounded"
+        assert len(self._in_flight) <= self._max_in_flight, "3: bounded"
 
 
 class ForwardedReads:
@@ -90,38 +90,38 @@ class ForwardedReads:
        share the next request.
     """
 
-    __slots__ = ("_last_id", "asked", "repeat_at", "waiting")
+    __slots__ = ("_last_id", "in_flight", "resend_at", "waiting")
 
     def __init__(self, first_id: int) -> None:
         """``first_id`` must exceed every ID that an earlier process of this node may have used."""
         self._last_id = first_id
         self.waiting: list[Any] = []
-        self.asked: list[Any] = []
-        self.repeat_at = FOREVER
+        self.in_flight: list[Any] = []
+        self.resend_at = FOREVER
 
     def add(self, token: Any) -> None:
         self.waiting.append(token)
 
-    def request(self, now: float, patience: float) -> int | None:
+    def request(self, now: float, timeout: float) -> int | None:
         """Return the ID of the request to send now, if any. A request is resent after ``timeout`` seconds."""
-        if self.asked:
-            if now < self.repeat_at:
+        if self.in_flight:
+            if now < self.resend_at:
                 return None
         elif self.waiting:
-            self.asked, self.waiting = self.waiting, []
+            self.in_flight, self.waiting = self.waiting, []
             self._last_id += 1
         else:
             return None
-        self.repeat_at = now + patience
+        self.resend_at = now + timeout
         return self._last_id
 
-    def answered(self, id: int, index: int) -> ReadState | None:
-        if id != self._last_id or not self.asked:
+    def on_response(self, id: int, index: int) -> ReadState | None:
+        if id != self._last_id or not self.in_flight:
             return None  # a duplicate response
-        tokens, self.asked, self.repeat_at = self.asked, [], FOREVER
+        tokens, self.in_flight, self.resend_at = self.in_flight, [], FOREVER
         return ReadState(index, tokens)
 
     def drop_all(self) -> list[Any]:
         """Drop all reads after a leader change, and return their tokens."""
-        tokens, self.asked, self.waiting, self.repeat_at = self.asked + self.waiting, [], [], FOREVER
+        tokens, self.in_flight, self.waiting, self.resend_at = self.in_flight + self.waiting, [], [], FOREVER
         return tokens

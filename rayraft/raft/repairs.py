@@ -49,31 +49,31 @@ class Repairs:
     """
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
-        self._about: dict[int, int] = {}  # repair index -> target index
+        self._targets: dict[int, int] = {}  # repair index -> target index
         self.first = UNBOUNDED
         for entry in entries:
             self.append(entry)
 
     def append(self, entry: Entry) -> None:
         if entry.kind is EntryKind.REPAIR and entry.data:  # witnesses store it without data
-            self._about[entry.index] = decode_repair(entry.data).index
-            self.first = min(self._about.values())
+            self._targets[entry.index] = decode_repair(entry.data).index
+            self.first = min(self._targets.values())
 
     def truncate(self, first: int) -> None:
         """Drop the repairs at index ``first`` and later, whose entries have been truncated."""
-        self._about = {at: entry for at, entry in self._about.items() if at < first}
-        self.first = min(self._about.values(), default=UNBOUNDED)
+        self._targets = {at: entry for at, entry in self._targets.items() if at < first}
+        self.first = min(self._targets.values(), default=UNBOUNDED)
 
-    def of(self, index: int, commit: int) -> list[int]:
+    def committed_for(self, index: int, commit: int) -> list[int]:
         """Return the indexes of the committed repairs of the entry at ``index``."""
-        return [at for at, entry in self._about.items() if entry == index and at <= commit]
+        return [at for at, entry in self._targets.items() if entry == index and at <= commit]
 
-    def last_of(self, index: int) -> int:
+    def last_repair_up_to(self, index: int) -> int:
         """Return the index of the last repair that targets any entry up to ``index``, or 0."""
-        return max((at for at, entry in self._about.items() if entry <= index), default=0)
+        return max((at for at, entry in self._targets.items() if entry <= index), default=0)
 
-    def commit_for(self, commit: int, last: int) -> int:
+    def safe_commit_index(self, commit: int, last: int) -> int:
         """Cap ``commit`` for a node whose log ends at ``last``, so it applies no entry without its repairs."""
         if commit < self.first:
             return commit
-        return min([commit, *(entry - 1 for at, entry in self._about.items() if at > last)])
+        return min([commit, *(entry - 1 for at, entry in self._targets.items() if at > last)])

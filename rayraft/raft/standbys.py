@@ -19,7 +19,7 @@ from rayraft.raft.types import NodeId
 if TYPE_CHECKING:
     from rayraft.raft.raft import Raft
 
-NOBODY: frozenset[NodeId] = frozenset()
+NO_STANDBYS: frozenset[NodeId] = frozenset()
 _WON = VoteResult.WON
 _NODE = itemgetter(-1)
 
@@ -37,7 +37,7 @@ class Standbys:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self.nodes = NOBODY
+        self.nodes = NO_STANDBYS
         self.entries_due = FOREVER
         self.reads_due = FOREVER
 
@@ -50,7 +50,7 @@ class Standbys:
         """
         raft = self._raft
         if not raft.config.standby_delay:
-            return NOBODY
+            return NO_STANDBYS
         recently = raft.now - 2 * raft.config.heartbeat_interval
         matching = []
         for p in followers:
@@ -65,18 +65,18 @@ class Standbys:
             needed[node] = True
             if vote_result(raft.log.configurations.newest, needed) is _WON:
                 return frozenset(map(_NODE, matching))
-        return NOBODY
+        return NO_STANDBYS
 
-    def hold_entries(self, nodes: frozenset[NodeId]) -> None:
+    def delay_entries(self, nodes: frozenset[NodeId]) -> None:
         """Delay entries for ``nodes`` by `RaftConfig.standby_delay`. An empty set ends the delay."""
         self.nodes = nodes
         self.entries_due = self._raft.now + self._raft.config.standby_delay if nodes else FOREVER
 
-    def hold_reads(self) -> None:
+    def delay_reads(self) -> None:
         """Give the other followers `RaftConfig.standby_delay` to confirm reads before contacting the standbys."""
         self.reads_due = self._raft.now + self._raft.config.standby_delay
 
-    def hurry(self) -> None:
+    def flush(self) -> None:
         """Make the delayed entries due now, because the quorum may need the standbys."""
         if self.entries_due != FOREVER:
             self.entries_due = self._raft.now

@@ -26,7 +26,7 @@ class EntryKind(enum.IntEnum):
     REPAIR = 4  # an operator's decision on an earlier poison entry (`raft.repairs`)
 
 
-RECORD_BYTES = 16
+ENTRY_OVERHEAD_BYTES = 16
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -40,10 +40,10 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def size(self) -> int:
         """Return the size that counts against limits: the data plus a small fixed overhead."""
-        return len(self.data) + RECORD_BYTES
+        return len(self.data) + ENTRY_OVERHEAD_BYTES
 
     @property
-    def is_mark(self) -> bool:
+    def is_digest_point(self) -> bool:
         """Return whether replicas compute a state digest right after this entry."""
         return self.kind is EntryKind.DIGEST and not self.data
 
@@ -53,7 +53,7 @@ _data_of = attrgetter("data")
 
 def size_of(entries: Sequence[Entry]) -> int:
     """Return the total `Entry.size` of ``entries``."""
-    return sum(map(len, map(_data_of, entries))) + RECORD_BYTES * len(entries)
+    return sum(map(len, map(_data_of, entries))) + ENTRY_OVERHEAD_BYTES * len(entries)
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -115,7 +115,7 @@ class Administration:
         stuck, log, leads = self._health.stuck, self._raft.log, self._raft.is_leader
         if leads and (stuck is None or stuck.index > repair.index):
             raise ProposalRefused(f"the leader has applied entry {repair.index}, so there is nothing to repair")
-        if log.repairs.last_of(repair.index) > log.commit:
+        if log.repairs.last_repair_up_to(repair.index) > log.commit:
             raise ChangePending(f"a repair of entry {repair.index} is not committed yet. Try again shortly")
         if leads and repair in self._applying.repairs_of(repair.index):
             # Do not append a duplicate. If a snapshot fell between the two, the second would invalidate its state.

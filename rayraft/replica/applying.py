@@ -104,7 +104,7 @@ class Applying:
 
     def repairs_of(self, index: int) -> list[Repair]:
         """Return the repairs of the entry at ``index``, without the duplicates from repeated admin requests."""
-        indexes = self._log.repairs.of(index, self._log.commit)
+        indexes = self._log.repairs.committed_for(index, self._log.commit)
         return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
 
     @property
@@ -123,7 +123,7 @@ class Applying:
         if self._health.stuck is None:
             return False
         index, commit = self._health.stuck.index, self._log.commit
-        if self._log.repairs.commit_for(commit, commit) < index:  # a repair is not committed yet
+        if self._log.repairs.safe_commit_index(commit, commit) < index:  # a repair is not committed yet
             return False
         if self._deaths.count < MAX_DEATHS or self._deaths.is_news(len(self.repairs_of(index))):
             self._health.stuck = None
@@ -148,4 +148,4 @@ class Applying:
         """
         if not self._honoured:
             return True
-        return self._log.applied >= self._log.repairs.last_of(max(repair.index for repair in self._honoured))
+        return self._log.applied >= self._log.repairs.last_repair_up_to(max(repair.index for repair in self._honoured))

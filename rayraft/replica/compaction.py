@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.quorum import UNBOUNDED
 from rayraft.raft.raft import Raft
-from rayraft.raft.types import RECORD_BYTES, Entry, HardState, SnapshotMeta
+from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, HardState, SnapshotMeta
 from rayraft.replica.admission import Admission
 from rayraft.replica.applying import Applying
 from rayraft.replica.config import ReplicaConfig
@@ -87,7 +87,7 @@ class Compaction:
     def applied(self, entries: Sequence[Entry]) -> None:
         """Count newly applied entries toward the next snapshot."""
         for entry in entries:
-            size = len(entry.data) + RECORD_BYTES
+            size = len(entry.data) + ENTRY_OVERHEAD_BYTES
             self._bytes_since += size
             self._sizes.append(size)
         applied = entries[-1].index - self._tried_at

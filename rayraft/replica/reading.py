@@ -58,7 +58,7 @@ class Reading:
             return False
         kind = consistency_of(queries)
         if kind == Consistency.LEASE:
-            return self._raft.may_read(now)
+            return self._raft.can_serve_lease_read(now)
         return kind == Consistency.STALE and now - self._raft.fresh_as_of <= query_header(queries).max_age
 
     def submit(self, queries: bytes, answer: Answer) -> None:

@@ -209,7 +209,7 @@ class Replica:
             diverged=self._health.halted is not None and stuck is None,
             divergence=self._health.divergence,
             checked=self.state_check.checked,
-            answering=raft.answering,
+            answering=raft.responsive_peers,
             stuck=stuck,
             steps=self._tracing.recent,
             honoured=self.applying.honoured,
@@ -516,7 +516,7 @@ class Replica:
         if self._was_leader:
             if self._health.halted is not None:
                 self._health.halted.since = self.raft.now
-            self._watchdog.leads(self.clock(), handed_over=self.raft.elections.by_transfer)
+            self._watchdog.leads(self.clock(), handed_over=self.raft.elections.campaigned_by_transfer)
         else:
             self.timing.forget()
             self.refuse_all(not_leader(self.raft.leader, self.raft.term))

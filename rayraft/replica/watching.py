@@ -125,7 +125,7 @@ class Watching:
     def _trust(self, process: str) -> float:
         """Return the liveness lease, in seconds, to grant a polling process."""
         leading = self._raft.leading
-        if leading is None or not leading.established:
+        if leading is None or not leading.noop_committed:
             return 0.0
         return self._liveness.trust(process, self._clock.read() - leading.lease_start())
 

@@ -221,14 +221,14 @@ def test_a_request_of_a_stranger_is_left_alone() -> None:
 
 def test_a_request_is_repeated_in_time_and_not_more_often() -> None:
     reads = ForwardedReads(first_id=7)
-    assert reads.request(0.0, patience=1.0) is None
+    assert reads.request(0.0, timeout=1.0) is None
     reads.add("a")
-    assert reads.request(0.0, patience=1.0) == 8
-    assert reads.request(0.9, patience=1.0) is None
-    assert reads.request(1.0, patience=1.0) == 8
-    assert reads.repeat_at == 2.0
-    assert reads.answered(7, 5) is None
-    assert reads.answered(8, 5) == ReadState(5, ["a"])
-    assert reads.repeat_at == float("inf")
-    assert reads.answered(8, 5) is None
+    assert reads.request(0.0, timeout=1.0) == 8
+    assert reads.request(0.9, timeout=1.0) is None
+    assert reads.request(1.0, timeout=1.0) == 8
+    assert reads.resend_at == 2.0
+    assert reads.on_response(7, 5) is None
+    assert reads.on_response(8, 5) == ReadState(5, ["a"])
+    assert reads.resend_at == float("inf")
+    assert reads.on_response(8, 5) is None
     assert reads.drop_all() == []

@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from typing import Any
 
-from rayraft.raft.hunt import ELECTION_PATIENCE, MOST_DOUBLINGS, Hunt
+from rayraft.raft.hunt import ELECTION_GRACE_SLOTS, MAX_BACKOFF_DOUBLINGS, Failover
 from rayraft.raft.ready import Role
 from rayraft.raft.types import NO_NODE, AppendResponse, InstallSnapshot, RequestVote, VoteResponse
 from tests.harness import Group
 
 
-def hunt_after_a_crash() -> Hunt:
+def hunt_after_a_crash() -> Failover:
     group = led_by_1(3)
     group[2].report_down(1, group[2].now)
-    return group[2].elections._hunt
+    return group[2].elections._failover
 
 
 def test_each_pre_vote_that_led_nowhere_doubles_the_wait() -> None:
     hunt = hunt_after_a_crash()
     waits = []
-    for _ in range(MOST_DOUBLINGS + 3):
-        hunt.asked += 1
-        waits.append(hunt.patience())
+    for _ in range(MAX_BACKOFF_DOUBLINGS + 3):
+        hunt.pre_vote_rounds += 1
+        waits.append(hunt.backoff_slots())
     assert waits == [1, 2, 4, 8, 16, 32, 32, 32]
 
 
 def test_an_election_of_a_newer_term_is_given_time() -> None:
     hunt = hunt_after_a_crash()
-    hunt.asked, hunt._raft.term = 1, hunt.term + 1
-    assert hunt.patience() == ELECTION_PATIENCE
+    hunt.pre_vote_rounds, hunt._raft.term = 1, hunt.term + 1
+    assert hunt.backoff_slots() == ELECTION_GRACE_SLOTS
 
 
 def led_by_1(size: int, **config: Any) -> Group:
@@ -60,7 +60,7 @@ def test_a_voter_waits_for_its_slow_candidate() -> None:
     group.deliver(RequestVote)
     voter = group[3]
     assert (voter.vote, voter.leader) == (2, NO_NODE)
-    assert voter.next_deadline - group.time(3) >= ELECTION_PATIENCE * 0.015
+    assert voter.next_deadline - group.time(3) >= ELECTION_GRACE_SLOTS * 0.015
 
 
 def test_the_stagger_counts_from_the_news_and_not_from_the_last_turn() -> None:

@@ -30,7 +30,7 @@ def test_an_idle_leader_sends_heartbeats_seldom_and_leads_on() -> None:
     assert 18 <= group.count_sent(Heartbeat) <= 22, "to each of two followers every two seconds"
     assert not group.count_sent(RequestVote)
     assert (group.leader, group[1].term) == (1, term)
-    assert group[1].answering == (2, 3)
+    assert group[1].responsive_peers == (2, 3)
 
 
 def test_a_group_of_one_node_rests_too() -> None:

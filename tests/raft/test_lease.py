@@ -86,19 +86,19 @@ def test_the_lease_counts_from_when_the_heartbeats_left_and_is_shorter_than_the_
 def test_a_read_that_waits_for_no_turn_is_judged_by_the_time_at_which_it_came() -> None:
     """The core may have looked at its clock long before."""
     group = led_by_1()
-    assert group[1].may_read(group.now + 0.89)
-    assert not group[1].may_read(group.now + 0.91)
-    assert not group[2].may_read(group.now), "only a leader has a lease"
+    assert group[1].can_serve_lease_read(group.now + 0.89)
+    assert not group[1].can_serve_lease_read(group.now + 0.91)
+    assert not group[2].can_serve_lease_read(group.now), "only a leader has a lease"
 
 
 def test_a_read_waits_for_what_is_committed_and_not_applied() -> None:
     group = led_by_1()
     group[1].apply_limit = group[1].log.applied
     group.commit(b"x")
-    assert not group[1].may_read(group.now)
+    assert not group[1].can_serve_lease_read(group.now)
     group[1].apply_limit = UNBOUNDED
     group.turn(1)
-    assert group[1].may_read(group.now)
+    assert group[1].can_serve_lease_read(group.now)
 
 
 def test_one_answer_of_five_is_no_lease() -> None:
@@ -493,15 +493,15 @@ def test_a_follower_that_lags_is_not_fresh_before_it_has_applied_what_a_heartbea
 
 def test_a_follower_whose_machine_is_slow_is_as_fresh_as_what_it_applied() -> None:
     freshness = Freshness()
-    freshness.heard(commit=5, moment=1.0, applied=5)
-    freshness.heard(commit=9, moment=2.0, applied=5)
-    freshness.heard(commit=12, moment=3.0, applied=7)
+    freshness.record_commit(commit=5, moment=1.0, applied=5)
+    freshness.record_commit(commit=9, moment=2.0, applied=5)
+    freshness.record_commit(commit=12, moment=3.0, applied=7)
     assert freshness.as_of(8) == 1.0
     assert freshness.as_of(9) == 2.0
-    freshness.heard(commit=12, moment=4.0, applied=9)
+    freshness.record_commit(commit=12, moment=4.0, applied=9)
     assert freshness.as_of(11) == 2.0
     assert freshness.as_of(12) == 4.0
-    freshness.heard(commit=12, moment=3.5, applied=12)
+    freshness.record_commit(commit=12, moment=3.5, applied=12)
     assert freshness.as_of(12) == 4.0, "it never goes back"
 
 

@@ -53,7 +53,7 @@ def test_a_conflict_replaces_the_log_from_there_on() -> None:
     assert log.accept(1, 1, entries(2, 1, 2)) == 3
     assert terms_of(log) == [1, 1, 2]
     assert (log.stable, log.offered) == (2, 2), "entry 3 is to be written again"
-    assert log.offer() == entries(3, 2)
+    assert log.take_unwritten() == entries(3, 2)
 
 
 def test_entries_that_are_there_already_erase_nothing() -> None:
@@ -61,7 +61,7 @@ def test_entries_that_are_there_already_erase_nothing() -> None:
     assert log.accept(1, 1, entries(2, 1)) == 2
     assert log.accept(0, 0, []) == 0
     assert terms_of(log) == [1, 1, 1, 1]
-    assert log.offer() == []
+    assert log.take_unwritten() == []
 
 
 def test_what_is_committed_is_never_replaced() -> None:
@@ -101,20 +101,20 @@ def test_a_restart_knows_the_commit_index_as_far_as_the_log_reaches() -> None:
 def test_each_entry_is_offered_once() -> None:
     log = log_with()
     log.append(entries(1, 1, 1))
-    assert log.offer() == entries(1, 1, 1)
+    assert log.take_unwritten() == entries(1, 1, 1)
     log.append(entries(3, 1))
-    assert log.offer() == entries(3, 1)
-    assert log.offer() == []
+    assert log.take_unwritten() == entries(3, 1)
+    assert log.take_unwritten() == []
 
 
 def test_a_write_of_replaced_entries_makes_nothing_stable() -> None:
     log = log_with(1)
     log.append(entries(2, 2, 2))
-    log.offer()
+    log.take_unwritten()
     log.accept(1, 1, entries(2, 3, 3))
     log.stable_to(3, 2)
     assert log.stable == 1
-    log.offer()
+    log.take_unwritten()
     log.stable_to(3, 3)
     assert log.stable == 3
 
@@ -133,12 +133,12 @@ def test_reading_stops_at_the_limit_but_never_at_nothing() -> None:
 
 def test_a_follower_says_where_its_conflicting_term_begins() -> None:
     log = log_with(1, 1, 2, 2, 2, 3)
-    assert log.conflict(9) == (0, 7), "too short"
-    assert log.conflict(6) == (3, 6)
-    assert log.conflict(4) == (2, 3)
-    assert log.conflict(2) == (1, 1)
+    assert log.conflict_hint(9) == (0, 7), "too short"
+    assert log.conflict_hint(6) == (3, 6)
+    assert log.conflict_hint(4) == (2, 3)
+    assert log.conflict_hint(2) == (1, 1)
     log.commit_to(3)
-    assert log.conflict(5) == (2, 4), "what is committed needs no search"
+    assert log.conflict_hint(5) == (2, 4), "what is committed needs no search"
 
 
 def test_a_leader_finds_the_last_entry_of_a_term() -> None:
@@ -159,7 +159,7 @@ def test_memory_is_given_back_for_what_is_durable_and_applied() -> None:
     store = MemoryLogStore()
     log = RaftLog(store, cache_bytes=100)
     log.append(entries(1, *[1] * 20))
-    store.write(HardState(1), log.offer())
+    store.write(HardState(1), log.take_unwritten())
     log.commit_to(20)
     log.applied_to(20)
     assert len(log._tail) == 20, "not yet durable"
@@ -179,7 +179,7 @@ def test_a_snapshot_starts_the_log_over() -> None:
     assert log.accept(9, 3, entries(10, 3)) == 10, "even before the store has followed"
     store.install(SnapshotMeta(9, 3), HardState(3))
     log.applied_to(9)
-    assert log.offer() == entries(10, 3)
+    assert log.take_unwritten() == entries(10, 3)
     log.check()
 
 
@@ -227,13 +227,13 @@ class LogAgainstList(RuleBasedStateMachine):
         prev = max(self.commit, last - back)
         if prev > self.commit:
             assert self.log.accept(prev, self.term + 1, []) is None
-            term, first = self.log.conflict(prev)
+            term, first = self.log.conflict_hint(prev)
             assert term == self.term_at(prev)
             assert first == max(self.commit + 1, min(e.index for e in self.model if e.term == term))
 
     @rule()
     def write(self) -> None:
-        if fresh := self.log.offer():
+        if fresh := self.log.take_unwritten():
             self.store.write(HardState(self.term, 0, self.commit), fresh)
             self.store.sync()
             self.log.stable_to(fresh[-1].index, fresh[-1].term)

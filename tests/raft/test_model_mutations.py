@@ -96,8 +96,8 @@ def bytes_are_not_freed(patch: pytest.MonkeyPatch) -> None:
     """An answer frees the messages in the window, but not their bytes."""
 
     def mutant(self: Inflights, index: int) -> None:
-        while self._open and self._open[0][0] <= index:
-            self._open.popleft()
+        while self._messages and self._messages[0][0] <= index:
+            self._messages.popleft()
 
     patch.setattr(Inflights, "free_to", mutant)
 
@@ -106,8 +106,8 @@ def one_answer_frees_one_message(patch: pytest.MonkeyPatch) -> None:
     """A lost answer leaves its message in the window for good."""
 
     def mutant(self: Inflights, index: int) -> None:
-        if self._open and self._open[0][0] == index:
-            self._bytes -= self._open.popleft()[1]
+        if self._messages and self._messages[0][0] == index:
+            self._bytes -= self._messages.popleft()[1]
 
     patch.setattr(Inflights, "free_to", mutant)
 
@@ -125,19 +125,19 @@ def match_regresses(patch: pytest.MonkeyPatch) -> None:
 
 def sent_is_taken_for_received(patch: pytest.MonkeyPatch) -> None:
     """The leader counts entries that are only on their way."""
-    sent = FollowerProgress.sent
+    sent = FollowerProgress.record_sent
 
     def mutant(self: FollowerProgress, last_index: int, count: int, size: int) -> None:
         sent(self, last_index, count, size)
         if self.state is ProgressState.REPLICATE:
             self.match = max(self.match, last_index)
 
-    patch.setattr(FollowerProgress, "sent", mutant)
+    patch.setattr(FollowerProgress, "record_sent", mutant)
 
 
 def a_lost_probe_is_waited_for(patch: pytest.MonkeyPatch) -> None:
     """The answer to a heartbeat does not allow a new probe."""
-    patch.setattr(FollowerProgress, "heartbeat_answered", lambda self, now, patience: None)
+    patch.setattr(FollowerProgress, "on_heartbeat_response", lambda self, now, patience: None)
 
 
 FINDS: list[tuple[Plant, type[RuleBasedStateMachine]]] = [

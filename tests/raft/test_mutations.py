@@ -16,7 +16,7 @@ import pytest
 from rayraft.raft import raft as raft_module
 from rayraft.raft.configurations import Configurations
 from rayraft.raft.elections import Elections
-from rayraft.raft.hunt import Hunt
+from rayraft.raft.hunt import Failover
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.lease import NEVER
 from rayraft.raft.log import RaftLog
@@ -63,7 +63,7 @@ class Bug:
     story: Callable[[], Any]
 
 
-hand_over_if_ready = LeaderRole._hand_over_if_ready
+hand_over_if_ready = LeaderRole._send_timeout_now_if_ready
 start_node = Raft.__init__
 lease_without_the_drift_bound = property(
     lambda self: self.election_timeout if self.max_clock_drift is not None else 0.0
@@ -129,7 +129,7 @@ def back_off_one_by_one(self: LeaderRole, message: object) -> int:
 
 
 def add_without_end(self: Inflights, last_index: int, size: int) -> None:
-    self._open.append((last_index, size))
+    self._messages.append((last_index, size))
     self._bytes += size
 
 
@@ -216,7 +216,7 @@ def offer_nothing(self: Raft, node: NodeId, now: float) -> None:
 def offer_whatever_was_promised(self: Raft, node: NodeId, now: float) -> None:
     if node == self.leader:
         first = min(self.configuration.all_voters() - {node})
-        self.elections.answer(first, self.term + 1, granted=True, pre_vote=True)
+        self.elections.send_vote_response(first, self.term + 1, granted=True, pre_vote=True)
     report_down(self, node, now)
 
 
@@ -229,9 +229,9 @@ def take_offers_of_any_term(self: Elections, offer: VoteResponse) -> bool:
 
 
 def remember_offers(self: Elections) -> None:
-    offers = self._hunt.offered
+    offers = self._failover.offered
     on_leader_heard(self)
-    self._hunt.offered = offers
+    self._failover.offered = offers
 
 
 def count_no_offer_that_comes_late(self: Elections, message: VoteResponse) -> None:
@@ -239,16 +239,16 @@ def count_no_offer_that_comes_late(self: Elections, message: VoteResponse) -> No
         on_vote_response(self, message)
 
 
-def know_no_tails(self: Hunt, message: RequestVote | VoteResponse) -> None:
+def know_no_tails(self: Failover, message: RequestVote | VoteResponse) -> None:
     pass
 
 
-def never_lose_patience(self: Hunt) -> int:
+def never_lose_patience(self: Failover) -> int:
     return 1
 
 
-def count_only_pre_votes(self: Hunt) -> int:
-    return 1 << (self.asked - 1) if self.asked else 1
+def count_only_pre_votes(self: Failover) -> int:
+    return 1 << (self.pre_vote_rounds - 1) if self.pre_vote_rounds else 1
 
 
 def start_where_the_log_ends(self: LeaderRole, raft: Raft, tails: Mapping[NodeId, tuple[int, int]]) -> None:
@@ -263,8 +263,8 @@ def believe_every_tail(self: LeaderRole, raft: Raft, tails: Mapping[NodeId, tupl
 
 # --- handing over, leases, freshness ----------------------------------------------------------------------------------
 
-on_leader_heard = Elections.on_leader_heard
-may_read = Raft.may_read
+on_leader_heard = Elections.on_leader_contact
+may_read = Raft.can_serve_lease_read
 report_down = Raft.report_down
 find_standbys = Standbys.choose
 on_heartbeat = Raft._on_heartbeat
@@ -272,7 +272,7 @@ on_heartbeat = Raft._on_heartbeat
 
 def hand_over_at_once(self: LeaderRole) -> None:
     if self.transfer is not None:
-        self.lease_void = True
+        self.lease_revoked = True
         self._raft.send(TimeoutNow(self._raft.term, self._raft.id, self.transfer.target))
 
 
@@ -291,7 +291,7 @@ def promise_from_the_last_look_at_the_clock(self: Elections) -> None:
 
 def fresh_without_the_drift(self: Raft, message: Heartbeat) -> None:
     on_heartbeat(self, message)
-    self._freshness.heard(message.newest, self.time_of(message.echo) - message.age, self.log.applied)
+    self._freshness.record_commit(message.newest, self.time_of(message.echo) - message.age, self.log.applied)
 
 
 def keep_reads_of_the_old_leader(self: Raft, leader: NodeId) -> None:
@@ -313,13 +313,13 @@ def standbys_without_the_old_half(self: Standbys, followers: Collection[Follower
 def ask_the_first_only(self: LeaderRole, standbys: frozenset[NodeId]) -> None:
     for progress in self.progress.values():
         if progress.node not in standbys:
-            self._send_heartbeat(progress, self._age())
+            self._send_heartbeat(progress, self._lease_age())
 
 
 def append_configuration_alone(self: LeaderRole, configuration: Configuration) -> int:
     index = self._raft.log.last_index() + 1
     self.append([Entry(index, self._raft.term, EntryKind.CONFIGURATION, encode_configuration(configuration))])
-    self._follow_configuration()
+    self._sync_progress_with_configuration()
     return index
 
 
@@ -367,7 +367,7 @@ def believe_any_write(self: RaftLog, index: int, term: int) -> None:
 
 
 def free_only_its_own(self: Inflights, index: int) -> None:
-    if self._open and self._open[0][0] == index:
+    if self._messages and self._messages[0][0] == index:
         free_to(self, index)
 
 
@@ -377,7 +377,7 @@ def never_notice_a_stall(self: FollowerProgress, now: float, patience: float) ->
 
 def answer_without_asking(self: LeaderRole) -> None:
     for state in self.reads.confirm(self.reads.pending_id):
-        self._answer_reads(state)
+        self._release_reads(state)
 
 
 def answer_before_the_noop(self: Raft, tails: Mapping[NodeId, tuple[int, int]]) -> None:
@@ -390,7 +390,7 @@ def change_at_once(self: LeaderRole, configuration: Configuration, *, careful: b
     """The leader ignores whether its no-op and the previous change are committed."""
     index = self._raft.log.last_index() + 1
     self.append([Entry(index, self._raft.term, EntryKind.CONFIGURATION, encode_configuration(configuration))])
-    self._follow_configuration()
+    self._sync_progress_with_configuration()
     return index
 
 
@@ -439,7 +439,7 @@ def campaign_as_anyone(self: Elections) -> bool:
 
 def keep_the_lease(self: LeaderRole) -> None:
     hand_over_if_ready(self)
-    self.lease_void = False
+    self.lease_revoked = False
 
 
 def forget_the_promise(self: Raft, *args: Any) -> None:
@@ -461,11 +461,11 @@ def promise_only_against_new_terms(self: Elections, message: RequestVote) -> Non
 def fresh_as_of_the_arrival(self: Raft, message: Heartbeat) -> None:
     on_heartbeat(self, message)
     if message.age < float("inf"):
-        self._freshness.heard(message.newest, self.now - message.age, self.log.applied)
+        self._freshness.record_commit(message.newest, self.now - message.age, self.log.applied)
 
 
 def take_any_answer(self: ForwardedReads, id: int, index: int) -> ReadState | None:
-    tokens, self.asked, self.repeat_at = self.asked, [], float("inf")
+    tokens, self.in_flight, self.resend_at = self.in_flight, [], float("inf")
     return ReadState(index, tokens) if tokens else None
 
 
@@ -657,7 +657,7 @@ BUGS = [
     Bug(
         "a survivor that can not win asks on and on",
         "After a crash, a node that cannot win goes on asking for votes at full speed, and delays the others.",
-        Hunt,
+        Failover,
         "patience",
         never_lose_patience,
         test_hunt.test_a_survivor_whose_questions_lead_nowhere_asks_less_and_less,
@@ -665,7 +665,7 @@ BUGS = [
     Bug(
         "a voter gives its candidate no time",
         "After a crash, a node that has voted starts an election of its own before its candidate can win.",
-        Hunt,
+        Failover,
         "patience",
         count_only_pre_votes,
         test_hunt.test_a_voter_waits_for_its_slow_candidate,
@@ -745,7 +745,7 @@ BUGS = [
     Bug(
         "the dead are asked for their vote",
         "A candidate also asks the crashed leader for its vote.",
-        Hunt,
+        Failover,
         "gone",
         property(lambda self: NO_NODE),
         test_hunt.test_nobody_asks_the_one_that_is_gone,
@@ -753,7 +753,7 @@ BUGS = [
     Bug(
         "the dead are never asked again",
         "A candidate does not ask a node that has crashed for its vote, even after that node has come back.",
-        Hunt,
+        Failover,
         "gone",
         property(lambda self: self.crashed if self.until != NEVER else NO_NODE),
         test_hunt.test_a_node_that_came_back_is_asked_when_the_hunt_is_over,
@@ -761,7 +761,7 @@ BUGS = [
     Bug(
         "what voters say of their logs is not listened to",
         "A new leader does not use what the voters have told it about the ends of their logs.",
-        Hunt,
+        Failover,
         "note_tail",
         know_no_tails,
         test_hunt.test_the_new_leader_goes_on_where_the_voters_logs_end,

@@ -55,17 +55,17 @@ def test_one_answer_frees_every_message_before_it() -> None:
 
 def test_a_probe_waits_for_its_answer() -> None:
     follower = progress(ProgressState.PROBE)
-    follower.sent(11, 1, 10)
+    follower.record_sent(11, 1, 10)
     assert follower.paused
     assert follower.next == 11, "a probe is not counted as received"
-    follower.heartbeat_answered(0.0, 0.1)
+    follower.on_heartbeat_response(0.0, 0.1)
     assert not follower.paused
 
 
 def test_replication_runs_ahead_of_the_answers_up_to_the_window() -> None:
     follower = progress(window=2)
-    follower.sent(6, 1, 10)
-    follower.sent(8, 2, 20)
+    follower.record_sent(6, 1, 10)
+    follower.record_sent(8, 2, 20)
     assert (follower.next, follower.paused) == (9, True)
     follower.acknowledge(6)
     follower.inflights.free_to(6)
@@ -74,55 +74,55 @@ def test_replication_runs_ahead_of_the_answers_up_to_the_window() -> None:
 
 def test_a_late_answer_changes_nothing() -> None:
     follower = progress()
-    follower.sent(7, 2, 10)
+    follower.record_sent(7, 2, 10)
     assert follower.acknowledge(7)
     assert not follower.acknowledge(6)
     assert (follower.match, follower.next) == (7, 8)
-    assert not follower.refuse(rejected=6, next_index=1)
+    assert not follower.on_rejection(rejected=6, next_index=1)
 
 
 def test_a_refusal_falls_back_to_what_is_known() -> None:
     follower = progress()
-    follower.sent(9, 4, 10)
-    assert follower.refuse(rejected=9, next_index=2)
+    follower.record_sent(9, 4, 10)
+    assert follower.on_rejection(rejected=9, next_index=2)
     assert follower.next == follower.match + 1 == 6
 
 
 @pytest.mark.parametrize(("hint", "expected"), [(3, 6), (8, 8), (10, 10), (99, 10)])
 def test_a_refused_probe_goes_back_at_least_one_and_never_behind_the_match(hint: int, expected: int) -> None:
     follower = progress(ProgressState.PROBE)
-    assert follower.refuse(rejected=10, next_index=hint)
+    assert follower.on_rejection(rejected=10, next_index=hint)
     assert follower.next == expected
-    assert not follower.refuse(rejected=10, next_index=hint), "its repetition is stale"
+    assert not follower.on_rejection(rejected=10, next_index=hint), "its repetition is stale"
 
 
 def test_a_snapshot_pauses_entries_until_it_has_ended() -> None:
     follower = progress(ProgressState.SNAPSHOT)
     assert follower.paused
-    follower.heartbeat_answered(0.0, 0.1)
+    follower.on_heartbeat_response(0.0, 0.1)
     assert follower.paused
-    assert not follower.refuse(rejected=10, next_index=1)
+    assert not follower.on_rejection(rejected=10, next_index=1)
     follower.become_probe()
     assert (follower.next, follower.paused) == (9, False), "it holds at least what the snapshot held"
 
 
 def test_a_pipeline_without_headway_for_a_while_is_probed_again() -> None:
     follower = progress()
-    follower.sent(7, 2, 10)
+    follower.record_sent(7, 2, 10)
     for now in (1.0, 1.001, 1.05):
-        follower.heartbeat_answered(now, patience=0.1)
+        follower.on_heartbeat_response(now, timeout=0.1)
         assert follower.state is ProgressState.REPLICATE, "its answer may be on its way"
-    follower.heartbeat_answered(1.1001, patience=0.1)
+    follower.on_heartbeat_response(1.1001, timeout=0.1)
     assert (follower.state, follower.next, follower.paused) == (ProgressState.PROBE, 6, False)
 
 
 def test_a_pipeline_with_headway_or_nothing_under_way_is_left_alone() -> None:
     follower = progress(window=100)
-    follower.heartbeat_answered(0.0, patience=0.1)
+    follower.on_heartbeat_response(0.0, timeout=0.1)
     for step in range(1, 20):
-        follower.heartbeat_answered(0.2 * step - 0.1, patience=0.1)
-        follower.sent(5 + step, 1, 10)
-        follower.heartbeat_answered(0.2 * step, patience=0.1)
+        follower.on_heartbeat_response(0.2 * step - 0.1, timeout=0.1)
+        follower.record_sent(5 + step, 1, 10)
+        follower.on_heartbeat_response(0.2 * step, timeout=0.1)
         follower.acknowledge(5 + step)
         assert follower.state is ProgressState.REPLICATE
 
@@ -327,7 +327,7 @@ class FollowerOnALine(RuleBasedStateMachine):
         prev = self.progress.next - 1
         upto = min(prev + count, self.last)
         self.appends.append((prev, upto))
-        self.progress.sent(upto, upto - prev, 10)
+        self.progress.record_sent(upto, upto - prev, 10)
 
     def can_send(self) -> bool:
         probing = self.progress.state is ProgressState.PROBE and self.progress.match < self.last
@@ -360,7 +360,7 @@ class FollowerOnALine(RuleBasedStateMachine):
             self.progress.become_replicate()
 
     def refuse(self, rejected: int, hint: int) -> None:
-        if self.progress.refuse(rejected, hint) and self.progress.state is ProgressState.REPLICATE:
+        if self.progress.on_rejection(rejected, hint) and self.progress.state is ProgressState.REPLICATE:
             self.progress.become_probe()
 
     @rule()
@@ -382,7 +382,7 @@ class FollowerOnALine(RuleBasedStateMachine):
     @rule(wait=st.sampled_from([0.01, 0.11]))
     def heartbeat(self, wait: float) -> None:
         self.now += wait
-        self.progress.heartbeat_answered(self.now, 0.1)
+        self.progress.on_heartbeat_response(self.now, 0.1)
 
     @invariant()
     def nothing_is_believed_that_is_not_true(self) -> None:
@@ -397,9 +397,9 @@ class FollowerOnALine(RuleBasedStateMachine):
         if self.progress.match == self.last:
             return
         saved = {name: getattr(self.progress, name) for name in FollowerProgress.__slots__ if name != "inflights"}
-        window = list(self.progress.inflights._open)
+        window = list(self.progress.inflights._messages)
         for step in (1, 2, 3):
-            self.progress.heartbeat_answered(self.now + step, 0.1)
+            self.progress.on_heartbeat_response(self.now + step, 0.1)
         assert self.can_send()
         for name, value in saved.items():
             setattr(self.progress, name, value)

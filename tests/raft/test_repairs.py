@@ -30,18 +30,18 @@ def command(index: int) -> Entry:
 def test_who_does_not_have_the_repair_may_not_apply_the_entry() -> None:
     repairs = Repairs([repair(8, 5), repair(9, 3)])
     assert repairs.first == 3
-    assert repairs.commit_for(2, 2) == 2
-    assert repairs.commit_for(9, 7) == 2
-    assert repairs.commit_for(9, 8) == 2
-    assert repairs.commit_for(9, 9) == 9
-    assert (repairs.of(5, 9), repairs.of(5, 7)) == ([8], [])
-    assert (repairs.last_of(3), repairs.last_of(5), repairs.last_of(2)) == (9, 9, 0)
+    assert repairs.safe_commit_index(2, 2) == 2
+    assert repairs.safe_commit_index(9, 7) == 2
+    assert repairs.safe_commit_index(9, 8) == 2
+    assert repairs.safe_commit_index(9, 9) == 9
+    assert (repairs.committed_for(5, 9), repairs.committed_for(5, 7)) == ([8], [])
+    assert (repairs.last_repair_up_to(3), repairs.last_repair_up_to(5), repairs.last_repair_up_to(2)) == (9, 9, 0)
 
 
 def test_what_was_truncated_repairs_nothing() -> None:
     repairs = Repairs([repair(8, 5), repair(9, 3)])
     repairs.truncate(9)
-    assert (repairs.first, repairs.commit_for(8, 7)) == (5, 4)
+    assert (repairs.first, repairs.safe_commit_index(8, 7)) == (5, 4)
     repairs.truncate(2)
     assert repairs.first == UNBOUNDED
 

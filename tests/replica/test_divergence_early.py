@@ -16,7 +16,7 @@ OFTEN = 50_000  # what `Settings` has
 def marks(group: Group) -> list[int]:
     """Return the entries at which states were compared."""
     log = group.elect().raft.log
-    return [entry.index for entry in log.entries(1, 1 << 30) if entry.is_mark]
+    return [entry.index for entry in log.entries(1, 1 << 30) if entry.is_digest_point]
 
 
 def test_a_young_group_compares_after_ten_entries_a_hundred_and_a_thousand() -> None:

@@ -172,7 +172,7 @@ def the_state_changes_meanwhile(patch: pytest.MonkeyPatch) -> None:
 
 
 def what_is_behind_a_mark_comes_with_it(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Entry, "is_mark", False)
+    patch.setattr(Entry, "is_digest_point", False)
 
 
 def a_leader_waits_too(patch: pytest.MonkeyPatch) -> None:

@@ -147,7 +147,7 @@ def test_after_a_few_deaths_the_nodes_stay_up_and_name_the_command() -> None:
     for answers in (caller.repeat(group[1], 2), caller.submit(group[1], "put", "b", 1), ask(group[1], "get", "a")):
         group.until(lambda answers=answers: answers)  # type: ignore[misc]
         assert status_of(answers) in (Status.FAILED, Status.NOT_LEADER)
-    group.until(lambda: (leader := group.leader()) is not None and leader.raft.leading.established)  # type: ignore[union-attr]
+    group.until(lambda: (leader := group.leader()) is not None and leader.raft.leading.noop_committed)  # type: ignore[union-attr]
     leader = group.leader()
     assert leader is not None
     answers = caller.repeat(leader, 2)
@@ -212,7 +212,7 @@ def test_a_decision_that_is_ordered_twice_is_logged_once() -> None:
         group.rest(5.0)
         group.until(group.all_stuck)
     log = group[1].raft.log
-    assert len(log.repairs.of(index, log.commit)) == 1
+    assert len(log.repairs.committed_for(index, log.commit)) == 1
     assert group.order(RepairEntry(Repair(index, skipped=(0, 0))))[0] == Status.OK
     with pytest.raises(CommandFailed, match="skipped by an operator"):
         result_of(retry(group, caller, 2))

@@ -65,7 +65,7 @@ def many_members_in_one_step(patch: Patch) -> None:
         return draft.finish()
 
     patch.setattr(raft_module, "needs_joint", lambda configuration, changes: False)
-    patch.setattr(raft_module, "simple", all_at_once)
+    patch.setattr(raft_module, "simple_change", all_at_once)
 
 
 @mutation
@@ -116,7 +116,7 @@ def a_removed_node_disturbs(patch: Patch) -> None:
 @mutation
 def a_removed_node_is_listened_to(patch: Patch) -> None:
     """Nodes react to the newer term and the requests for votes of a node that was removed."""
-    patch.setattr(Raft, "_is_of_removed", lambda self, message: False)
+    patch.setattr(Raft, "_is_from_removed_node", lambda self, message: False)
 
 
 @mutation
@@ -187,7 +187,7 @@ def a_lease_outlives_a_transfer(patch: Patch) -> None:
 
     The voters no longer keep the promises behind the lease.
     """
-    patch.setattr(LeaderRole, "_hand_over_if_ready", core.keep_the_lease)
+    patch.setattr(LeaderRole, "_send_timeout_now_if_ready", core.keep_the_lease)
 
 
 @mutation
@@ -254,7 +254,7 @@ def a_read_at_once_without_a_lease(patch: Patch) -> None:
         trusting = self.config.max_clock_drift is not None
         return trusting and self.leading is not None and self.log.applied >= self.log.commit
 
-    patch.setattr(Raft, "may_read", mutant)
+    patch.setattr(Raft, "can_serve_lease_read", mutant)
 
 
 @mutation
@@ -273,7 +273,7 @@ def a_late_answer_serves_a_newer_read(patch: Patch) -> None:
 
     They may miss newer commands.
     """
-    patch.setattr(ForwardedReads, "answered", core.take_any_answer)
+    patch.setattr(ForwardedReads, "on_response", core.take_any_answer)
 
 
 @mutation
@@ -316,8 +316,10 @@ def fresh_before_it_is_applied(patch: Patch) -> None:
 
     It may not have applied the entries up to there.
     """
-    heard = Freshness.heard
-    patch.setattr(Freshness, "heard", lambda self, commit, moment, applied: heard(self, applied, moment, applied))
+    heard = Freshness.record_commit
+    patch.setattr(
+        Freshness, "record_commit", lambda self, commit, moment, applied: heard(self, applied, moment, applied)
+    )
 
 
 # --- sessions ---------------------------------------------------------------------------------------------------------
@@ -409,7 +411,7 @@ def the_window_leaks(patch: Patch) -> None:
 @mutation
 def lost_entries_are_not_sent_again(patch: Patch) -> None:
     """A leader does not notice that entries to a follower were lost. It waits for their acknowledgement for ever."""
-    patch.setattr(FollowerProgress, "heartbeat_answered", core.never_notice_a_stall)
+    patch.setattr(FollowerProgress, "on_heartbeat_response", core.never_notice_a_stall)
 
 
 @mutation

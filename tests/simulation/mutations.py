@@ -179,7 +179,9 @@ def vote_without_the_log_check(patch: Patch) -> None:
     A leader can then lack committed entries.
     """
     patch.setattr(RaftLog, "is_up_to_date", lambda self, last_index, last_term: True)
-    patch.setattr(Elections, "_is_eligible", lambda self, grant: grant.term == self._raft.term + 1)  # it looks again
+    patch.setattr(
+        Elections, "_is_valid_pre_vote", lambda self, grant: grant.term == self._raft.term + 1
+    )  # it looks again
 
 
 @mutation
@@ -232,7 +234,7 @@ def pre_vote_bumps_the_term(patch: Patch) -> None:
     on_request = Elections.on_request_vote
 
     def mutant(self: Elections, message: RequestVote) -> None:
-        if message.pre_vote and message.term > self._raft.term and not self._hears_from_leader():
+        if message.pre_vote and message.term > self._raft.term and not self._has_live_leader():
             self._raft.become_follower(message.term, NO_NODE)
         on_request(self, message)
 
@@ -397,7 +399,7 @@ def next_index_at_or_below_match(patch: Patch) -> None:
         self.probe_sent = False
         return True
 
-    patch.setattr(FollowerProgress, "refuse", mutant)
+    patch.setattr(FollowerProgress, "on_rejection", mutant)
 
 
 @mutation

@@ -212,12 +212,12 @@ def test_snapshots_keep_the_log_short() -> None:
 
 def one_step_back_at_a_time(patch: pytest.MonkeyPatch) -> None:
     """A refusal does not name the conflicting term, so the leader tries every index."""
-    patch.setattr(RaftLog, "conflict", lambda self, index: (0, index))
+    patch.setattr(RaftLog, "conflict_hint", lambda self, index: (0, index))
 
 
 def everything_is_sent_again(patch: pytest.MonkeyPatch) -> None:
     """A leader does not remember which entries it has already sent."""
-    sent = FollowerProgress.sent
+    sent = FollowerProgress.record_sent
 
     def mutant(self: FollowerProgress, last_index: int, count: int, size: int) -> None:
         before = self.next
@@ -225,7 +225,7 @@ def everything_is_sent_again(patch: pytest.MonkeyPatch) -> None:
         if self.state is ProgressState.REPLICATE:
             self.next = before
 
-    patch.setattr(FollowerProgress, "sent", mutant)
+    patch.setattr(FollowerProgress, "record_sent", mutant)
 
 
 def five_times_the_heartbeats(patch: pytest.MonkeyPatch) -> None:

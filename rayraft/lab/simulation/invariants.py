@@ -542,8 +542,8 @@ def holds_lease(raft: Raft, now: float) -> bool:
     leading = raft.leading
     return (
         leading is not None
-        and leading.established
-        and not leading.lease_void
+        and leading.noop_committed
+        and not leading.lease_revoked
         and now < leading.lease_start() + raft.config.lease_duration
     )
 

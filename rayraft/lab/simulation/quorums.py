@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from rayraft.raft.membership import ChangeRefused, enter_joint, leave_joint, needs_joint, simple
+from rayraft.raft.membership import ChangeRefused, enter_joint, leave_joint, needs_joint, simple_change
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica.administration import ChangeMembers, Order
 
@@ -31,7 +31,7 @@ def is_survivable(nodes: Mapping[NodeId, Node], current: Configuration, data: by
         return True
     try:
         if not needs_joint(current, request.changes):
-            after = [simple(current, request.changes)]
+            after = [simple_change(current, request.changes)]
         else:
             joint = enter_joint(current, request.changes, auto_leave=True)
             after = [joint, leave_joint(joint)]

@@ -18,7 +18,7 @@ from ray.exceptions import ActorDiedError
 
 from rayraft.errors import BadConfiguration, DiskFailed, MembershipRefused, NoQuorum, NotEnoughMachines
 from rayraft.machine.requests import Status, reply
-from rayraft.raft.membership import check_fresh, enter_joint, leave_joint, prefer
+from rayraft.raft.membership import check_ids_not_reused, enter_joint, leave_joint, with_preferred_leaders
 from rayraft.raft.ready import ProposalRefused, RaftConfig
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.cluster import Cluster
@@ -118,10 +118,10 @@ class ScriptedGroup:
             if isinstance(order, ChangeMembers):
                 if gone := set(order.members) - set(self.now.members()):
                     raise ProposalRefused(f"nodes {sorted(gone)} are not members")
-                check_fresh(self.now, order.changes)
+                check_ids_not_reused(self.now, order.changes)
                 self.now = leave_joint(enter_joint(self.now, order.changes, auto_leave=True))
             elif isinstance(order, PreferLeaders):
-                self.now = prefer(self.now, order.nodes)
+                self.now = with_preferred_leaders(self.now, order.nodes)
         except ProposalRefused as error:
             return reply(Status.REFUSED, str(error).encode())
         return reply(Status.OK)
